@@ -1,6 +1,11 @@
-//! Coordinator settings.
+//! Coordinator settings and fixed limits.
 
 use std::time::Duration;
+
+/// The maximum number of requests in one transaction.
+pub(crate) const MAX_BATCH_SIZE: usize = 1_000;
+pub(crate) const MAX_CONFLICT_RETRIES: u64 = 5;
+pub(crate) const MAX_UNKNOWN_OUTCOME_RETRIES: u64 = 3;
 
 /// 100 years: effectively unlimited, but safe to add to an `Instant`.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -69,6 +74,12 @@ impl CoordinatorSettings {
         *lease_ms = (*lease_ms).min(max_ms);
         self.workers = self.workers.max(1);
         self
+    }
+
+    /// Returns how long an admin request waits without progress. A quarter of a lease leaves time
+    /// for the response to arrive within a third.
+    pub(crate) fn admin_idle_timeout(&self) -> Duration {
+        (self.lease() / 4).max(Duration::from_secs(2))
     }
 
     pub(crate) fn lease(&self) -> Duration {

@@ -1,6 +1,6 @@
 //! The crate's public API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,39 +9,36 @@ use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,
 };
-use rsc_protocol::monitoring::{EntryId, HistoryEntry};
+use rsc_protocol::monitoring::{
+    ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, MessagesResponse, OffsetsResponse,
+};
 use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse, RollbackRequest, ScaleRequest};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, ShardRef, Timestamp};
 use rsc_store::{GroupStore, StoreError};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, mpsc};
 
-use crate::admin::create;
-use crate::admin::create::{CreatePlan, check_reason};
+use crate::admin::create::{self, CreatePlan};
+use crate::admin::validate::check_reason;
 use crate::config::CoordinatorSettings;
 use crate::dispatch::submit;
-use crate::error::CoordinatorError;
-use crate::handle::inbox::{Reply, Request, Response};
-use crate::handle::registry::Registry;
+use crate::error::{CoordinatorError, Result};
+use crate::handle::inbox;
 use crate::handle::status::ActorStatus;
 use crate::health::access::AccessProblem;
-use crate::health::orphaned_leases::OrphanedLeases;
-use crate::health::replication::ReplicationTracker;
-use crate::health::write_errors::{Scope, WriteErrorTracker};
-use crate::metrics;
-use crate::query::group;
-use crate::query::group::{GroupSnapshot, Presence};
-use crate::query::list;
+use crate::health::write_errors::Scope;
+use crate::message::{Reply, Request, Response};
+use crate::query::group::GroupSnapshot;
 use crate::query::list::{GroupList, GroupOverview};
-use crate::query::streams::StreamReader;
-use crate::resharding::{self, Resharder, ScaleOutcome};
-use crate::runtime::arbiters::ArbiterPool;
-use crate::runtime::shutdown::Shutdown;
-use crate::runtime::timeout;
-use crate::runtime::timeout::Progress;
-use crate::runtime::watchdog::{Watchdog, monitor_request_thread};
+use crate::query::presence::{Presence, presence};
+use crate::query::streams::{MessagesQuery, StreamReader};
+use crate::query::{group, list};
+use crate::resharding::commands::ScaleOutcome;
+use crate::resharding::watcher::Resharder;
+use crate::runtime::watchdog::monitor_request_thread;
 use crate::services::Services;
-use crate::supervisor::actor::{Supervisor, SupervisorLink};
+use crate::supervisor::actor::Supervisor;
+use crate::{metrics, resharding};
 
 const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 
@@ -49,6 +46,8 @@ const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct Coordinator {
     services: Arc<Services>,
+    resharder: Arc<Resharder>,
+    streams: Arc<StreamReader>,
     ping: Arc<Mutex<Option<Ping>>>,
 }
 
@@ -71,41 +70,23 @@ impl Coordinator {
     /// Must be called inside an actix system that keeps running until [`Coordinator::stopped`]
     /// resolves. The store does not have to be reachable.
     pub fn start(settings: CoordinatorSettings, store: Arc<dyn GroupStore>) -> Coordinator {
-        let settings = settings.clamped();
-        let now = Instant::now();
-        let watchdog = Arc::new(Watchdog::new(settings.lease(), settings.workers, now));
-        let services = Arc::new(Services {
-            arbiters: ArbiterPool::start(settings.workers, &watchdog),
-            settings,
-            store,
-            shutdown: Arc::new(Shutdown::default()),
-            registry: Registry::default(),
-            watchdog,
-            supervisor: SupervisorLink::default(),
-            resharding: Resharder::default(),
-            stream_reads: StreamReader::default(),
-            replication: ReplicationTracker::default(),
-            write_errors: WriteErrorTracker::default(),
-            orphaned_leases: OrphanedLeases::default(),
-            access: crate::health::access::AccessChecker::default(),
-            started: now,
-            #[cfg(test)]
-            hooks: crate::tests::Hooks::default(),
-        });
-        Supervisor::start_on(&services);
-        Coordinator { services, ping: Arc::default() }
+        let (watch_sender, watch_receiver) = mpsc::unbounded_channel();
+        let services = Services::start(settings.clamped(), store, watch_sender);
+        let resharder = Resharder::start(&services, watch_receiver);
+        Supervisor::spawn(&services);
+        Coordinator { services, resharder, streams: Arc::default(), ping: Arc::default() }
     }
 
     /// Returns the latest unresolved write error that Redis reported within the last lease period.
     #[must_use]
     pub fn recent_write_error(&self) -> Option<String> {
-        self.services.write_errors.recent(self.services.lease())
+        self.services.health.write_errors.recent(self.services.settings.lease())
     }
 
     /// Returns why Redis rejects all writes, if it did so within the last lease period.
     #[must_use]
     pub fn global_write_error(&self) -> Option<String> {
-        self.services.write_errors.get(&Scope::Global, self.services.lease())
+        self.services.health.write_errors.get(&Scope::Global, self.services.settings.lease())
     }
 
     /// Checks that Redis accepts writes and grants access to the coordinator's keys and the shards
@@ -115,10 +96,10 @@ impl Coordinator {
     /// second unless `force_refresh` is set.
     pub async fn check_access(
         &self,
-        groups: &std::collections::BTreeSet<GroupKey>,
+        groups: &BTreeSet<GroupKey>,
         force_refresh: bool,
     ) -> Option<AccessProblem> {
-        self.services.access.check(&self.services, groups, force_refresh).await
+        self.services.health.access.check(groups, force_refresh).await
     }
 
     /// Returns why a reachable store cannot be used.
@@ -136,7 +117,7 @@ impl Coordinator {
     /// replicas.
     #[must_use]
     pub fn unreplicated_groups(&self) -> usize {
-        self.services.replication.count(self.services.lease())
+        self.services.health.replication.count(self.services.settings.lease())
     }
 
     /// Processes a member's heartbeat (protocol: "Heartbeats").
@@ -149,13 +130,13 @@ impl Coordinator {
         group: &GroupKey,
         path_member_id: &str,
         request: HeartbeatRequest,
-    ) -> Result<HeartbeatResponse, CoordinatorError> {
-        request.check().map_err(|error| CoordinatorError::invalid(error.to_string()))?;
+    ) -> Result<HeartbeatResponse> {
+        request.check().map_err(CoordinatorError::from_validation)?;
         let request = Arc::new(request);
         let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
         match submit(&self.services, group, Request::Command(command)).await? {
             Response::Heartbeat(response) => Ok(*response),
-            Response::Deleted(_) | Response::Evicted(_) | Response::Done => Err(CoordinatorError::internal()),
+            _ => Err(CoordinatorError::internal()),
         }
     }
 
@@ -165,8 +146,8 @@ impl Coordinator {
     /// A pause of the thread delays heartbeats, so it starts an expiry grace period (protocol:
     /// "Heartbeat processing"). Actor wake-ups from the thread are coalesced.
     pub fn register_request_thread(&self) {
-        crate::handle::inbox::coalesce::enable_on_this_thread();
-        actix_rt::spawn(monitor_request_thread(Arc::clone(&self.services.watchdog)));
+        inbox::enable_wake_coalescing();
+        actix_rt::spawn(monitor_request_thread(Arc::clone(&self.services.runtime.watchdog)));
     }
 
     /// Creates a stream and its initial groups.
@@ -177,7 +158,7 @@ impl Coordinator {
         &self,
         stream_prefix: &str,
         request: CreateStreamRequest,
-    ) -> Result<CreateStreamResponse, CoordinatorError> {
+    ) -> Result<CreateStreamResponse> {
         let plan = CreatePlan::stream(&self.services, stream_prefix, request)?;
         let groups = create::create(&self.services, plan).await?;
         Ok(create::stream_response(stream_prefix, &groups))
@@ -187,11 +168,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// See protocol: "HTTP API". The group was not created unless the error is in doubt.
-    pub async fn create_group(
-        &self,
-        group: &GroupKey,
-        request: CreateGroupRequest,
-    ) -> Result<GroupResponse, CoordinatorError> {
+    pub async fn create_group(&self, group: &GroupKey, request: CreateGroupRequest) -> Result<GroupResponse> {
         let plan = CreatePlan::group(&self.services, group, request)?;
         let groups = create::create(&self.services, plan).await?;
         create::group_response(&groups)
@@ -202,17 +179,11 @@ impl Coordinator {
     /// # Errors
     /// `GROUP_HAS_ACTIVE_MEMBERS` or `GROUP_METADATA_CORRUPT` unless forced. See also protocol:
     /// "HTTP API".
-    pub async fn delete_group(
-        &self,
-        group: &GroupKey,
-        request: DeleteGroupRequest,
-    ) -> Result<GroupResponse, CoordinatorError> {
+    pub async fn delete_group(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
         check_reason(&request.requested_by, &request.reason, "the group is deleted")?;
         match self.submit_admin(group, Request::Delete(request)).await? {
             Response::Deleted(response) => Ok(*response),
-            Response::Heartbeat(_) | Response::Evicted(_) | Response::Done => {
-                Err(CoordinatorError::internal())
-            }
+            _ => Err(CoordinatorError::internal()),
         }
     }
 
@@ -226,7 +197,7 @@ impl Coordinator {
         group: &GroupKey,
         member_id: &str,
         request: EvictRequest,
-    ) -> Result<EvictResponse, CoordinatorError> {
+    ) -> Result<EvictResponse> {
         check_reason(&request.requested_by, &request.reason, "the member is evicted")?;
         let command = Command::Evict { member_id: member_id.to_owned() };
         match self.submit_admin(group, Request::Command(command)).await? {
@@ -239,19 +210,18 @@ impl Coordinator {
                 held_shards: evicted.held.iter().map(|shard_index| ShardRef { shard_index }).collect(),
                 readers_left: Some(evicted.remaining_members),
             }),
-            Response::Heartbeat(_) | Response::Deleted(_) | Response::Done => {
-                Err(CoordinatorError::internal())
-            }
+            _ => Err(CoordinatorError::internal()),
         }
     }
 
     /// Submits an admin request to the group actor. After a timeout the request may still be
     /// applied.
     async fn submit_admin(&self, group: &GroupKey, request: Request) -> Reply {
-        let in_doubt = timeout::of(&request, group);
-        let late = || Err(timeout::silent().in_doubt(in_doubt.as_deref()));
-        let answer = submit(&self.services, group, request);
-        timeout::patiently(self.services.lease(), &Progress::new(), answer, late).await
+        let in_doubt = request.in_doubt(group);
+        let reply = submit(&self.services, group, request);
+        tokio::time::timeout(self.services.settings.admin_idle_timeout(), reply)
+            .await
+            .unwrap_or_else(|_| Err(CoordinatorError::store_timeout().with_in_doubt(in_doubt)))
     }
 
     /// Changes the shard count of a stream in all of its groups (protocol: "Resharding").
@@ -266,8 +236,8 @@ impl Coordinator {
         stream_prefix: &str,
         only_group: Option<&GroupKey>,
         request: ScaleRequest,
-    ) -> Result<ScaleOutcome, CoordinatorError> {
-        resharding::scale(&self.services, stream_prefix, only_group, request).await
+    ) -> Result<ScaleOutcome> {
+        resharding::commands::scale(&self.resharder, stream_prefix, only_group, request).await
     }
 
     /// Rolls back a migration in all groups of the stream (protocol: "Resharding").
@@ -279,43 +249,39 @@ impl Coordinator {
         group: &GroupKey,
         resharding_id: &str,
         request: RollbackRequest,
-    ) -> Result<MigrationResponse, CoordinatorError> {
-        resharding::roll_back(&self.services, group, resharding_id, request).await
+    ) -> Result<MigrationResponse> {
+        resharding::commands::roll_back(&self.resharder, group, resharding_id, request).await
     }
 
     /// Lists a group's migrations, including the progress of the active one.
     ///
     /// # Errors
     /// Same as [`Coordinator::group`].
-    pub async fn migrations(&self, group: &GroupKey) -> Result<MigrationsResponse, CoordinatorError> {
-        resharding::migrations(&self.services, group).await
+    pub async fn migrations(&self, group: &GroupKey) -> Result<MigrationsResponse> {
+        resharding::status::migrations(&self.resharder, group).await
     }
 
     /// Returns one migration and its progress.
     ///
     /// # Errors
     /// Same as [`Coordinator::group`], plus `MIGRATION_NOT_FOUND`.
-    pub async fn migration(
-        &self,
-        group: &GroupKey,
-        resharding_id: &str,
-    ) -> Result<MigrationResponse, CoordinatorError> {
-        resharding::migration(&self.services, group, resharding_id).await
+    pub async fn migration(&self, group: &GroupKey, resharding_id: &str) -> Result<MigrationResponse> {
+        resharding::status::migration(&self.resharder, group, resharding_id).await
     }
 
     /// Reads a group's current metadata from the store, without locking or writing.
     ///
     /// # Errors
     /// `GROUP_NOT_FOUND`, `GROUP_METADATA_MISSING`, `GROUP_METADATA_CORRUPT`, `REDIS_UNAVAILABLE`.
-    pub async fn group(&self, group: &GroupKey) -> Result<Group, CoordinatorError> {
-        group::group(&self.services, group).await
+    pub async fn group(&self, group: &GroupKey) -> Result<Group> {
+        group::metadata(&self.services, group).await
     }
 
     /// Reads a group's metadata and the context needed to interpret its deadlines.
     ///
     /// # Errors
     /// Same as [`Coordinator::group`].
-    pub async fn snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot, CoordinatorError> {
+    pub async fn snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot> {
         group::snapshot(&self.services, group).await
     }
 
@@ -323,7 +289,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`.
-    pub async fn group_summary(&self, group: &GroupKey) -> Result<GroupResponse, CoordinatorError> {
+    pub async fn group_summary(&self, group: &GroupKey) -> Result<GroupResponse> {
         group::group_summary(&self.services, group).await
     }
 
@@ -331,7 +297,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn groups(&self) -> Result<GroupList, CoordinatorError> {
+    pub async fn groups(&self) -> Result<GroupList> {
         list::groups(&self.services).await
     }
 
@@ -339,7 +305,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn overviews(&self) -> Result<Vec<GroupOverview>, CoordinatorError> {
+    pub async fn overviews(&self) -> Result<Vec<GroupOverview>> {
         list::overviews(&self.services).await
     }
 
@@ -349,10 +315,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn refresh_group_names(
-        &self,
-        known: &mut BTreeMap<String, GroupKey>,
-    ) -> Result<(), CoordinatorError> {
+    pub async fn refresh_group_names(&self, known: &mut BTreeMap<String, GroupKey>) -> Result<()> {
         list::refresh_names(&self.services, known).await
     }
 
@@ -364,7 +327,7 @@ impl Coordinator {
         &self,
         groups: &[(GroupKey, EntryId)],
         limit: usize,
-    ) -> Result<Vec<Vec<HistoryEntry>>, CoordinatorError> {
+    ) -> Result<Vec<Vec<HistoryEntry>>> {
         group::history_since(&self.services, groups, limit).await
     }
 
@@ -372,7 +335,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn deleted_at(&self, group: &GroupKey) -> Result<Option<Timestamp>, CoordinatorError> {
+    pub async fn deleted_at(&self, group: &GroupKey) -> Result<Option<Timestamp>> {
         group::deleted_at(&self.services, group).await
     }
 
@@ -380,7 +343,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn store_time(&self) -> Result<Timestamp, CoordinatorError> {
+    pub async fn store_time(&self) -> Result<Timestamp> {
         let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", "");
         self.services.store.ping().await.map_err(failed)
     }
@@ -390,24 +353,64 @@ impl Coordinator {
     /// # Errors
     /// Same as [`Coordinator::group`], plus `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the group
     /// is being created.
-    pub async fn routing(&self, group: &GroupKey) -> Result<ProducerRouting, CoordinatorError> {
+    pub async fn routing(&self, group: &GroupKey) -> Result<ProducerRouting> {
         group::routing(&self.services, group).await
+    }
+
+    /// Returns the read position and lag of each shard.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
+    pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse> {
+        self.streams.offsets(&self.services, key).await
+    }
+
+    /// Returns each member's progress, as reported by the member and by Redis.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
+    pub async fn consumption(&self, key: &GroupKey) -> Result<ConsumptionResponse> {
+        self.streams.consumption(&self.services, key).await
+    }
+
+    /// Reads messages from one shard.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
+    /// that is neither in the metadata nor in Redis.
+    pub async fn messages(&self, key: &GroupKey, query: &MessagesQuery) -> Result<MessagesResponse> {
+        self.streams.messages(&self.services, key, query).await
+    }
+
+    /// Returns up to `limit` history entries older than `before`, newest first.
+    ///
+    /// Works even if the group's metadata is missing or corrupt.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_OVERLOADED`.
+    pub async fn history(
+        &self,
+        key: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryResponse> {
+        self.streams.history(&self.services, key, before, limit).await
     }
 
     /// Returns the status of the group's actor in this process.
     ///
     /// # Errors
     /// `GROUP_NOT_FOUND` or `REDIS_UNAVAILABLE`, only if no actor is running.
-    pub async fn actor(&self, group: &GroupKey) -> Result<ActorStatus, CoordinatorError> {
+    pub async fn actor(&self, group: &GroupKey) -> Result<ActorStatus> {
         let instance_id = &self.services.settings.instance_id;
         if let Some(handle) = self.services.registry.get(group) {
             return Ok(handle.status.status(group, instance_id, handle.inbox.depth()));
         }
-        match group::presence(&self.services, group).await? {
+        match presence(&self.services, group).await? {
             Presence::Healthy(..) => Ok(ActorStatus::not_running(group, instance_id)),
             Presence::Unhealthy(error) => Ok(ActorStatus {
                 error_code: Some(error.code),
-                message: Some(error.message),
+                message: Some(error.to_string()),
                 ..ActorStatus::not_running(group, instance_id)
             }),
             Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
@@ -417,12 +420,12 @@ impl Coordinator {
     /// Returns whether shutdown has started.
     #[must_use]
     pub fn is_terminating(&self) -> bool {
-        self.services.shutdown.is_terminating()
+        self.services.runtime.shutdown.is_terminating()
     }
 
     /// Resolves when shutdown starts.
     pub async fn terminating(&self) {
-        self.services.shutdown.closed().await;
+        self.services.runtime.shutdown.terminating().await;
     }
 
     /// Checks that shutdown has not started and that the store replied to a ping in the last 500
@@ -430,7 +433,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// `COORDINATOR_TERMINATING`, `REDIS_UNAVAILABLE`.
-    pub async fn ready(&self) -> Result<(), CoordinatorError> {
+    pub async fn ready(&self) -> Result<()> {
         if self.is_terminating() {
             return Err(CoordinatorError::terminating());
         }
@@ -457,15 +460,14 @@ impl Coordinator {
     /// Running transactions finish. New and queued heartbeats and changes are rejected, and
     /// maintenance ticks stop.
     pub fn begin_termination(&self) {
-        if !self.services.shutdown.close() {
+        if !self.services.runtime.shutdown.start() {
             return;
         }
         metrics::terminating();
         tracing::info!("terminating; waiting for running transactions");
-        self.services.supervisor.stop();
-        self.services.resharding.stop();
-        for handle in self.services.registry.handles() {
-            handle.inbox.request_tick();
+        // Wake the actors so that they notice the shutdown.
+        for group in self.services.registry.groups() {
+            self.services.registry.request_tick(&group);
         }
     }
 
@@ -474,7 +476,7 @@ impl Coordinator {
     /// # Errors
     /// Returns the number still running after `timeout`.
     pub async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
-        self.services.shutdown.stopped(timeout).await
+        self.services.runtime.shutdown.stopped(timeout).await
     }
 
     /// Returns the default and the maximum shard count of a stream.
@@ -489,6 +491,7 @@ impl Coordinator {
         self.services.store.kind()
     }
 
+    #[cfg(test)]
     pub(crate) fn services(&self) -> &Arc<Services> {
         &self.services
     }

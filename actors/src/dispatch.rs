@@ -1,79 +1,69 @@
-//! A request's way to the group's actor and back.
+//! Routes a request to its group's actor.
 
 use std::sync::Arc;
 
 use rsc_protocol::GroupKey;
-use tokio::sync::oneshot;
 
-use crate::error::{CoordinatorError, TxnError};
-use crate::group::txn::DELETED;
-use crate::handle::inbox::{CloseReason, PushError, Reply, Request};
-use crate::metrics;
-use crate::query::group;
-use crate::query::group::Presence;
-use crate::runtime::timeout;
+use crate::error::{Absence, CoordinatorError, TxnError};
+use crate::handle::inbox::{CloseReason, PushError};
+use crate::message::{Reply, Request, count_reply};
+use crate::query::presence::{Presence, presence};
 use crate::services::Services;
+use crate::supervisor::spawn::ensure_actor;
 
-/// How often a request looks for an actor again when the one it found has just ended.
-const LOOKS: usize = 4;
+/// Limits retries when the actor stops between the lookup and the push.
+const MAX_ATTEMPTS: usize = 4;
 
-/// Hands a request to the group's actor and waits for the answer. An actor is only started for a group that exists:
-/// what nobody created leaves nothing behind.
-pub(crate) async fn submit(services: &Arc<Services>, group: &GroupKey, request: Request) -> Reply {
-    let (reply, answer) = oneshot::channel();
-    let (mut request, mut reply) = (request, reply);
-    let in_doubt = timeout::of(&request, group);
-    for _ in 0..LOOKS {
-        if services.shutdown.is_terminating() {
-            return refused(CoordinatorError::terminating());
+/// Queues `request` for the group's actor and waits for the reply.
+///
+/// Starts an actor only if the group exists, so requests for arbitrary names use no memory.
+pub(crate) async fn submit(services: &Arc<Services>, group: &GroupKey, mut request: Request) -> Reply {
+    let (settings, shutdown) = (&services.settings, &services.runtime.shutdown);
+    let reject = |error| count_reply(Err(error));
+    let in_doubt = request.in_doubt(group);
+    for _ in 0..MAX_ATTEMPTS {
+        if shutdown.is_terminating() {
+            return reject(CoordinatorError::terminating());
         }
         let handle = match services.registry.get(group) {
             Some(handle) => handle,
-            None => match Box::pin(group::presence(services, group)).await {
-                Ok(Presence::Healthy(..) | Presence::Unhealthy(_)) => {
-                    services.registry.ensure(services, group)
-                }
-                Ok(Presence::Absent(reason)) => {
-                    if reason != DELETED {
-                        services.orphaned_leases.track(group, &request, services.lease());
-                    }
-                    return no_group(services, group, &request, reason);
-                }
-                Err(error) => return refused(error),
+            // Boxed to keep this future small in the common case.
+            None => match Box::pin(presence(services, group)).await {
+                Ok(Presence::Healthy(..) | Presence::Unhealthy(_)) => ensure_actor(services, group),
+                Ok(Presence::Absent(reason)) => return reply_absent(services, group, &request, reason),
+                Err(error) => return reject(error),
             },
         };
-        match handle.inbox.push(request, reply) {
-            Ok(()) => {
-                // Nobody answers only if the actor crashed in the middle of the turn.
-                let crashed = || match services.shutdown.is_terminating() {
-                    true => CoordinatorError::terminating(),
-                    false => CoordinatorError::internal(),
-                };
-                return answer.await.unwrap_or_else(|_| Err(crashed().in_doubt(in_doubt.as_deref())));
+        match handle.inbox.push(request) {
+            Ok(reply) => {
+                return reply.await.unwrap_or_else(|_actor_crashed| {
+                    let error = match shutdown.is_terminating() {
+                        true => CoordinatorError::terminating(),
+                        false => CoordinatorError::internal(),
+                    };
+                    Err(error.with_in_doubt(in_doubt))
+                });
             }
             Err(PushError::Full) => {
-                return refused(CoordinatorError::overloaded(group, services.settings.mailbox_capacity));
+                return reject(CoordinatorError::overloaded(group, settings.mailbox_capacity));
             }
-            Err(PushError::Closed(CloseReason::Terminating, ..)) => {
-                return refused(CoordinatorError::terminating());
+            Err(PushError::Closed(CloseReason::Terminating, _)) => {
+                return reject(CoordinatorError::terminating());
             }
-            Err(PushError::Closed(CloseReason::GroupAbsent, request_back, reply_back)) => {
+            Err(PushError::Closed(CloseReason::GroupAbsent, returned)) => {
                 services.registry.remove(group, &handle.inbox);
-                (request, reply) = (request_back, reply_back);
+                request = returned;
             }
         }
     }
-    refused(CoordinatorError::busy(group))
+    reject(CoordinatorError::busy(group))
 }
 
-fn refused(error: CoordinatorError) -> Reply {
-    let reply = Err(error);
-    metrics::replied(&reply);
-    reply
-}
-
-fn no_group(services: &Services, group: &GroupKey, request: &Request, reason: &'static str) -> Reply {
-    let reply = TxnError::NoGroup(reason).answer(request, group, &services.settings.timing);
-    metrics::replied(&reply);
-    reply
+fn reply_absent(services: &Services, group: &GroupKey, request: &Request, reason: Absence) -> Reply {
+    if reason != Absence::Deleted
+        && let Some(heartbeat) = request.as_heartbeat()
+    {
+        services.health.orphaned_leases.track(group, heartbeat, services.settings.lease());
+    }
+    count_reply(request.error_reply(&TxnError::Absent(reason), group, &services.settings.timing))
 }

@@ -1,263 +1,326 @@
-//! Why something was refused, and how each failure of a turn answers each kind of command.
+//! Error types.
 
-use rsc_core::Command;
-use rsc_protocol::{ErrorCode, GroupKey, Status};
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+use rsc_core::{CommandError, LoadError};
+use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::StoreError;
 
-use crate::handle::inbox::{Reply, Request, Response};
-use crate::runtime::timeout;
+pub(crate) type Result<T, E = CoordinatorError> = std::result::Result<T, E>;
 
-/// A refusal: HTTP status and `Retry-After` follow from the code ([`ErrorCode`]).
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{}", self.text())]
+/// A failed coordinator request.
+///
+/// `Display` gives a message and a hint that are safe to show to API clients. The
+/// [`source`](Error::source) may contain server addresses and is meant for logs.
+#[derive(Clone, Debug, thiserror::Error)]
 pub struct CoordinatorError {
-    /// The code to act upon.
+    /// The kind of error. Determines the HTTP status.
     pub code: ErrorCode,
-    /// What happened, to what, and what to do, for people. Names nothing internal.
-    pub message: String,
-    /// What was asked for may have been done all the same, or is still done by itself: what that may be, and where to see
-    /// it. `None`: certainly not.
-    pub in_doubt: Option<String>,
+    message: String,
+    hint: Option<Hint>,
+    in_doubt: Option<Box<InDoubt>>,
+    source: Option<Arc<dyn Error + Send + Sync>>,
+}
+
+#[derive(Clone, Debug)]
+enum Hint {
+    Retry,
+    Text(String),
+}
+
+impl fmt::Display for CoordinatorError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        match &self.hint {
+            Some(Hint::Text(hint)) => write!(f, "; {hint}")?,
+            // An operation in doubt should be checked before it is retried.
+            Some(Hint::Retry) if self.in_doubt.is_none() => f.write_str("; try again")?,
+            Some(Hint::Retry) | None => {}
+        }
+        self.in_doubt.iter().try_for_each(|operation| write!(f, "; {operation}"))
+    }
 }
 
 impl CoordinatorError {
-    /// A refusal with a sentence for people.
+    /// Returns the error for requests that arrive during shutdown (protocol: "Shutdown").
     #[must_use]
-    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        CoordinatorError { code, message: message.into(), in_doubt: None }
+    pub fn terminating() -> Self {
+        Self::new(ErrorCode::CoordinatorTerminating, "this coordinator is shutting down")
+            .with_hint("use another instance")
     }
 
-    /// The same where what was asked for may have been done; a doubt that is there already stands.
-    pub(crate) fn in_doubt(mut self, in_doubt: Option<&str>) -> Self {
-        self.in_doubt = self.in_doubt.or_else(|| in_doubt.map(str::to_owned));
-        self
+    /// Returns the admin operation that may have taken effect despite this error, if any.
+    #[must_use]
+    pub fn in_doubt(&self) -> Option<&InDoubt> {
+        self.in_doubt.as_deref()
     }
 
-    /// The whole sentence for people.
-    #[must_use]
-    pub fn text(&self) -> String {
-        match &self.in_doubt {
-            None => self.message.clone(),
-            Some(in_doubt) => {
-                // To try again is no advice before one has looked.
-                let what = self.message.strip_suffix(": try again").unwrap_or(&self.message);
-                format!("{what}; {in_doubt}")
-            }
-        }
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), hint: None, in_doubt: None, source: None }
+    }
+
+    pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(Hint::Text(hint.into())), ..self }
+    }
+
+    pub(crate) fn with_retry_hint(self) -> Self {
+        Self { hint: Some(Hint::Retry), ..self }
+    }
+
+    pub(crate) fn with_source(self, source: impl Error + Send + Sync + 'static) -> Self {
+        Self { source: Some(Arc::new(source)), ..self }
+    }
+
+    /// Replaces the operation in doubt. `None` means that the operation definitely had no effect.
+    pub(crate) fn with_in_doubt(self, operation: impl Into<Option<InDoubt>>) -> Self {
+        Self { in_doubt: operation.into().map(Box::new), ..self }
+    }
+
+    /// Prefixes the message with the operation that failed.
+    pub(crate) fn context(self, code: ErrorCode, context: &str) -> Self {
+        Self { code, message: format!("{context}: {}", self.message), ..self }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> Self {
-        CoordinatorError::new(ErrorCode::InvalidRequest, message)
+        Self::new(ErrorCode::InvalidRequest, message)
+    }
+
+    pub(crate) fn from_validation(error: impl Error + Send + Sync + 'static) -> Self {
+        Self::invalid(error.to_string()).with_source(error)
     }
 
     pub(crate) fn not_found(group: &GroupKey) -> Self {
-        let message = format!("group {group} does not exist: create it first, or check its name");
-        CoordinatorError::new(ErrorCode::GroupNotFound, message)
+        Self::new(ErrorCode::GroupNotFound, format!("group {group} does not exist"))
+            .with_hint("create it first, or check its name")
+    }
+
+    pub(crate) fn already_exists(group: &GroupKey) -> Self {
+        Self::new(ErrorCode::GroupAlreadyExists, format!("group {group} already exists"))
     }
 
     pub(crate) fn missing(group: &GroupKey) -> Self {
-        let message = format!(
-            "the metadata key of group {group} is gone although nobody deleted the group: restore the key, or delete the group and create it anew"
-        );
-        CoordinatorError::new(ErrorCode::GroupMetadataMissing, message)
+        let message = format!("the metadata key of group {group} is missing, but the group was not deleted");
+        Self::new(ErrorCode::GroupMetadataMissing, message)
+            .with_hint("restore the key, or delete and recreate the group")
     }
 
-    pub(crate) fn corrupt(group: &GroupKey, what: &str) -> Self {
-        let message = format!(
-            "the record of group {group} cannot be used: {what}; nothing is written over it: repair it, or delete the group with \"force\": true"
-        );
-        CoordinatorError::new(ErrorCode::GroupMetadataCorrupt, message)
+    pub(crate) fn corrupt(group: &GroupKey, cause: Corruption) -> Self {
+        let message = format!("the metadata of group {group} is corrupt: {cause}");
+        Self::new(ErrorCode::GroupMetadataCorrupt, message)
+            .with_hint("repair it, or force the deletion of the group")
+            .with_source(cause)
     }
 
-    /// The group's mutex key holds something else: it can be read, and nothing can be done with it.
-    pub(crate) fn invalid_mutex(group: &GroupKey, found: &str) -> Self {
-        let message = format!(
-            "the mutex key of group {group} holds a {found}, not a mutex: heartbeats and changes are refused until it is removed (rsc doctor names the key)"
-        );
-        CoordinatorError::new(ErrorCode::RedisUnavailable, message)
+    pub(crate) fn in_correction(group: &GroupKey) -> Self {
+        let message = format!("the metadata of group {group} is being corrected after Redis lost writes");
+        Self::new(ErrorCode::MetadataSyncInProgress, message).with_hint("try again after one lease period")
     }
 
-    /// Redis takes no writes of the group; `said`: with what it refused the last one, and what to do.
-    pub(crate) fn writes_rejected(group: &GroupKey, said: &str) -> Self {
-        let message =
-            format!("nothing can be recorded of group {group}, heartbeats and changes are refused: {said}");
-        CoordinatorError::new(ErrorCode::RedisUnavailable, message)
-    }
-
-    /// Turn after turn somebody else had the mutex.
-    pub(crate) fn mutex_stuck(group: &GroupKey) -> Self {
-        let message = format!(
-            "somebody else keeps the mutex of group {group}, heartbeats and changes are refused: if that lasts, rsc doctor names the key \
-             and what to do"
-        );
-        CoordinatorError::new(ErrorCode::MutexUnavailable, message)
-    }
-
-    pub(crate) fn lost_writes(group: &GroupKey) -> Self {
-        let message = format!(
-            "redis has lost writes of group {group}, a correction round begins: try again after a member lease"
-        );
-        CoordinatorError::new(ErrorCode::MetadataSyncInProgress, message)
-    }
-
-    /// What the store said stays in the log: it may name addresses. That a key holds something else is said: trying again
-    /// does not help.
-    pub(crate) fn store(error: &StoreError) -> Self {
-        let message = match error {
-            StoreError::Unavailable(_) => "redis did not answer in time: try again",
-            StoreError::WrongType(what) => what.as_str(),
-            StoreError::Rejected(_) => {
-                "redis refused the command: GET /coord/v1/monitoring/health says why, and so does the coordinator's log"
-            }
-            StoreError::Misconfigured(_) => {
-                "redis cannot be used as configured: see the coordinator's log, and rsc doctor"
-            }
-            StoreError::Unexpected(_) => {
-                "redis answered something unexpected: try again, and see the coordinator's log"
-            }
-        };
-        CoordinatorError::new(ErrorCode::RedisUnavailable, message)
-    }
-
-    /// As [`Refusal::store`], and tells the log what the store said: an outage is the same news each time, the
-    /// rest needs somebody.
-    pub(crate) fn store_logged(error: &StoreError, operation: &'static str, name: &str) -> Self {
-        match error {
-            StoreError::Unavailable(_) => tracing::debug!(operation, name, %error, "redis did not answer"),
-            StoreError::Rejected(_)
-            | StoreError::WrongType(_)
-            | StoreError::Misconfigured(_)
-            | StoreError::Unexpected(_) => {
-                tracing::warn!(operation, name, %error, "redis did not do what was asked");
-            }
-        }
-        CoordinatorError::store(error)
-    }
-
-    /// This instance is shutting down (protocol 9).
-    #[must_use]
-    pub fn terminating() -> Self {
-        CoordinatorError::new(
-            ErrorCode::CoordinatorTerminating,
-            "this coordinator is shutting down: ask another instance",
-        )
-    }
-
-    pub(crate) fn overloaded(group: &GroupKey, capacity: usize) -> Self {
-        let message = format!("{capacity} commands are already waiting for group {group}: try again later");
-        CoordinatorError::new(ErrorCode::CoordinatorOverloaded, message)
+    pub(crate) fn invalid_mutex(group: &GroupKey, key_type: &str) -> Self {
+        let message = format!("cannot lock group {group}: its mutex key holds a {key_type}");
+        Self::new(ErrorCode::RedisUnavailable, message)
+            .with_hint("run `rsc doctor` to find the key, then remove it")
     }
 
     pub(crate) fn busy(group: &GroupKey) -> Self {
-        let message = format!("another coordinator is working on group {group}: try again");
-        CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+        let message = format!("group {group} is locked by another coordinator");
+        Self::new(ErrorCode::MutexUnavailable, message).with_retry_hint()
+    }
+
+    pub(crate) fn overloaded(group: &GroupKey, capacity: usize) -> Self {
+        let message = format!("{capacity} requests are already queued for group {group}");
+        Self::new(ErrorCode::CoordinatorOverloaded, message).with_hint("try again later")
     }
 
     pub(crate) fn internal() -> Self {
-        CoordinatorError::new(ErrorCode::InternalError, "the coordinator failed on this request; see its log")
+        Self::new(ErrorCode::InternalError, "internal error").with_hint("see the coordinator's log")
+    }
+
+    pub(crate) fn store_timeout() -> Self {
+        Self::new(ErrorCode::RedisUnavailable, "Redis did not reply in time").with_retry_hint()
+    }
+
+    /// Wraps a store error, leaving details that may contain addresses out of the message.
+    pub(crate) fn store(error: &StoreError) -> Self {
+        let new = |message: &str| Self::new(ErrorCode::RedisUnavailable, message);
+        match error {
+            StoreError::Unavailable(_) => Self::store_timeout(),
+            StoreError::WrongType(wrong_type) => new(&wrong_type.to_string()),
+            StoreError::Rejected(_) => {
+                new("Redis rejected the command").with_hint("see the coordinator's health report or log")
+            }
+            StoreError::Misconfigured(_) => new("Redis cannot be used as configured")
+                .with_hint("see the coordinator's log, or run `rsc doctor`"),
+            StoreError::Unexpected(_) => {
+                new("unexpected reply from Redis").with_hint("see the coordinator's log")
+            }
+        }
+        .with_source(error.clone())
+    }
+
+    /// Logs and wraps a store error. `name` is the affected group or stream, if any.
+    pub(crate) fn store_logged(error: &StoreError, operation: &'static str, name: &str) -> Self {
+        match error {
+            // An outage would repeat this for every request.
+            StoreError::Unavailable(_) => tracing::debug!(operation, name, %error, "Redis is unavailable"),
+            _ => tracing::warn!(operation, name, %error, "Redis request failed"),
+        }
+        Self::store(error)
+    }
+
+    pub(crate) fn log_admin_failure(&self, operation: &str, name: impl fmt::Display, requested_by: &str) {
+        let (code, error) = (self.code.as_str(), self);
+        match self.in_doubt {
+            None => tracing::info!(operation, %name, requested_by, code, %error, "admin operation failed"),
+            Some(_) => {
+                tracing::warn!(operation, %name, requested_by, code, %error, "admin operation in doubt")
+            }
+        }
     }
 }
 
-/// Why nothing came of a turn. Nothing was written, or nobody knows; never a success.
+impl From<CommandError> for CoordinatorError {
+    fn from(error: CommandError) -> Self {
+        Self {
+            hint: error.hint().map(|hint| Hint::Text(hint.to_owned())),
+            ..Self::new(error.code(), error.to_string())
+        }
+        .with_source(error)
+    }
+}
+
+/// An admin operation that returned an error but may have taken effect, or may still complete.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InDoubt {
+    /// Creating this group.
+    #[error("group {0} may have been created, or may still be; check whether it exists")]
+    GroupCreation(GroupKey),
+    /// Creating several groups on the stream with this prefix.
+    #[error("stream {0} may have been created, or may still be; check which of its groups exist")]
+    StreamCreation(String),
+    /// Deleting this group.
+    #[error("group {0} may have been deleted; check whether it exists")]
+    Deletion(GroupKey),
+    /// Evicting the member with this ID.
+    #[error("member {0} may have been evicted; check whether it is listed as FENCED")]
+    Eviction(String),
+    /// Starting a migration of the stream with this prefix.
+    #[error("a migration of stream {0} may have started; check the stream's migrations")]
+    MigrationStart(String),
+    /// Advancing the migration with this ID, which has definitely started.
+    #[error("migration {0} has started and continues in the background; check its status")]
+    MigrationProgress(String),
+    /// Committing one step of the migration with this ID.
+    #[error("a step of migration {0} may have been committed; check its status")]
+    MigrationStep(String),
+    /// Rolling back the migration with this ID.
+    #[error("the rollback of migration {0} may have started; check its status")]
+    Rollback(String),
+}
+
+impl InDoubt {
+    /// Describes the creation of `groups`, which share a stream. Returns `None` if there are none.
+    pub(crate) fn creation(groups: &[GroupKey]) -> Option<Self> {
+        match groups {
+            [] => None,
+            [group] => Some(Self::GroupCreation(group.clone())),
+            [first, ..] => Some(Self::StreamCreation(first.stream_prefix().to_owned())),
+        }
+    }
+}
+
+/// The reason why a metadata key cannot be loaded.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum Corruption {
+    #[error("the key holds a {0}, not a hash")]
+    WrongType(String),
+    #[error(transparent)]
+    Decode(Arc<LoadError>),
+}
+
+impl From<LoadError> for Corruption {
+    fn from(error: LoadError) -> Self {
+        Self::Decode(Arc::new(error))
+    }
+}
+
+/// The reason why a group does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Absence {
+    #[error("no such group exists")]
+    Unknown,
+    #[error("the group was deleted")]
+    Deleted,
+    #[error("no such group exists: its key belongs to another group")]
+    KeyCollision,
+}
+
+/// A failed transaction, or a failed attempt at one.
 #[derive(Clone, Debug)]
 pub(crate) enum TxnError {
-    /// The mutex stayed with somebody else for as long as a turn waits.
-    Busy,
-    /// The state moved again and again between *enter* and *commit*.
+    /// Another instance held the group mutex until the acquire timeout.
+    LockTimeout,
+    /// The metadata changed, or the mutex expired, between load and commit.
     Conflict,
-    /// The store did not answer, refused, or its answer to a write was lost and could not be looked up.
+    /// The store failed and nothing was written.
     Store(StoreError),
-    /// As `Store`, and a write of this turn may have been carried out: its answer was lost and could not be looked up.
-    Lost(StoreError),
-    /// The key is gone and nobody deleted the group.
+    /// A write got no reply and may have been applied.
+    OutcomeUnknown(StoreError),
+    /// The metadata key is missing although the group was not deleted.
     Missing,
-    /// The record is there and unreadable.
-    Corrupt(String),
-    /// The group was never created, or was deleted, or the record is that of the pair with the same key.
-    NoGroup(&'static str),
-    /// The command itself made the state machine panic.
-    Panicked,
+    Corrupt(Corruption),
+    Absent(Absence),
+    EnginePanicked,
 }
 
 impl TxnError {
-    /// The same in a turn in which the answer to a write was lost before: what became of that is not known any better.
-    pub(crate) fn after(self, lost: Option<&StoreError>) -> Self {
-        match (self, lost) {
-            (TxnError::Store(error), Some(_)) => TxnError::Lost(error),
-            (TxnError::Busy | TxnError::Conflict, Some(lost)) => TxnError::Lost(lost.clone()),
-            (failure, _) => failure,
-        }
-    }
-
-    /// How a command that met this failure is answered: a heartbeat that only lost a race gets `RETRY`
-    /// (protocol 8), one to no group `UNKNOWN_MEMBER_ID` (protocol 3).
-    pub(crate) fn answer(&self, request: &Request, group: &GroupKey, timing: &rsc_core::Settings) -> Reply {
-        let error = self.error(group);
-        let Request::Command(Command::Heartbeat { request, .. }) = request else {
-            let in_doubt = if matches!(self, TxnError::Lost(_)) { timeout::of(request, group) } else { None };
-            return Err(error.in_doubt(in_doubt.as_deref()));
-        };
-        let without_group = |status, reason: &str| {
-            Ok(Response::Heartbeat(Box::new(rsc_core::response_without_group(
-                request, status, reason, timing,
-            ))))
-        };
+    pub(crate) fn to_api_error(&self, group: &GroupKey) -> CoordinatorError {
         match self {
-            TxnError::Busy | TxnError::Conflict => without_group(Status::Retry, &error.message),
-            TxnError::NoGroup(reason) => without_group(Status::UnknownMemberId, reason),
-            TxnError::Store(_)
-            | TxnError::Lost(_)
-            | TxnError::Missing
-            | TxnError::Corrupt(_)
-            | TxnError::Panicked => Err(error),
-        }
-    }
-
-    /// The refusal that everything but a heartbeat gets.
-    pub(crate) fn error(&self, group: &GroupKey) -> CoordinatorError {
-        match self {
-            TxnError::Busy => CoordinatorError::busy(group),
-            TxnError::Conflict => {
-                let message = format!("group {group} changed again and again meanwhile: try again");
-                CoordinatorError::new(ErrorCode::StateVersionConflict, message)
+            Self::LockTimeout => CoordinatorError::busy(group),
+            Self::Conflict => {
+                let message = format!("too many concurrent changes to group {group}");
+                CoordinatorError::new(ErrorCode::StateVersionConflict, message).with_retry_hint()
             }
-            TxnError::Store(error) | TxnError::Lost(error) => CoordinatorError::store(error),
-            TxnError::Missing => CoordinatorError::missing(group),
-            TxnError::Corrupt(what) => CoordinatorError::corrupt(group, what),
-            TxnError::NoGroup(_) => CoordinatorError::not_found(group),
-            TxnError::Panicked => CoordinatorError::internal(),
+            Self::Store(error) | Self::OutcomeUnknown(error) => CoordinatorError::store(error),
+            Self::Missing => CoordinatorError::missing(group),
+            Self::Corrupt(cause) => CoordinatorError::corrupt(group, cause.clone()),
+            Self::Absent(_) => CoordinatorError::not_found(group),
+            Self::EnginePanicked => CoordinatorError::internal(),
         }
     }
 
-    /// What `/actor` shows about a group that this failure keeps from working; `None` for what only
-    /// concerns one turn.
-    pub(crate) fn health(&self, group: &GroupKey) -> Option<CoordinatorError> {
+    /// Returns the error to show in the actor's status, or `None` if only one batch is affected.
+    pub(crate) fn to_health_error(&self, group: &GroupKey) -> Option<CoordinatorError> {
         match self {
-            TxnError::Missing | TxnError::Corrupt(_) | TxnError::Store(_) | TxnError::Lost(_) => {
-                Some(self.error(group))
+            Self::Missing | Self::Corrupt(_) | Self::Store(_) | Self::OutcomeUnknown(_) => {
+                Some(self.to_api_error(group))
             }
-            TxnError::Busy => Some(CoordinatorError::mutex_stuck(group)),
-            TxnError::Conflict | TxnError::NoGroup(_) | TxnError::Panicked => None,
+            Self::LockTimeout => {
+                let message = format!("timed out acquiring the mutex of group {group}");
+                let hint = "if this persists, run `rsc doctor` to check for a stale mutex";
+                Some(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_hint(hint))
+            }
+            Self::Conflict | Self::Absent(_) | Self::EnginePanicked => None,
         }
     }
 
-    /// The label of the metric that counts turns by how they ended.
+    /// Returns the `outcome` label of the transaction metric.
     pub(crate) fn label(&self) -> &'static str {
         match self {
-            TxnError::Busy => "busy",
-            TxnError::Conflict => "conflict",
-            TxnError::Store(_) | TxnError::Lost(_) => "unavailable",
-            TxnError::Missing => "missing",
-            TxnError::Corrupt(_) => "corrupt",
-            TxnError::NoGroup(_) => "gone",
-            TxnError::Panicked => "panicked",
+            Self::LockTimeout => "busy",
+            Self::Conflict => "conflict",
+            Self::Store(_) | Self::OutcomeUnknown(_) => "unavailable",
+            Self::Missing => "missing",
+            Self::Corrupt(_) => "corrupt",
+            Self::Absent(_) => "gone",
+            Self::EnginePanicked => "panicked",
         }
     }
 }
 
-impl From<rsc_core::CommandError> for CoordinatorError {
-    fn from(error: rsc_core::CommandError) -> Self {
-        let message = error.hint().map_or_else(|| error.to_string(), |hint| format!("{error}; {hint}"));
-        CoordinatorError::new(error.code(), message)
-    }
+/// Returns whether a failed store request may still have been executed.
+pub(crate) fn may_have_executed(error: &StoreError) -> bool {
+    matches!(error, StoreError::Unavailable(_) | StoreError::Unexpected(_))
 }

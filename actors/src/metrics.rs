@@ -6,9 +6,9 @@ use std::time::Duration;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use rsc_core::{DecisionStats, Violation};
 use rsc_protocol::Status;
+use rsc_store::WriteOutcome;
 
-use crate::group::grace::GraceCause;
-use crate::handle::inbox::{Reply, Response};
+use crate::error::Result;
 
 /// Cached handles for per-request metrics. The recorder must be installed before first use.
 struct HotPathMetrics {
@@ -28,10 +28,6 @@ static HOT: LazyLock<HotPathMetrics> = LazyLock::new(|| HotPathMetrics {
     batch_commands: histogram!("rsc_turn_batch_commands"),
     txn_seconds: histogram!("rsc_turn_seconds"),
 });
-
-fn count(n: usize) -> u64 {
-    u64::try_from(n).unwrap_or(u64::MAX)
-}
 
 #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; a queue is far below 2^52")]
 fn float(n: usize) -> f64 {
@@ -54,14 +50,10 @@ pub(crate) fn long_polls_ended(heartbeats: usize) {
     gauge!("rsc_heartbeats_waiting").decrement(float(heartbeats));
 }
 
-pub(crate) fn replied(reply: &Reply) {
-    match reply {
-        Ok(Response::Heartbeat(response)) if response.status == Status::Ok => HOT.heartbeats_ok.increment(1),
-        Ok(Response::Heartbeat(response)) => {
-            counter!("rsc_heartbeat_total", "status" => response.status.as_str()).increment(1);
-        }
-        Ok(_) => {}
-        Err(error) => rejected(error.code.as_str()),
+pub(crate) fn heartbeat(status: Status) {
+    match status {
+        Status::Ok => HOT.heartbeats_ok.increment(1),
+        _ => counter!("rsc_heartbeat_total", "status" => status.as_str()).increment(1),
     }
 }
 
@@ -88,11 +80,14 @@ pub(crate) fn unreplicated_groups(groups: usize) {
 }
 
 /// Counts a commit attempt by outcome.
-pub(crate) fn committed(outcome: &'static str) {
-    match outcome {
-        "applied" => HOT.commits_applied.increment(1),
-        _ => counter!("rsc_turn_commit_total", "outcome" => outcome).increment(1),
-    }
+pub(crate) fn committed(outcome: &WriteOutcome) {
+    let outcome = match outcome {
+        WriteOutcome::Applied(_) => return HOT.commits_applied.increment(1),
+        WriteOutcome::Conflict(_) => "conflict",
+        WriteOutcome::Unknown(_) => "unknown",
+        WriteOutcome::NotApplied(_) => "not_applied",
+    };
+    counter!("rsc_turn_commit_total", "outcome" => outcome).increment(1);
 }
 
 /// Counts the effects of a committed decision.
@@ -130,11 +125,12 @@ pub(crate) fn redis_time_behind() {
     counter!("rsc_redis_time_behind_total").increment(1);
 }
 
-pub(crate) fn grace_period_started(cause: GraceCause) {
-    counter!("rsc_out_of_service_total", "cause" => cause.label()).increment(1);
-    if cause == GraceCause::VersionRegressed {
-        counter!("rsc_metadata_version_regression_total").increment(1);
-    }
+pub(crate) fn grace_period_started(cause: &'static str) {
+    counter!("rsc_out_of_service_total", "cause" => cause).increment(1);
+}
+
+pub(crate) fn version_regressed() {
+    counter!("rsc_metadata_version_regression_total").increment(1);
 }
 
 /// Counts a metadata key found with a TTL.
@@ -167,9 +163,13 @@ pub(crate) fn terminating() {
     gauge!("rsc_terminating").set(1.0);
 }
 
-/// Returns the `outcome` label of a failed admin operation.
-pub(crate) fn error_outcome(error: &crate::error::CoordinatorError) -> &'static str {
-    if error.in_doubt.is_some() { "in_doubt" } else { "refused" }
+pub(crate) fn admin_operation<T>(operation: &'static str, result: &Result<T>) {
+    let outcome = match result {
+        Ok(_) => "done",
+        Err(error) if error.in_doubt().is_some() => "in_doubt",
+        Err(_) => "refused",
+    };
+    lifecycle(operation, outcome);
 }
 
 /// Counts an admin operation by outcome.
@@ -177,9 +177,9 @@ pub(crate) fn lifecycle(operation: &'static str, outcome: &'static str) {
     counter!("rsc_lifecycle_total", "operation" => operation, "outcome" => outcome).increment(1);
 }
 
-pub(crate) fn provisioned(groups: usize, succeeded: bool) {
+pub(crate) fn provisioned(succeeded: bool) {
     let outcome = if succeeded { "done" } else { "failed" };
-    counter!("rsc_provision_total", "outcome" => outcome).increment(count(groups));
+    counter!("rsc_provision_total", "outcome" => outcome).increment(1);
 }
 
 pub(crate) fn index_refreshed(succeeded: bool) {

@@ -1,58 +1,51 @@
-//! What every part of one coordinator holds in common.
+//! Process-wide dependencies.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
 
+use actix::Recipient;
 use rsc_store::GroupStore;
+use tokio::sync::mpsc;
 
 use crate::config::CoordinatorSettings;
 use crate::handle::registry::Registry;
-use crate::health::access::AccessChecker;
-use crate::health::orphaned_leases::OrphanedLeases;
-use crate::health::replication::ReplicationTracker;
-use crate::health::write_errors::WriteErrorTracker;
-use crate::query::streams::StreamReader;
-use crate::resharding::Resharder;
-use crate::runtime::arbiters::ArbiterPool;
-use crate::runtime::shutdown::Shutdown;
-use crate::runtime::watchdog::Watchdog;
-use crate::supervisor::actor::SupervisorLink;
+use crate::health::Health;
+use crate::message::{ActorEnded, WatchStream};
+use crate::runtime::Runtime;
 
-/// One coordinator's insides.
+/// The infrastructure that actors, queries and admin operations run on.
+///
+/// None of the fields depends on this struct. Group actors reach the layers above them only by
+/// message, through `supervisor` and `resharder`.
 pub(crate) struct Services {
     pub(crate) settings: CoordinatorSettings,
     pub(crate) store: Arc<dyn GroupStore>,
-    pub(crate) shutdown: Arc<Shutdown>,
-    pub(crate) registry: Registry,
-    pub(crate) arbiters: ArbiterPool,
-    pub(crate) watchdog: Arc<Watchdog>,
-    pub(crate) supervisor: SupervisorLink,
-    pub(crate) resharding: Resharder,
-    pub(crate) stream_reads: StreamReader,
-    pub(crate) replication: ReplicationTracker,
-    pub(crate) write_errors: WriteErrorTracker,
-    pub(crate) orphaned_leases: OrphanedLeases,
-    pub(crate) access: AccessChecker,
-    pub(crate) started: Instant,
-    /// Lets tests make a decision or an actor panic.
+    pub(crate) runtime: Runtime,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) health: Health,
+    /// Set by the supervisor when it is started.
+    pub(crate) supervisor: OnceLock<Recipient<ActorEnded>>,
+    pub(crate) resharder: mpsc::UnboundedSender<WatchStream>,
     #[cfg(test)]
     pub(crate) hooks: crate::tests::Hooks,
 }
 
 impl Services {
-    /// How long this instance has used its present routing cache lease (protocol 7): it comes from the
-    /// configuration, so since the start.
-    pub(crate) fn routing_ttl_age_ms(&self) -> u64 {
-        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    /// The member lease.
-    pub(crate) fn lease(&self) -> Duration {
-        self.settings.lease()
-    }
-
-    /// A fresh random `metadataToken`.
-    pub(crate) fn new_metadata_token() -> String {
-        uuid::Uuid::new_v4().simple().to_string()
+    pub(crate) fn start(
+        settings: CoordinatorSettings,
+        store: Arc<dyn GroupStore>,
+        resharder: mpsc::UnboundedSender<WatchStream>,
+    ) -> Arc<Self> {
+        let registry = Arc::<Registry>::default();
+        Arc::new(Self {
+            runtime: Runtime::start(&settings),
+            health: Health::new(&settings, Arc::clone(&store), Arc::clone(&registry)),
+            settings,
+            store,
+            registry,
+            supervisor: OnceLock::new(),
+            resharder,
+            #[cfg(test)]
+            hooks: crate::tests::Hooks::default(),
+        })
     }
 }

@@ -100,8 +100,8 @@ impl From<AuthError> for ApiError {
 
 impl From<CoordinatorError> for ApiError {
     fn from(error: CoordinatorError) -> Self {
-        let message = error.text();
-        ApiError { in_doubt_hint: error.in_doubt, ..ApiError::new(error.code, message) }
+        let in_doubt_hint = error.in_doubt().map(ToString::to_string);
+ApiError { in_doubt_hint, ..ApiError::new(error.code, error.to_string()) }
     }
 }
 

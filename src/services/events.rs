@@ -117,7 +117,7 @@ impl EventHub {
             let mut poller = None;
             while self.subscribers.load(Ordering::Relaxed) > 0 {
                 let delay = self.poll(&coordinator, &mut poller).await.unwrap_or_else(|error| {
-                    tracing::debug!(reason = error.message, "failed to poll group events");
+                    tracing::debug!(%error, "failed to poll group events");
                     ERROR_BACKOFF
                 });
                 tokio::time::sleep(delay).await;

@@ -52,7 +52,7 @@ impl GroupMetrics {
     /// `rsc_group_metrics_complete` tells.
     pub(crate) async fn text(&self, coordinator: &Coordinator) -> Arc<str> {
         let read = async {
-            let overviews = coordinator.overviews().await.map_err(|error| error.message)?;
+            let overviews = coordinator.overviews().await.map_err(|error| error.to_string())?;
             let text = render(&overviews, self.per_member).map_err(|error| error.to_string())?;
             Ok::<_, String>(Arc::from(text))
         };

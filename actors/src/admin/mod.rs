@@ -2,3 +2,5 @@
 
 pub(crate) mod create;
 pub(crate) mod reserve;
+pub(crate) mod task;
+pub(crate) mod validate;

@@ -3,22 +3,24 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rsc_core::{Command, Group, LoadError, Loaded, LongPolls, StoreVersion, Tombstone, lifecycle};
+use rsc_core::{Command, Group, LoadError, Loaded, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{MutexToken, MutexTokens, ReadResult, StoreError, WriteOutcome};
-use tokio::sync::oneshot;
+use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
 
-use crate::error::CoordinatorError;
-use crate::group::grace::ExpiryGrace;
+use crate::config::MAX_UNKNOWN_OUTCOME_RETRIES;
+use crate::error::{CoordinatorError, Corruption, InDoubt, Result};
+use crate::group::engine::{self, log_transitions};
 use crate::group::state::ActorState;
-use crate::group::txn::MAX_UNKNOWN_OUTCOME_RETRIES;
-use crate::group::txn::decide::{Decided, context, decide_on, log_transitions};
-use crate::group::txn::lock::Backoff;
-use crate::handle::inbox::{CloseReason, PushError, Request, Response};
+use crate::handle::inbox::{CloseReason, PushError};
+use crate::message::Request;
 use crate::metrics;
-use crate::runtime::timeout;
+use crate::runtime::backoff::Backoff;
+use crate::runtime::time::millis;
+use crate::runtime::timeout::report_progress;
 use crate::services::Services;
+use crate::storage::index;
 use crate::storage::unlock::{HeldMutex, release};
+use crate::supervisor::spawn::ensure_actor;
 
 /// A newly written group whose mutex is still held, so members cannot join before its streams
 /// exist.
@@ -46,7 +48,7 @@ pub(crate) async fn reserve(
     services: &Arc<Services>,
     group: &GroupKey,
     shard_count: u32,
-) -> Result<Reservation, CoordinatorError> {
+) -> Result<Reservation> {
     let mut unconfirmed = UnconfirmedAttempts::default();
     let result = try_reserve(services, group, shard_count, &mut unconfirmed).await;
     if result.is_err() && !unconfirmed.tokens.is_empty() {
@@ -61,18 +63,17 @@ pub(crate) async fn reserve(
             tracing::debug!(%group, %error, "failed to index group; the supervisor will retry");
         }
         defer_to_actor(services, group);
-        let in_doubt = timeout::creation(group.stream_prefix(), std::slice::from_ref(group));
-        return result.map_err(|error| error.in_doubt(Some(&in_doubt)));
+        return result.map_err(|error| error.with_in_doubt(InDoubt::GroupCreation(group.clone())));
     }
     if result.is_ok() {
-        timeout::report_progress();
+        report_progress();
     }
     result
 }
 
 /// Asks the group actor to complete a creation that this task cannot finish.
 fn defer_to_actor(services: &Arc<Services>, group: &GroupKey) {
-    services.registry.ensure(services, group).inbox.request_tick();
+    ensure_actor(services, group).inbox.request_tick();
 }
 
 async fn try_reserve(
@@ -80,9 +81,9 @@ async fn try_reserve(
     group: &GroupKey,
     shard_count: u32,
     unconfirmed: &mut UnconfirmedAttempts,
-) -> Result<Reservation, CoordinatorError> {
+) -> Result<Reservation> {
     let deadline = Instant::now() + services.settings.mutex_acquire_timeout;
-    let metadata_token = Services::new_metadata_token();
+    let metadata_token = engine::new_metadata_token();
     let mut backoff = Backoff::new();
     let mut unknown_outcomes = 0;
     let mut tombstone_read = None;
@@ -109,10 +110,9 @@ async fn try_reserve(
         let timing = &services.settings.timing;
         // A group lost with all Redis data has no tombstone, but its members may still be reading.
         let lost_group =
-            services.orphaned_leases.remaining(group).filter(|_| tombstone.is_none()).map(|remaining| {
-                let remaining = i64::try_from(remaining.as_millis()).unwrap_or(i64::MAX);
-                Tombstone { reading_until: now.plus(remaining), ..Tombstone::default() }
-            });
+            services.health.orphaned_leases.remaining(group).filter(|_| tombstone.is_none()).map(
+                |remaining| Tombstone { reading_until: now.plus(millis(remaining)), ..Tombstone::default() },
+            );
         let former = tombstone.as_ref().or(lost_group.as_ref());
         let creation = lifecycle::create(group, shard_count, now, &metadata_token, former, timing);
         match services.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
@@ -174,21 +174,19 @@ enum KeyState {
     },
 }
 
-async fn inspect_key(
-    services: &Services,
-    group: &GroupKey,
-    own_token: &str,
-) -> Result<KeyState, CoordinatorError> {
+async fn inspect_key(services: &Services, group: &GroupKey, own_token: &str) -> Result<KeyState> {
     match services.store.read(group).await.map_err(|error| store_error(group, &error))? {
         ReadResult::Missing { now, tombstone } => {
             let was_deleted = tombstone.as_ref().is_some_and(|tombstone| tombstone.belongs_to(group));
-            if !was_deleted && should_exist(services, group).await? {
+            if !was_deleted
+                && index::should_exist(services, group).await.map_err(|error| store_error(group, &error))?
+            {
                 return Err(CoordinatorError::missing(group));
             }
             Ok(KeyState::Free { now, tombstone })
         }
         ReadResult::WrongType { found, .. } => {
-            Err(CoordinatorError::corrupt(group, &format!("the key holds a {found}, not a hash")))
+            Err(CoordinatorError::corrupt(group, Corruption::WrongType(found)))
         }
         ReadResult::Metadata { now, fields, .. } => {
             match rsc_core::load(group, &fields, &services.settings.timing) {
@@ -197,48 +195,26 @@ async fn inspect_key(
                 {
                     Ok(KeyState::Ours { now, loaded: Box::new(loaded) })
                 }
-                Ok(_) => Err(CoordinatorError::new(
-                    ErrorCode::GroupAlreadyExists,
-                    format!("group {group} already exists"),
-                )),
+                Ok(_) => Err(CoordinatorError::already_exists(group)),
                 Err(LoadError::Collision { stream_prefix, consumer_group }) => {
                     let message = format!(
-                        "group {group} would have the same Redis key as group {consumer_group} of stream {stream_prefix}; choose another name"
+                        "group {group} would have the same Redis key as group {consumer_group} of stream {stream_prefix}"
                     );
-                    Err(CoordinatorError::new(ErrorCode::GroupKeyCollision, message))
+                    Err(CoordinatorError::new(ErrorCode::GroupKeyCollision, message)
+                        .with_hint("choose another name"))
                 }
-                Err(error) => Err(CoordinatorError::corrupt(group, &error.to_string())),
+                Err(error) => Err(CoordinatorError::corrupt(group, error.into())),
             }
         }
     }
 }
 
-/// Returns whether the group's metadata key should exist (protocol: "Group lifecycle").
-async fn should_exist(services: &Services, group: &GroupKey) -> Result<bool, CoordinatorError> {
-    if services.registry.is_known_to_exist(group) {
-        return Ok(true);
-    }
-    services.store.index_contains(group).await.map_err(|error| store_error(group, &error))
-}
-
-async fn load_stored(services: &Services, group: &GroupKey) -> Result<Option<Loaded>, CoordinatorError> {
-    match services.store.read(group).await.map_err(|error| store_error(group, &error))? {
-        ReadResult::Metadata { fields, .. } => {
-            Ok(rsc_core::load(group, &fields, &services.settings.timing).ok())
-        }
-        ReadResult::Missing { .. } | ReadResult::WrongType { .. } => Ok(None),
-    }
-}
-
-async fn add_to_index(
-    services: &Arc<Services>,
-    reservation: Reservation,
-) -> Result<Reservation, CoordinatorError> {
+async fn add_to_index(services: &Arc<Services>, reservation: Reservation) -> Result<Reservation> {
     match services.store.index_add(&reservation.group.key).await {
         Ok(()) => Ok(reservation),
         Err(error) => {
-            let refusal = store_error(&reservation.group.key, &error);
-            Err(roll_back(services, vec![reservation], refusal).await)
+            let error = store_error(&reservation.group.key, &error);
+            Err(roll_back(services, vec![reservation], error).await)
         }
     }
 }
@@ -252,10 +228,6 @@ pub(crate) async fn roll_back(
     reservations: Vec<Reservation>,
     cause: CoordinatorError,
 ) -> CoordinatorError {
-    let prefix = reservations
-        .first()
-        .map(|reservation| reservation.group.key.stream_prefix().to_owned())
-        .unwrap_or_default();
     let mut remaining = Vec::new();
     for reservation in reservations.into_iter().rev() {
         if !try_roll_back(services, &reservation).await {
@@ -265,9 +237,8 @@ pub(crate) async fn roll_back(
             remaining.push(key);
         }
     }
-    remaining.reverse();
-    let in_doubt = (!remaining.is_empty()).then(|| timeout::creation(&prefix, &remaining));
-    cause.in_doubt(in_doubt.as_deref())
+    let in_doubt = cause.in_doubt().cloned().or_else(|| InDoubt::creation(&remaining));
+    cause.with_in_doubt(in_doubt)
 }
 
 /// Returns `true` if the reservation was definitely removed.
@@ -302,9 +273,7 @@ async fn try_roll_back(services: &Arc<Services>, reservation: &Reservation) -> b
     };
     if is_deleted {
         metrics::lifecycle("create", "undone");
-        if let Err(error) = store.index_remove(group).await {
-            tracing::warn!(%group, %error, "failed to remove rolled-back group from index");
-        }
+        index::remove(services, group).await;
     }
     is_deleted
 }
@@ -312,43 +281,30 @@ async fn try_roll_back(services: &Arc<Services>, reservation: &Reservation) -> b
 /// Marks the group as provisioned, releases its mutex and starts its actor.
 ///
 /// On failure, the next actor that loads the group completes the creation.
-pub(crate) async fn activate(
-    services: &Arc<Services>,
-    reservation: Reservation,
-) -> Result<Group, CoordinatorError> {
+pub(crate) async fn activate(services: &Arc<Services>, reservation: Reservation) -> Result<Group> {
     let key = reservation.group.key.clone();
     let activated = try_activate(services, reservation).await;
-    timeout::report_progress();
-    let is_deleted = matches!(&activated, Err(error) if error.code == ErrorCode::GroupNotFound);
-    let in_doubt = timeout::creation(key.stream_prefix(), std::slice::from_ref(&key));
-    activated.map_err(|error| error.in_doubt((!is_deleted).then_some(in_doubt.as_str())))
+    report_progress();
+    activated.map_err(|error| match error.code {
+        ErrorCode::GroupNotFound => error,
+        _ => error.with_in_doubt(InDoubt::GroupCreation(key)),
+    })
 }
 
-async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Result<Group, CoordinatorError> {
+async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Result<Group> {
     let Reservation { group, token, version, now, .. } = reservation;
     let key = group.key.clone();
     let loaded = Loaded::from_snapshot(group, version);
     // The group has no members to expire or grant shards to, so a default state is enough.
-    let tokens = MutexTokens::new(&services.settings.instance_id);
-    let memory = ActorState::new(ExpiryGrace::new(services.lease(), Instant::now()), tokens);
-    let context = context(services, &memory, now);
-    let decision = decide_on(
-        services,
-        &loaded,
-        loaded.group.clone(),
-        &[Command::Provisioned],
-        &LongPolls::default(),
-        &context,
-        &mut Default::default(),
-    )
-    .map_err(|_| CoordinatorError::internal())?;
+    let state = ActorState::new(&services.settings);
+    let decision = engine::decide_uncached(services, &state, &loaded, Command::Provisioned, now)
+        .map_err(|_| CoordinatorError::internal())?;
     let Some(write) = decision.write.clone() else { return Err(CoordinatorError::internal()) };
     match services.store.commit(&key, &token, &loaded.store_version, &write).await {
         WriteOutcome::Applied(_) => {
-            services.registry.ensure(services, &key);
-            let (group, decided) = Decided::of(decision);
-            log_transitions(&key, &decided);
-            Ok(group)
+            ensure_actor(services, &key);
+            log_transitions(&decision);
+            Ok(decision.group)
         }
         // The mutex expired during provisioning.
         WriteOutcome::Conflict(conflict) => {
@@ -373,11 +329,9 @@ async fn unlock_group(services: &Arc<Services>, group: &GroupKey, token: MutexTo
     release(services, HeldMutex::Group(group.clone(), token)).await;
 }
 
-async fn activate_via_actor(services: &Arc<Services>, group: &GroupKey) -> Result<Group, CoordinatorError> {
-    let (reply, receiver) = oneshot::channel();
-    let handle = services.registry.ensure(services, group);
-    match handle.inbox.push(Request::Command(Command::Provisioned), reply) {
-        Ok(()) => {}
+async fn activate_via_actor(services: &Arc<Services>, group: &GroupKey) -> Result<Group> {
+    let receiver = match ensure_actor(services, group).inbox.push(Request::Command(Command::Provisioned)) {
+        Ok(receiver) => receiver,
         Err(PushError::Full) => {
             return Err(CoordinatorError::overloaded(group, services.settings.mailbox_capacity));
         }
@@ -386,14 +340,11 @@ async fn activate_via_actor(services: &Arc<Services>, group: &GroupKey) -> Resul
         Err(PushError::Closed(CloseReason::GroupAbsent, ..)) => {
             return Err(CoordinatorError::not_found(group));
         }
-    }
-    match receiver.await {
-        Ok(Ok(Response::Done)) => {}
-        Ok(Ok(_)) | Err(_) => return Err(CoordinatorError::internal()),
-        Ok(Err(error)) => return Err(error),
-    }
-    match load_stored(services, group).await? {
-        Some(loaded) => Ok(loaded.group),
-        None => Err(CoordinatorError::missing(group)),
-    }
+    };
+    receiver.await.map_err(|_| CoordinatorError::internal())??;
+    let loaded = match services.store.read(group).await.map_err(|error| store_error(group, &error))? {
+        ReadResult::Metadata { fields, .. } => rsc_core::load(group, &fields, &services.settings.timing).ok(),
+        ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
+    };
+    loaded.map(|loaded| loaded.group).ok_or_else(|| CoordinatorError::missing(group))
 }

@@ -1,469 +1,423 @@
-//! The actor of one group: it takes what waits, runs one turn at a time, and ticks when something is due.
+//! The group actor: runs one transaction at a time and schedules maintenance ticks.
 //!
-//! A turn is a future of the actor and owns the memory while it runs, so there is never a second one. The
-//! actor itself stays free meanwhile: no `ctx.wait`, no `AtomicResponse`, which would stop timers and
-//! messages until Redis answers.
+//! A transaction is a spawned future that owns the [`ActorState`], so two cannot overlap. Unlike
+//! `ctx.wait` or `AtomicResponse`, this keeps timers and messages running while Redis is slow.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix::{
-    Actor, ActorContext, ActorFutureExt, Addr, AsyncContext, Context, Handler, Message, SpawnHandle,
-    WrapFuture,
-};
-use rsc_core::{Command, ShardSet};
+use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, WrapFuture};
+use rsc_core::{Command, Loaded, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
-use rsc_store::MutexTokens;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::error::{CoordinatorError, TxnError};
-use crate::group::grace::ExpiryGrace;
-use crate::group::state::ActorState;
-use crate::group::txn;
-use crate::group::txn::{After, DELETED, Ended, MAX_BATCH_SIZE};
-use crate::handle::inbox::{CloseReason, Envelope, Inbox, Work};
-use crate::handle::status::StatusCell;
-use crate::runtime::shutdown::Running;
+use super::state::{ActorState, MutexState};
+use super::timer::Timer;
+use super::txn::{self, TxnOutcome, TxnReport, TxnStats};
+use crate::config::MAX_BATCH_SIZE;
+use crate::error::{Absence, CoordinatorError, TxnError};
+use crate::handle::inbox::{CloseReason, Wake, Work};
+use crate::handle::registry::GroupHandle;
+use crate::message::{ActorEnded, Envelope, WatchStream};
 use crate::services::Services;
-use crate::storage::provision;
-use crate::supervisor::actor::EndNotice;
+use crate::storage::provision::provision;
 
-/// Turns in a row that may find the mutex held by another before that says something about the group.
-const BUSY_TURNS_BORNE: u32 = 2;
-/// How often an instance looks at the record while heartbeats wait, another one writes it, and shards change hands.
-const LOOKS_PER_INTERVAL: u32 = 60;
-const LONGEST_LOOK_PAUSE: Duration = Duration::from_millis(50);
-/// So many times as long it waits between looks at a group that is stable.
-const PATIENCE_WITH_A_STABLE_GROUP: u32 = 5;
-/// One instant of Redis time comes out a little differently on our clock after each turn; that is worth no new timer.
-const SAME_DEADLINE: Duration = Duration::from_millis(5);
-/// The longest pause between two attempts at provisioning.
-const LONGEST_PROVISIONING_PAUSE: Duration = Duration::from_secs(30);
+/// The group is reported as unhealthy after more consecutive lock timeouts than this.
+const MAX_LOCK_TIMEOUTS: u32 = 2;
+const PEER_POLLS_PER_HEARTBEAT_INTERVAL: u32 = 60;
+const MAX_PEER_POLL_DELAY: Duration = Duration::from_millis(50);
+/// Multiplies the peer poll delay while no rebalance is in progress.
+const STABLE_PEER_POLL_FACTOR: u32 = 5;
+/// Absorbs jitter in converting Redis time to local time, so the tick timer is rarely replaced.
+const TICK_SLACK: Duration = Duration::from_millis(5);
+const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
 
-/// Something waits in the inbox, or the gate has closed.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub(crate) struct Wake;
-
-/// One group's actor.
 pub(crate) struct GroupActor {
     services: Arc<Services>,
     group: GroupKey,
-    worker: usize,
-    inbox: Arc<Inbox>,
-    status: Arc<StatusCell>,
-    /// `None` while a turn owns it. On the heap, because it goes to and fro.
-    memory: Option<Box<ActorState>>,
-    /// Commands that made the state machine panic together: each gets a turn of its own.
-    one_by_one: std::collections::VecDeque<Envelope>,
-    /// Turns in a row that could not take the mutex.
-    busy_turns: u32,
-    /// With when it is due.
-    timer: Option<(SpawnHandle, Instant)>,
-    /// It was set for a lease that may have been renewed since.
-    timer_may_be_early: bool,
-    /// Ends the waiting of heartbeats.
-    waits_timer: Option<SpawnHandle>,
-    /// Heartbeats have waited long enough, or another instance has recorded what they may wait for.
-    waits_due: bool,
-    /// A look at what other instances record is planned, or under way.
-    looks: bool,
-    /// Time alone has work to do.
-    tick_due: bool,
+    handle: GroupHandle,
+    phase: Phase,
+    /// Requests from a batch that made the engine panic. Each is retried in its own transaction.
+    isolated: VecDeque<Envelope>,
+    tick_timer: Timer,
+    tick_reason: TickReason,
     last_tick: Option<Instant>,
+    /// Due when a long poll times out, or when a peer's commit may have ended one.
+    long_poll_timer: Timer,
+    peer_poll: Option<SpawnHandle>,
     provisioning: Provisioning,
-    /// Whether a correction round was on when the stream's groups were last compared.
-    compared_in_round: Option<bool>,
-    _end_notice: EndNotice,
-    _running: Running,
+    stream_check: StreamCheck,
+    consecutive_lock_timeouts: u32,
+    _shutdown_guard: TaskTrackerToken,
 }
 
-/// How far this instance is with creating the streams of a group whose creation was cut short.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Idle(Box<ActorState>),
+    /// A running transaction owns the state.
+    InTxn,
+}
+
+/// The reason why the tick timer was last scheduled.
+#[derive(Clone, Copy)]
+enum TickReason {
+    /// A deadline in the metadata. The tick is postponed if lease renewals have moved it.
+    Deadline,
+    /// An explicit request or a recovery. The tick always runs.
+    Forced,
+}
+
+/// The progress of completing an interrupted group creation.
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Provisioning {
-    NotNeeded,
-    UnderWay,
-    /// Streams exist; the next turn records it.
-    Done,
-    /// Failed that many times in a row; a timer will try again.
-    Failed(u32),
+    Idle,
+    /// The streams are being created, with retries.
+    Running,
+    /// The streams exist, and the next transaction commits that.
+    ReadyToCommit,
+}
+
+/// The actor's last request to compare its group with the other groups of the stream.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StreamCheck {
+    NotRequested,
+    Requested { during_correction: bool },
 }
 
 impl GroupActor {
-    /// Starts an actor on one of the arbiters; callable from any thread.
-    pub(crate) fn start_on(
-        services: Arc<Services>,
-        group: GroupKey,
-        inbox: Arc<Inbox>,
-        status: Arc<StatusCell>,
-        worker: usize,
-        generation: u64,
-    ) -> Addr<Self> {
-        let arbiter = services.arbiters.arbiter(worker);
-        let running = services.shutdown.count();
-        GroupActor::start_in_arbiter(&arbiter, move |_| {
-            let watch = ExpiryGrace::new(services.lease(), Instant::now());
-            let mut stats = status.stats();
-            stats.expiry_resumes_at = Some(watch.expiry_resumes_at());
+    /// Starts an actor on the handle's arbiter and attaches it to the handle's inbox.
+    pub(crate) fn spawn(services: Arc<Services>, group: GroupKey, handle: GroupHandle) {
+        let arbiter = services.runtime.arbiters.arbiter(handle.worker);
+        let shutdown_guard = services.runtime.shutdown.guard();
+        let inbox = Arc::clone(&handle.inbox);
+        let address = Self::start_in_arbiter(&arbiter, move |_| {
+            let state = Box::new(ActorState::new(&services.settings));
+            let mut stats = handle.status.stats();
+            stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
             stats.started = Some(Instant::now());
             drop(stats);
-            GroupActor {
-                _end_notice: EndNotice::new(&services, group.clone(), generation),
-                memory: Some(Box::new(ActorState::new(
-                    watch,
-                    MutexTokens::new(&services.settings.instance_id),
-                ))),
-                one_by_one: std::collections::VecDeque::new(),
-                busy_turns: 0,
-                timer: None,
-                timer_may_be_early: false,
-                waits_timer: None,
-                waits_due: false,
-                looks: false,
-                tick_due: false,
-                last_tick: None,
-                provisioning: Provisioning::NotNeeded,
-                compared_in_round: None,
-                _running: running,
+            Self {
                 services,
                 group,
-                worker,
-                inbox,
-                status,
+                handle,
+                phase: Phase::Idle(state),
+                isolated: VecDeque::new(),
+                tick_timer: Timer::Off,
+                tick_reason: TickReason::Forced,
+                last_tick: None,
+                long_poll_timer: Timer::Off,
+                peer_poll: None,
+                provisioning: Provisioning::Idle,
+                stream_check: StreamCheck::NotRequested,
+                consecutive_lock_timeouts: 0,
+                _shutdown_guard: shutdown_guard,
             }
-        })
+        });
+        inbox.attach(address.recipient());
     }
 
-    /// Begins the next turn, if none runs and there is a reason. The order is the point: what is left from
-    /// before and the closed gate go ahead of new requests.
+    /// Starts the next transaction if the actor is idle and has work.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        if self.memory.is_none() {
-            return;
+        let Phase::Idle(mut state) = std::mem::replace(&mut self.phase, Phase::InTxn) else { return };
+        // Shutdown sets its flag and then requests a tick. Checking in the opposite order ensures
+        // that the actor never consumes that wake-up without seeing the flag.
+        let tick_requested = self.handle.inbox.take_tick_request();
+        if self.services.runtime.shutdown.is_terminating() {
+            return self.close(&mut state, CloseReason::Terminating, ctx);
         }
-        // First: who closes the gate nudges afterwards.
-        let is_nudged = self.inbox.take_tick_request();
-        if self.services.shutdown.is_terminating() {
-            return self.end(CloseReason::Terminating, ctx);
+        if tick_requested {
+            self.schedule_tick(Instant::now(), TickReason::Forced, ctx);
         }
-        if is_nudged {
-            self.timer_may_be_early = false;
-            self.arm_timer(Instant::now(), ctx);
+        match self.next_work(&mut state) {
+            Some(work) => self.start_txn(state, work, ctx),
+            None => self.phase = Phase::Idle(state),
         }
-        let is_alone = !self.one_by_one.is_empty() || self.provisioning == Provisioning::Done;
-        let Some(work) = self.next_work() else { return };
+    }
+
+    /// Picks the next work. Internal work comes first so that a busy inbox cannot starve it.
+    fn next_work(&mut self, state: &mut ActorState) -> Option<Work> {
+        if let Some(envelope) = self.isolated.pop_front() {
+            return Some(Work::Single(envelope));
+        }
+        if self.provisioning == Provisioning::ReadyToCommit {
+            return Some(Work::Single(Envelope::internal(Command::Provisioned)));
+        }
+        if let Some(warnings) = state.anomalies.take_due() {
+            return Some(Work::Batch(vec![Envelope::internal(Command::Warn(warnings))]));
+        }
+        let timer_due = self.tick_timer.is_due() || self.long_poll_timer.is_due();
+        self.handle.inbox.take(MAX_BATCH_SIZE).or_else(|| timer_due.then(|| Work::Batch(Vec::new())))
+    }
+
+    fn start_txn(&mut self, mut state: Box<ActorState>, work: Work, ctx: &mut Context<Self>) {
         #[cfg(test)]
         self.services.hooks.before_txn(&work);
-        let Some(mut memory) = self.memory.take() else { return };
-        let mut stats = self.status.stats();
+        let mut stats = self.handle.status.stats();
         stats.in_txn = true;
         if let Some((at, version)) = stats.last_polled.take() {
-            memory.watch.on_polled(at, &version);
+            state.grace.on_polled(at, &version);
         }
         drop(stats);
-        self.waits_due = false;
-        memory.waits.mark_due(Instant::now());
-        let (services, group) = (Arc::clone(&self.services), self.group.clone());
-        let inbox = (!is_alone).then(|| Arc::clone(&self.inbox));
-        let turn = txn::run(services, group, self.worker, memory, work, inbox);
-        ctx.spawn(turn.into_actor(self).map(|ended, actor, ctx| actor.turn_ended(ended, ctx)));
-    }
-
-    fn next_work(&mut self) -> Option<Work> {
-        if let Some(envelope) = self.one_by_one.pop_front() {
-            return Some(Work::Batch(vec![envelope]));
-        }
-        if self.provisioning == Provisioning::Done {
-            return Some(Work::internal(Command::Provisioned));
-        }
-        if let Some(due) = self.memory.as_mut().and_then(|memory| memory.suspicions.take_due()) {
-            return Some(Work::internal(Command::Warn(due)));
-        }
-        let work = self.inbox.take(MAX_BATCH_SIZE);
-        if work.is_none() && (self.tick_due || self.waits_due) {
-            return Some(Work::Batch(Vec::new()));
-        }
-        work
-    }
-
-    /// Completion of a turn: remember, answer, go on.
-    fn turn_ended(&mut self, ended: Ended, ctx: &mut Context<Self>) {
-        let Ended { mut memory, after, replies, tally, batch, took } = ended;
-        let now = Instant::now();
-        let was_tick = std::mem::take(&mut self.tick_due);
-        if was_tick {
-            self.last_tick = Some(now);
-        }
-        self.note(&memory, &after, tally, batch, took, was_tick);
-        let mut deadline = self.next_deadline(&mut memory, &after, now);
-        self.timer_may_be_early =
-            matches!(after, After::Continue) && !memory.may_hold_mutex && memory.lost_writes.is_none();
-        if memory.may_hold_mutex {
-            // Others wait for it, and only this actor can free it before its time is over.
-            let soon = now + self.services.settings.tick_interval;
-            deadline = Some(deadline.map_or(soon, |deadline| deadline.min(soon)));
-        }
-        let to_provision = memory.last_seen().filter(|seen| seen.group.provisioning_pending);
-        let to_provision = to_provision.map(|seen| seen.group.read_set().to_set());
-        self.provisioning = match self.provisioning {
-            Provisioning::UnderWay => Provisioning::UnderWay,
-            // Could not be recorded; not at once again.
-            Provisioning::Done if matches!(after, After::Failed(_)) => Provisioning::Failed(1),
-            other if to_provision.is_some() => other,
-            _ => Provisioning::NotNeeded,
+        self.long_poll_timer.take_due();
+        state.long_polls.mark_due(Instant::now());
+        let (services, group, handle) = (Arc::clone(&self.services), self.group.clone(), self.handle.clone());
+        let txn = async move {
+            let report = txn::run(&services, &group, &handle, &mut state, work).await;
+            (state, report)
         };
-        self.watch_stream(&memory);
-        self.set_waits_timer(memory.waits.next_deadline(), ctx);
-        self.memory = Some(memory);
-        self.look_at_others(ctx);
-        if matches!(after, After::Deleted) {
-            // Before the answer leaves: what is asked after it belongs to whatever is created then.
-            self.end(CloseReason::GroupAbsent, ctx);
+        ctx.spawn(
+            txn.into_actor(self).map(|(state, report), actor, ctx| actor.finish_txn(state, report, ctx)),
+        );
+    }
+
+    /// Sends the transaction's replies, then stops the actor or schedules further work.
+    fn finish_txn(&mut self, mut state: Box<ActorState>, report: TxnReport, ctx: &mut Context<Self>) {
+        let TxnReport { outcome, replies, stats } = report;
+        // Every transaction runs maintenance, so any of them satisfies a due tick.
+        let was_tick = self.tick_timer.take_due();
+        if was_tick {
+            self.last_tick = Some(Instant::now());
+        }
+        self.publish_health(&outcome);
+        self.publish_stats(&state, &stats, was_tick);
+        self.watch_stream(&state);
+        if matches!(outcome, TxnOutcome::Deleted) {
+            // Close before replying: the caller may recreate the group, which needs a new actor.
+            self.close(&mut state, CloseReason::GroupAbsent, ctx);
         }
         for (envelope, reply) in replies {
             envelope.respond(reply);
         }
-        match after {
-            After::Deleted => return,
-            // What has come meanwhile may be about a group created anew: it gets a look of its own.
-            After::Gone(reason) if self.one_by_one.is_empty() && self.inbox.close_if_empty() => {
-                tracing::info!(group = %self.group, reason, "let go of the group");
-                return self.end(CloseReason::GroupAbsent, ctx);
+        let error = match outcome {
+            TxnOutcome::Deleted => return,
+            // Queued requests may be for a recreated group, so they get another transaction.
+            TxnOutcome::Absent(reason) if self.isolated.is_empty() && self.handle.inbox.close_if_empty() => {
+                tracing::info!(group = %self.group, %reason, "stopping group actor");
+                return self.close(&mut state, CloseReason::GroupAbsent, ctx);
             }
-            After::OneByOne(requests) => self.one_by_one.extend(requests),
-            After::Gone(_) | After::Continue | After::Failed(_) => {}
-        }
-        if let Some(shards) = to_provision {
-            self.provision(shards, ctx);
-        }
-        self.set_timer(deadline, ctx);
+            TxnOutcome::RetryIndividually(requests) => {
+                self.isolated.extend(requests);
+                None
+            }
+            TxnOutcome::Absent(_) | TxnOutcome::Completed => None,
+            TxnOutcome::Failed(error) => Some(error),
+        };
+        self.resume_provisioning(&state, error.is_some(), ctx);
+        self.reset_timers(&mut state, error.as_ref(), ctx);
+        self.phase = Phase::Idle(state);
+        self.poll_peer(ctx);
         self.advance(ctx);
     }
 
-    fn note(
-        &mut self,
-        memory: &ActorState,
-        after: &After,
-        tally: txn::TxnStats,
-        batch: usize,
-        took: Duration,
-        was_tick: bool,
-    ) {
-        self.busy_turns = match after {
-            After::Failed(TxnError::Busy) => self.busy_turns.saturating_add(1),
-            _ => 0,
-        };
-        let mut news = None;
-        let mut stats = self.status.stats();
-        stats.in_txn = false;
-        stats.exists = memory.exists;
-        stats.version = memory.version().cloned();
-        let live = memory.known.as_ref().map(|known| known.group.live_members().next().is_some());
-        stats.redis_behind_ms = memory.redis_is_behind;
-        stats.has_members = live.unwrap_or(stats.has_members);
-        stats.metadata_version = memory.known.as_ref().map(|known| known.group.metadata_version);
-        stats.last_txn_duration = Some(took);
-        stats.last_batch_size = Some(batch);
-        stats.txns += 1;
-        stats.conflicts += tally.conflicts;
-        stats.unknown_outcomes += tally.unknowns;
-        stats.expiry_resumes_at = Some(memory.watch.expiry_resumes_at());
-        let redis_now = memory.redis_now();
-        stats.last_txn_at = redis_now.or(stats.last_txn_at);
-        if was_tick {
-            stats.last_tick_at = redis_now.or(stats.last_tick_at);
-        }
-        stats.last_commit_at = tally.committed_at.or(stats.last_commit_at);
-        match after {
-            After::Continue | After::Deleted | After::Gone(_) => stats.error = None,
-            After::Failed(TxnError::Busy) if self.busy_turns <= BUSY_TURNS_BORNE => {}
-            After::Failed(failure) => {
-                let health = failure.health(&self.group);
-                let known = stats.error.as_ref().map(|health| health.code);
-                let code = health.as_ref().map(|health| health.code).filter(|code| known != Some(*code));
-                news = code.map(|code| (code, failure));
-                stats.error = health.or(stats.error.take());
-                stats.error_at = Some(Instant::now());
-            }
-            After::OneByOne(_) => {}
-        }
-        drop(stats);
-        if let Some((code, failure)) = news {
-            // Told once; what the store said is for the log alone.
-            tracing::warn!(group = %self.group, code = code.as_str(), cause = ?failure, "the group cannot work");
-        }
-    }
-
-    /// When time alone will have work to do: the earliest deadline of the record, or another attempt after a
-    /// turn that failed while there was something to do. `None`: never, an idle group costs Redis nothing.
-    fn next_deadline(&self, memory: &mut ActorState, after: &After, now: Instant) -> Option<Instant> {
-        let retry_later = now + (self.services.lease() / 8).max(self.services.settings.tick_interval);
-        match after {
-            After::Failed(TxnError::Missing | TxnError::Corrupt(_)) => None,
-            // Redis lost writes, and no turn has recorded it yet: whoever else loads the group cannot know.
-            After::Continue if memory.lost_writes.is_some() => Some(now),
-            After::Failed(_) if memory.lost_writes.is_some() => Some(retry_later),
-            After::Failed(_) => {
-                // Never seen: there may be members to expire, or a creation to complete.
-                let Some(seen) = memory.last_seen() else { return Some(retry_later) };
-                seen.group.next_deadline(&self.services.settings.timing)?;
-                Some(retry_later)
-            }
-            After::Continue | After::Deleted | After::Gone(_) | After::OneByOne(_) => {
-                let timing = &self.services.settings.timing;
-                let deadline = memory.next_deadline(timing)?;
-                Some(memory.instant_of(deadline)?.max(memory.watch.expiry_resumes_at()))
-            }
-        }
-    }
-
-    /// One timer, set by each turn.
-    fn set_timer(&mut self, deadline: Option<Instant>, ctx: &mut Context<Self>) {
-        if let Some(deadline) = deadline {
-            self.arm_timer(deadline, ctx);
-        } else if let Some((timer, _)) = self.timer.take() {
-            ctx.cancel_future(timer);
-        }
-    }
-
-    /// Ticks at `deadline`, but not before a tick interval has passed since the last tick.
-    fn arm_timer(&mut self, deadline: Instant, ctx: &mut Context<Self>) {
-        let not_before = self.last_tick.map(|last| last + self.services.settings.tick_interval);
-        let at = not_before.map_or(deadline, |not_before| deadline.max(not_before));
-        if self.timer.is_some_and(|(_, due)| at <= due && due <= at + SAME_DEADLINE) {
-            return;
-        }
-        if let Some((timer, _)) = self.timer.take() {
-            ctx.cancel_future(timer);
-        }
-        let timer = ctx.run_later(at.saturating_duration_since(Instant::now()), |actor, ctx| {
-            actor.timer = None;
-            if let Some(deadline) = actor.is_early() {
-                return actor.arm_timer(deadline, ctx);
-            }
-            actor.tick_due = true;
-            actor.advance(ctx);
-        });
-        self.timer = Some((timer, at));
-    }
-
-    /// Whether leases have been renewed since the timer was set, so that nothing is due yet; when something will be.
-    fn is_early(&mut self) -> Option<Instant> {
-        let memory = self.memory.as_mut().filter(|_| self.timer_may_be_early)?;
-        let until = memory.quiet_until.take()?;
-        let deadline = memory.next_deadline(&self.services.settings.timing).filter(|next| *next > until)?;
-        memory.instant_of(deadline).filter(|deadline| *deadline > Instant::now())
-    }
-
-    /// Wakes the actor when the next heartbeat has waited long enough.
-    fn set_waits_timer(&mut self, end: Option<Instant>, ctx: &mut Context<Self>) {
-        if let Some(timer) = self.waits_timer.take() {
-            ctx.cancel_future(timer);
-        }
-        self.waits_timer = end.map(|end| {
-            ctx.run_later(end.saturating_duration_since(Instant::now()), |actor, ctx| {
-                actor.waits_timer = None;
-                actor.waits_due = true;
-                actor.advance(ctx);
-            })
-        });
-    }
-
-    /// While heartbeats wait here and another instance works on the group, its record is looked at: what lets them go may be
-    /// recorded there.
-    fn look_at_others(&mut self, ctx: &mut Context<Self>) {
-        let Some(memory) = &self.memory else { return };
-        let others_work = memory.others_work(self.services.lease());
-        if self.looks || memory.waits.is_empty() || !others_work {
-            return;
-        }
-        self.looks = true;
-        let interval = Duration::from_millis(self.services.settings.timing.heartbeat_interval_ms);
-        let is_stable = memory.known.as_ref().is_some_and(|known| known.group.state == GroupState::Stable);
-        let patience = if is_stable { PATIENCE_WITH_A_STABLE_GROUP } else { 1 };
-        let pause = (interval / LOOKS_PER_INTERVAL).min(LONGEST_LOOK_PAUSE) * patience;
-        let (services, group) = (Arc::clone(&self.services), self.group.clone());
-        let look = async move {
-            tokio::time::sleep(pause).await;
-            services.store.read_version(&group).await
-        };
-        ctx.spawn(look.into_actor(self).map(|found, actor, ctx| {
-            actor.looks = false;
-            let known = actor.memory.as_deref().and_then(ActorState::version).map(|version| version.revision);
-            match found {
-                Ok(Some(version)) if known.is_some_and(|known| known != version.revision) => {
-                    actor.waits_due = true;
-                    actor.advance(ctx);
-                }
-                _ => actor.look_at_others(ctx),
-            }
-        }));
-    }
-
-    /// Migrations and counts are compared across the prefix when an actor starts, when a correction round begins or
-    /// ends, and while a migration runs (protocol 6).
-    fn watch_stream(&mut self, memory: &ActorState) {
-        let Some(seen) = memory.last_seen() else { return };
-        let (runs, in_round) =
-            (seen.group.active_resharding_id.is_some(), seen.group.metadata_correction.is_some());
-        let changed = self.compared_in_round != Some(in_round);
-        self.compared_in_round = Some(in_round);
-        let prefix = self.group.stream_prefix();
-        // A group that is alone can differ from nobody.
-        if runs || (changed && self.services.registry.has_sibling(&self.group)) {
-            self.services.resharding.watch(&self.services, prefix, changed);
-        }
-    }
-
-    /// Creates the streams of a group whose creation was cut short. Any instance may; doing it twice is fine.
-    fn provision(&mut self, shards: ShardSet, ctx: &mut Context<Self>) {
-        let failures = match self.provisioning {
-            Provisioning::UnderWay | Provisioning::Done => return,
-            Provisioning::NotNeeded => 0,
-            Provisioning::Failed(failures) => failures,
-        };
-        self.provisioning = Provisioning::UnderWay;
-        let pause = match failures {
-            0 => Duration::ZERO,
-            _ => (self.services.settings.tick_interval * 2_u32.saturating_pow(failures.min(16)))
-                .min(LONGEST_PROVISIONING_PAUSE),
-        };
-        let (services, group) = (Arc::clone(&self.services), self.group.clone());
-        let todo = shards.clone();
-        tracing::info!(%group, shards = shards.len(), "resuming the creation of the group's streams");
-        let work = async move {
-            tokio::time::sleep(pause).await;
-            provision::provision(&services, &group, &todo).await
-        };
-        ctx.spawn(work.into_actor(self).map(move |result, actor, ctx| match result {
-            Ok(()) => {
-                actor.provisioning = Provisioning::Done;
-                actor.advance(ctx);
-            }
-            Err(error) => {
-                actor.status.stats().error = Some(error);
-                actor.provisioning = Provisioning::Failed(failures + 1);
-                actor.provision(shards, ctx);
-            }
-        }));
-    }
-
-    /// The actor's end: nothing is queued any more, what waits is answered, the registry forgets it.
-    fn end(&mut self, why: CloseReason, ctx: &mut Context<Self>) {
-        let mut rest: Vec<Envelope> = self.one_by_one.drain(..).collect();
-        rest.extend(self.inbox.close(why));
-        rest.extend(self.memory.iter_mut().flat_map(|memory| memory.waits.take_all()));
-        self.services.registry.remove(&self.group, &self.inbox);
-        for envelope in rest {
-            let reply = match why {
+    /// Closes the inbox, fails all outstanding requests and stops the actor.
+    fn close(&mut self, state: &mut ActorState, reason: CloseReason, ctx: &mut Context<Self>) {
+        let queued = self.handle.inbox.close(reason);
+        self.services.registry.remove(&self.group, &self.handle.inbox);
+        let (deleted, timing) = (TxnError::Absent(Absence::Deleted), &self.services.settings.timing);
+        for envelope in self.isolated.drain(..).chain(queued).chain(state.long_polls.take_all()) {
+            let reply = match reason {
                 CloseReason::Terminating => Err(CoordinatorError::terminating()),
-                CloseReason::GroupAbsent => {
-                    let timing = &self.services.settings.timing;
-                    TxnError::NoGroup(DELETED).answer(&envelope.request, &self.group, timing)
-                }
+                CloseReason::GroupAbsent => envelope.request.error_reply(&deleted, &self.group, timing),
             };
             envelope.respond(reply);
         }
         ctx.stop();
+    }
+
+    fn publish_stats(&self, state: &ActorState, txn: &TxnStats, was_tick: bool) {
+        let group = state.cache.valid().map(|loaded| &loaded.group);
+        let now = state.clock.now();
+        let mut stats = self.handle.status.stats();
+        stats.in_txn = false;
+        stats.exists = state.cache.last_seen().is_some();
+        stats.version = state.cache.version().cloned();
+        stats.metadata_version = group.map(|group| group.metadata_version);
+        stats.has_members = group.map_or(stats.has_members, |group| group.live_members().next().is_some());
+        stats.redis_behind_ms = state.clock.behind_ms;
+        stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
+        stats.txns += 1;
+        stats.conflicts += txn.conflicts;
+        stats.unknown_outcomes += txn.unknown_outcomes;
+        stats.last_txn_duration = Some(txn.duration);
+        stats.last_batch_size = Some(txn.batch_size);
+        stats.last_txn_at = now.or(stats.last_txn_at);
+        stats.last_tick_at = now.filter(|_| was_tick).or(stats.last_tick_at);
+        stats.last_commit_at = txn.committed_at.or(stats.last_commit_at);
+    }
+
+    fn publish_health(&mut self, outcome: &TxnOutcome) {
+        self.consecutive_lock_timeouts = match outcome {
+            TxnOutcome::Failed(TxnError::LockTimeout) => self.consecutive_lock_timeouts.saturating_add(1),
+            _ => 0,
+        };
+        let mut stats = self.handle.status.stats();
+        match outcome {
+            TxnOutcome::Completed | TxnOutcome::Deleted | TxnOutcome::Absent(_) => stats.error = None,
+            TxnOutcome::RetryIndividually(_) => {}
+            TxnOutcome::Failed(TxnError::LockTimeout)
+                if self.consecutive_lock_timeouts <= MAX_LOCK_TIMEOUTS => {}
+            TxnOutcome::Failed(cause) => {
+                stats.error_at = Some(Instant::now());
+                let Some(error) = cause.to_health_error(&self.group) else { return };
+                let code = error.code;
+                let previous = stats.error.replace(error);
+                drop(stats);
+                if previous.is_none_or(|previous| previous.code != code) {
+                    tracing::warn!(group = %self.group, code = code.as_str(), ?cause, "group is unhealthy");
+                }
+            }
+        }
+    }
+
+    /// Reschedules both timers. `error` is set if the last transaction failed.
+    fn reset_timers(&mut self, state: &mut ActorState, error: Option<&TxnError>, ctx: &mut Context<Self>) {
+        // Only this actor can release a leaked mutex before it expires.
+        let unlock_at = matches!(state.mutex, MutexState::MaybeHeld)
+            .then(|| Instant::now() + self.services.settings.tick_interval);
+        match self.next_tick(state, error).into_iter().chain(unlock_at).min() {
+            Some(at) if error.is_some() || state.needs_recovery() => {
+                self.schedule_tick(at, TickReason::Forced, ctx)
+            }
+            Some(at) => self.schedule_tick(at, TickReason::Deadline, ctx),
+            None => self.tick_timer.cancel(ctx),
+        }
+        match state.long_polls.next_deadline() {
+            Some(at) => self.long_poll_timer.schedule(at, Duration::ZERO, ctx, Self::on_long_polls_due),
+            None => self.long_poll_timer.cancel(ctx),
+        }
+    }
+
+    /// Returns when maintenance is next needed. `None` means never: idle groups cost Redis nothing.
+    fn next_tick(&self, state: &mut ActorState, error: Option<&TxnError>) -> Option<Instant> {
+        let settings = &self.services.settings;
+        match error {
+            // These need an operator.
+            Some(TxnError::Missing | TxnError::Corrupt(_)) => None,
+            Some(_) => {
+                let has_deadline = |seen: &Loaded| seen.group.next_deadline(&settings.timing).is_some();
+                let may_have_work =
+                    state.lost_version.is_some() || state.cache.last_seen().is_none_or(has_deadline);
+                may_have_work.then(|| Instant::now() + (settings.lease() / 8).max(settings.tick_interval))
+            }
+            // Peers cannot know about the loss until this actor starts the correction.
+            None if state.lost_version.is_some() => Some(Instant::now()),
+            None => {
+                let deadline =
+                    state.cache.valid_mut()?.next_deadline(state.clock.now()?, &settings.timing)?;
+                Some(state.clock.instant_of(deadline)?.max(state.grace.expiry_resumes_at()))
+            }
+        }
+    }
+
+    /// Schedules a tick at `at`, but no sooner than one tick interval after the previous one.
+    fn schedule_tick(&mut self, at: Instant, reason: TickReason, ctx: &mut Context<Self>) {
+        let at = self.last_tick.map_or(at, |last| at.max(last + self.services.settings.tick_interval));
+        self.tick_reason = reason;
+        self.tick_timer.schedule(at, TICK_SLACK, ctx, Self::on_tick_timer);
+    }
+
+    fn on_tick_timer(&mut self, ctx: &mut Context<Self>) {
+        if let Some(at) = self.postponed_tick() {
+            self.tick_timer = Timer::Off;
+            self.schedule_tick(at, TickReason::Deadline, ctx);
+        } else {
+            self.tick_timer = Timer::Due;
+            self.advance(ctx);
+        }
+    }
+
+    fn postponed_tick(&mut self) -> Option<Instant> {
+        let (Phase::Idle(state), TickReason::Deadline) = (&mut self.phase, self.tick_reason) else {
+            return None;
+        };
+        let deadline = state.cache.valid_mut()?.postponed_deadline(&self.services.settings.timing)?;
+        state.clock.instant_of(deadline).filter(|at| *at > Instant::now())
+    }
+
+    fn on_long_polls_due(&mut self, ctx: &mut Context<Self>) {
+        self.long_poll_timer = Timer::Due;
+        self.advance(ctx);
+    }
+
+    /// Polls the stored version while a peer's commit could end a long poll that is parked here.
+    fn poll_peer(&mut self, ctx: &mut Context<Self>) {
+        let (Phase::Idle(state), None) = (&self.phase, self.peer_poll) else { return };
+        let settings = &self.services.settings;
+        if state.long_polls.is_empty() || !state.has_active_peer(settings.lease()) {
+            return;
+        }
+        let interval = Duration::from_millis(settings.timing.heartbeat_interval_ms);
+        let mut delay = (interval / PEER_POLLS_PER_HEARTBEAT_INTERVAL).min(MAX_PEER_POLL_DELAY);
+        if state.cache.valid().is_some_and(|loaded| loaded.group.state == GroupState::Stable) {
+            delay *= STABLE_PEER_POLL_FACTOR;
+        }
+        let (store, group) = (Arc::clone(&self.services.store), self.group.clone());
+        let poll = async move {
+            tokio::time::sleep(delay).await;
+            store.read_version(&group).await
+        };
+        self.peer_poll = Some(ctx.spawn(poll.into_actor(self).map(|result, actor, ctx| {
+            actor.peer_poll = None;
+            if let (Ok(Some(stored)), Phase::Idle(state)) = (result, &actor.phase)
+                && state.cache.version().is_some_and(|cached| cached.revision != stored.revision)
+            {
+                actor.long_poll_timer.cancel(ctx);
+                actor.on_long_polls_due(ctx);
+            } else {
+                actor.poll_peer(ctx);
+            }
+        })));
+    }
+
+    /// Asks the resharder to compare the stream's groups: after the first load, when a correction
+    /// starts or ends, and while a migration runs (protocol: "Resharding").
+    fn watch_stream(&mut self, state: &ActorState) {
+        let Some(Loaded { group, .. }) = state.cache.last_seen() else { return };
+        let check = StreamCheck::Requested { during_correction: group.metadata_correction.is_some() };
+        let changed = std::mem::replace(&mut self.stream_check, check) != check;
+        if group.active_resharding_id.is_some()
+            || (changed && self.services.registry.has_sibling(&self.group))
+        {
+            let prefix = self.group.stream_prefix().to_owned();
+            let _ = self.services.resharder.send(WatchStream { prefix, immediately: changed });
+        }
+    }
+
+    /// Completes an interrupted creation. Provisioning is idempotent, so peers may do the same.
+    fn resume_provisioning(&mut self, state: &ActorState, txn_failed: bool, ctx: &mut Context<Self>) {
+        let pending = state.cache.last_seen().filter(|seen| seen.group.provisioning_pending);
+        match (self.provisioning, pending.map(|seen| seen.group.read_set().to_set())) {
+            (Provisioning::Running, _) => {}
+            (_, None) => self.provisioning = Provisioning::Idle,
+            (Provisioning::Idle, Some(shards)) => self.provision(shards, 0, ctx),
+            // Start over with a delay rather than retry the commit in a tight loop.
+            (Provisioning::ReadyToCommit, Some(shards)) if txn_failed => self.provision(shards, 1, ctx),
+            (Provisioning::ReadyToCommit, Some(_)) => {}
+        }
+    }
+
+    fn provision(&mut self, shards: ShardSet, failures: u32, ctx: &mut Context<Self>) {
+        self.provisioning = Provisioning::Running;
+        let (services, group) = (Arc::clone(&self.services), self.group.clone());
+        tracing::info!(%group, shards = shards.len(), "resuming the creation of the group's streams");
+        let attempt = async move {
+            if failures > 0 {
+                let delay = services.settings.tick_interval * 2_u32.pow(failures.min(16));
+                tokio::time::sleep(delay.min(MAX_PROVISIONING_DELAY)).await;
+            }
+            (provision(&services, &group, &shards).await, shards)
+        };
+        ctx.spawn(attempt.into_actor(self).map(move |(result, shards), actor, ctx| match result {
+            Ok(()) => {
+                actor.provisioning = Provisioning::ReadyToCommit;
+                actor.advance(ctx);
+            }
+            Err(error) => {
+                actor.handle.status.stats().error = Some(error);
+                actor.provision(shards, failures + 1, ctx);
+            }
+        }));
     }
 }
 
@@ -483,8 +437,11 @@ impl Handler<Wake> for GroupActor {
     }
 }
 
-impl std::fmt::Debug for GroupActor {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("GroupActor").field("group", &self.group).finish_non_exhaustive()
+impl Drop for GroupActor {
+    // Unlike `Actor::stopped`, this also runs after a panic.
+    fn drop(&mut self) {
+        if let Some(supervisor) = self.services.supervisor.get() {
+            supervisor.do_send(ActorEnded { group: self.group.clone(), generation: self.handle.generation });
+        }
     }
 }

@@ -1,14 +1,52 @@
-//! Detects forward jumps of the Redis clock (protocol: "Redis layout").
+//! Estimates Redis time and detects forward jumps (protocol: "Redis layout").
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use rsc_core::Group;
 use rsc_protocol::Timestamp;
+
+use crate::metrics;
+use crate::runtime::time::{duration_between, millis};
 
 /// Tolerated drift in parts per million: twice NTP's maximum slew rate.
 const MAX_DRIFT_PPM: i128 = 1_000;
 /// Samples within one bucket are merged to bound memory.
 const BUCKETS_PER_LEASE: u32 = 16;
+
+/// Redis time may be behind the last write by less than this without a warning.
+const BEHIND_WARNING_MS: i64 = 1_000;
+
+/// Converts between Redis time and local time, based on the latest round trip.
+#[derive(Default)]
+pub(super) struct RedisClock {
+    last_reading: Option<(Timestamp, Instant)>,
+    /// How far that reading was behind the group's last write, if enough to warn about.
+    pub(super) behind_ms: Option<i64>,
+}
+
+impl RedisClock {
+    pub(super) fn update(&mut self, now: Timestamp, received: Instant, group: Option<&Group>) {
+        let behind_ms = group.map(|group| group.updated_at.since(now)).filter(|ms| *ms >= BEHIND_WARNING_MS);
+        if let (Some(group), Some(behind_ms), None) = (group, behind_ms, self.behind_ms) {
+            // No lease, hold or correction can end until Redis time catches up.
+            metrics::redis_time_behind();
+            tracing::warn!(group = %group.key, behind_ms, "Redis time is behind the last write");
+        }
+        *self = Self { last_reading: Some((now, received)), behind_ms };
+    }
+
+    pub(super) fn now(&self) -> Option<Timestamp> {
+        self.last_reading.map(|(time, at)| time.plus(millis(at.elapsed())))
+    }
+
+    /// Returns the local time at which Redis time will have reached `deadline`.
+    pub(super) fn instant_of(&self, deadline: Timestamp) -> Option<Instant> {
+        let (time, at) = self.last_reading?;
+        // Both timestamps are truncated to milliseconds. Pad so that a tick is never early.
+        at.checked_add(duration_between(time, deadline) + Duration::from_millis(2))
+    }
+}
 
 /// An upper bound on the offset of the Redis clock from the local monotonic clock.
 #[derive(Clone, Copy, Debug)]

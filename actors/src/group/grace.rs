@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use rsc_core::{StoreVersion, is_successor};
 use rsc_protocol::Timestamp;
 
-use crate::group::clock::ClockJumpDetector;
+use super::clock::ClockJumpDetector;
 
 /// The event that started a grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

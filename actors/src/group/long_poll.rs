@@ -6,13 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use rsc_core::{Command, Group, ParkedHeartbeat, Settings};
-use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
+use rsc_core::{Command, Group, ParkedHeartbeat};
+use rsc_protocol::HeartbeatResponse;
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use crate::error::TxnError;
-use crate::handle::inbox::{Envelope, Reply, Request, Response};
+use crate::config::CoordinatorSettings;
+use crate::message::{Envelope, Replies, Reply, Request, Response};
 use crate::metrics;
 
 /// Long polls may end this much early, so that close deadlines share one transaction.
@@ -26,14 +26,14 @@ struct Caller {
 
 /// An actor's parked heartbeats, keyed by member ID.
 #[derive(Default)]
-pub(crate) struct LongPolls {
+pub(crate) struct LongPollQueue {
     /// The requests and their last responses, for the engine to compare against.
     pub(crate) parked: rsc_core::LongPolls,
     callers: BTreeMap<String, Caller>,
     deadlines: BTreeSet<(Instant, String)>,
 }
 
-impl LongPolls {
+impl LongPollQueue {
     pub(crate) fn is_empty(&self) -> bool {
         self.callers.is_empty()
     }
@@ -63,13 +63,12 @@ impl LongPolls {
     /// state.
     pub(crate) fn settle(
         &mut self,
-        replies: Vec<(Envelope, Reply)>,
+        replies: Replies,
         released: Vec<HeartbeatResponse>,
         group: &Group,
-        settings: &Settings,
-        capacity: usize,
-    ) -> Vec<(Envelope, Reply)> {
-        let mut ready: Vec<(Envelope, Reply)> = Vec::with_capacity(replies.len() + released.len());
+        settings: &CoordinatorSettings,
+    ) -> Replies {
+        let mut ready: Replies = Vec::with_capacity(replies.len() + released.len());
         for response in released {
             if let Some(envelope) = self.take(&response.member_id) {
                 ready.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
@@ -78,8 +77,8 @@ impl LongPolls {
         let now = Instant::now();
         for (envelope, reply) in replies {
             match try_park(&envelope, &reply, group) {
-                Some(parked) if self.callers.len() < capacity => {
-                    let wait = parked.request.wait_ms.unwrap_or(0).min(settings.max_wait_ms());
+                Some(parked) if self.callers.len() < settings.mailbox_capacity => {
+                    let wait = parked.request.wait_ms.unwrap_or(0).min(settings.timing.max_wait_ms());
                     self.park(parked, envelope, now + Duration::from_millis(wait));
                 }
                 _ => ready.push((envelope, reply)),
@@ -111,19 +110,10 @@ impl LongPolls {
         Some(Envelope { request, reply: caller.reply, span: caller.span })
     }
 
-    /// Fails the timed-out long polls after their transaction failed.
-    pub(crate) fn fail_due(
-        &mut self,
-        failure: &TxnError,
-        group: &GroupKey,
-        settings: &Settings,
-    ) -> Vec<(Envelope, Reply)> {
+    /// Removes the timed-out long polls. The caller must reply to them.
+    pub(crate) fn take_due(&mut self) -> Vec<Envelope> {
         let due: Vec<String> = self.parked.due().map(str::to_owned).collect();
-        let answer = |envelope: Envelope| {
-            let reply = failure.answer(&envelope.request, group, settings);
-            (envelope, reply)
-        };
-        due.iter().filter_map(|id| self.take(id)).map(answer).collect()
+        due.iter().filter_map(|id| self.take(id)).collect()
     }
 
     /// Removes all long polls. The caller must reply to them.
@@ -133,15 +123,9 @@ impl LongPolls {
     }
 }
 
-impl Drop for LongPolls {
+impl Drop for LongPollQueue {
     fn drop(&mut self) {
         metrics::long_polls_ended(self.callers.len());
-    }
-}
-
-impl std::fmt::Debug for LongPolls {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Waits").field("LongPolls", &self.callers.len()).finish_non_exhaustive()
     }
 }
 
@@ -152,14 +136,4 @@ fn try_park(envelope: &Envelope, reply: &Reply, group: &Group) -> Option<ParkedH
         return None;
     };
     ParkedHeartbeat::try_park(group, request, response)
-}
-
-/// What those are told of whom nothing more is known: to say again what they own.
-pub(crate) fn try_again(envelope: &Envelope, settings: &Settings, reason: &str) -> Reply {
-    match &envelope.request {
-        Request::Command(Command::Heartbeat { request, .. }) => Ok(Response::Heartbeat(Box::new(
-            rsc_core::response_without_group(request, Status::Retry, reason, settings),
-        ))),
-        _ => Err(crate::error::CoordinatorError::internal()),
-    }
 }

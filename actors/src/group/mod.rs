@@ -1,8 +1,14 @@
-//! The group actor: one per consumer group, the only task in this process that updates it.
+//! The group actor, which serializes this process's changes to one consumer group.
+//!
+//! [`actor`] decides when to run a transaction, [`txn`] runs it, and [`state`] is carried from one
+//! transaction to the next.
 
 pub(crate) mod actor;
-pub(crate) mod clock;
+mod cache;
+mod clock;
+pub(crate) mod engine;
 pub(crate) mod grace;
-pub(crate) mod long_poll;
+mod long_poll;
 pub(crate) mod state;
+mod timer;
 pub(crate) mod txn;

@@ -4,63 +4,26 @@
 //! actor's futures, so a flood of requests would starve transactions and timers. The mailbox is
 //! also lost when the actor panics, whereas the inbox passes to its replacement.
 
-pub(crate) mod coalesce;
+mod coalesce;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use actix::Addr;
-use rsc_core::Command;
-use rsc_protocol::HeartbeatResponse;
-use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
+use actix::Recipient;
+use parking_lot::Mutex;
+use rsc_protocol::admin::DeleteGroupRequest;
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use crate::error::CoordinatorError;
-use crate::group::actor::{GroupActor, Wake};
-use crate::handle::inbox::coalesce;
+use crate::message::{Envelope, Reply, Request};
 use crate::metrics;
 
-/// Something asked of one group.
-#[derive(Debug)]
-pub(crate) enum Request {
-    /// A command for the state machine.
-    Command(Command),
-    /// Delete the group (protocol 3); a turn of its own.
-    Delete(DeleteGroupRequest),
-}
+pub(crate) use coalesce::enable_wake_coalescing;
 
-/// What a request is answered with.
-#[derive(Debug)]
-pub(crate) enum Response {
-    /// The answer to a heartbeat.
-    Heartbeat(Box<HeartbeatResponse>),
-    /// The group as it was when it was deleted.
-    Deleted(Box<GroupResponse>),
-    /// A membership that an operator ended.
-    Evicted(rsc_core::Evicted),
-    /// Done, nothing to say.
-    Done,
-}
-
-pub(crate) type Reply = Result<Response, CoordinatorError>;
-
-/// A request and who waits for its answer. Nobody may: a caller that went away disturbs nothing.
-#[derive(Debug)]
-pub(crate) struct Envelope {
-    pub(crate) request: Request,
-    pub(crate) reply: oneshot::Sender<Reply>,
-    /// What it is part of, for traces.
-    pub(crate) span: Span,
-}
-
-impl Envelope {
-    pub(crate) fn respond(self, reply: Reply) {
-        metrics::replied(&reply);
-        // An error means that the caller has gone; what was recorded stands.
-        let _gone = self.reply.send(reply);
-    }
-}
+/// Makes the actor check its inbox.
+#[derive(actix::Message)]
+#[rtype(result = "()")]
+pub(crate) struct Wake;
 
 /// The reason why an inbox no longer accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +37,7 @@ pub(crate) enum CloseReason {
 pub(crate) enum PushError {
     Full,
     /// Returns the request so that the sender can retry.
-    Closed(CloseReason, Request, oneshot::Sender<Reply>),
+    Closed(CloseReason, Request),
 }
 
 /// The input of one transaction.
@@ -82,20 +45,17 @@ pub(crate) enum PushError {
 pub(crate) enum Work {
     /// Commands that are applied together. An empty batch only runs maintenance.
     Batch(Vec<Envelope>),
+    /// A command that must not share its transaction.
+    Single(Envelope),
     Delete(DeleteGroupRequest, oneshot::Sender<Reply>, Span),
 }
 
 impl Work {
-    /// Wraps a command issued by the actor itself. Its reply is discarded.
-    pub(crate) fn internal(command: Command) -> Self {
-        let (reply, _) = oneshot::channel();
-        Work::Batch(vec![Envelope { request: Request::Command(command), reply, span: Span::none() }])
-    }
-
     /// Returns the tracing spans of the requests.
     pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
         let (batch, deletion) = match self {
             Work::Batch(requests) => (requests.as_slice(), None),
+            Work::Single(request) => (std::slice::from_ref(request), None),
             Work::Delete(_, _, span) => (&[][..], Some(span)),
         };
         batch.iter().map(|envelope| &envelope.span).chain(deletion)
@@ -109,7 +69,7 @@ struct State {
     /// The actor will check the inbox without a further [`Wake`].
     woken: bool,
     tick_requested: bool,
-    actor: Option<Addr<GroupActor>>,
+    actor: Option<Recipient<Wake>>,
 }
 
 impl State {
@@ -132,13 +92,9 @@ impl Inbox {
         Inbox { state: Mutex::default(), capacity }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the actor to wake, and wakes it if there is pending work.
-    pub(crate) fn attach(&self, actor: Addr<GroupActor>) {
-        let mut state = self.state();
+    pub(crate) fn attach(&self, actor: Recipient<Wake>) {
+        let mut state = self.state.lock();
         if !state.queue.is_empty() || state.tick_requested || state.closed.is_some() {
             actor.do_send(Wake);
         }
@@ -154,15 +110,12 @@ impl Inbox {
         }
     }
 
-    /// Queues a request. The result is sent to `reply`.
-    pub(crate) fn push(
-        self: &Arc<Self>,
-        request: Request,
-        reply: oneshot::Sender<Reply>,
-    ) -> Result<(), PushError> {
-        let mut state = self.state();
+    /// Queues a request and returns the receiver for its reply.
+    pub(crate) fn push(self: &Arc<Self>, request: Request) -> Result<oneshot::Receiver<Reply>, PushError> {
+        let (reply, receiver) = oneshot::channel();
+        let mut state = self.state.lock();
         if let Some(closed) = state.closed {
-            return Err(PushError::Closed(closed, request, reply));
+            return Err(PushError::Closed(closed, request));
         }
         if state.queue.len() >= self.capacity {
             return Err(PushError::Full);
@@ -172,11 +125,11 @@ impl Inbox {
         if !coalesce::defer_wake(self) {
             Self::wake(&mut state);
         }
-        Ok(())
+        Ok(receiver)
     }
 
-    pub(crate) fn wake_if_not_empty(&self) {
-        let mut state = self.state();
+    fn wake_if_not_empty(&self) {
+        let mut state = self.state.lock();
         if !state.queue.is_empty() {
             Self::wake(&mut state);
         }
@@ -184,21 +137,21 @@ impl Inbox {
 
     /// Asks the actor to run maintenance, such as expiring members.
     pub(crate) fn request_tick(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.tick_requested = true;
         Self::wake(&mut state);
     }
 
     /// Returns whether a tick was requested since the last call.
     pub(crate) fn take_tick_request(&self) -> bool {
-        std::mem::take(&mut self.state().tick_requested)
+        std::mem::take(&mut self.state.lock().tick_requested)
     }
 
     /// Takes up to `limit` consecutive commands, or one deletion.
     ///
     /// After this returns `None`, the next request wakes the actor.
     pub(crate) fn take(&self, limit: usize) -> Option<Work> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // An actor that receives work checks the inbox again when it finishes.
         state.woken = !state.queue.is_empty();
         if state.tick_requested {
@@ -218,12 +171,12 @@ impl Inbox {
 
     /// Takes up to `limit` commands, stopping at the first deletion.
     pub(crate) fn take_commands(&self, limit: usize) -> Vec<Envelope> {
-        self.state().commands(limit)
+        self.state.lock().commands(limit)
     }
 
     /// Closes the inbox and returns the queued requests.
     pub(crate) fn close(&self, reason: CloseReason) -> Vec<Envelope> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.closed = Some(reason);
         state.actor = None;
         let rest: Vec<Envelope> = state.queue.drain(..).collect();
@@ -234,7 +187,7 @@ impl Inbox {
     /// Closes the inbox of an absent group. Returns `false`, leaving it open, if requests are
     /// queued.
     pub(crate) fn close_if_empty(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.queue.is_empty() {
             return false;
         }
@@ -244,26 +197,28 @@ impl Inbox {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.state().closed.is_some()
+        self.state.lock().closed.is_some()
     }
 
     /// Returns the number of queued requests.
     pub(crate) fn depth(&self) -> usize {
-        self.state().queue.len()
+        self.state.lock().queue.len()
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use rsc_core::Command;
+
     use super::*;
 
     #[test]
     fn tick_request_racing_with_take_wakes_actor() {
         let inbox = Arc::new(Inbox::new(1));
-        inbox.push(Request::Command(Command::Tick), oneshot::channel().0).unwrap();
+        inbox.push(Request::Command(Command::Tick)).unwrap();
         assert!(inbox.take(1).is_some() && !inbox.take_tick_request());
         inbox.request_tick();
-        assert!(inbox.take(1).is_none() && inbox.state().woken);
-        assert!(inbox.take_tick_request() && inbox.take(1).is_none() && !inbox.state().woken);
+        assert!(inbox.take(1).is_none() && inbox.state.lock().woken);
+        assert!(inbox.take_tick_request() && inbox.take(1).is_none() && !inbox.state.lock().woken);
     }
 }

@@ -1,8 +1,8 @@
 //! The status that a group actor publishes for monitoring and supervision.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rsc_core::StoreVersion;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use serde::Serialize;
@@ -68,7 +68,7 @@ pub(crate) struct ActorStats {
     pub(crate) in_txn: bool,
     pub(crate) version: Option<StoreVersion>,
     /// The latest version polled by the supervisor since the last transaction, and when.
-    pub(crate) last_polled: Option<(std::time::Instant, StoreVersion)>,
+    pub(crate) last_polled: Option<(Instant, StoreVersion)>,
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
     pub(crate) has_members: bool,
@@ -82,12 +82,12 @@ pub(crate) struct ActorStats {
     pub(crate) conflicts: u64,
     pub(crate) unknown_outcomes: u64,
     pub(crate) restarts: u64,
-    pub(crate) expiry_resumes_at: Option<std::time::Instant>,
+    pub(crate) expiry_resumes_at: Option<Instant>,
     /// When the actor started.
-    pub(crate) started: Option<std::time::Instant>,
+    pub(crate) started: Option<Instant>,
     pub(crate) error: Option<CoordinatorError>,
     /// When a transaction last failed.
-    pub(crate) error_at: Option<std::time::Instant>,
+    pub(crate) error_at: Option<Instant>,
 }
 
 /// Shared access to [`ActorStats`]. Survives actor restarts.
@@ -96,7 +96,7 @@ pub(crate) struct StatusCell(Mutex<ActorStats>);
 
 impl StatusCell {
     pub(crate) fn stats(&self) -> MutexGuard<'_, ActorStats> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The status of a running actor.
@@ -126,9 +126,9 @@ impl StatusCell {
             unknown_outcomes: stats.unknown_outcomes,
             restarts: stats.restarts,
             redis_time_behind_ms: stats.redis_behind_ms,
-            in_service: stats.expiry_resumes_at.is_some_and(|from| std::time::Instant::now() >= from),
+            in_service: stats.expiry_resumes_at.is_some_and(|from| Instant::now() >= from),
             error_code: stats.error.as_ref().map(|error| error.code),
-            message: stats.error.map(|error| error.message),
+            message: stats.error.map(|error| error.to_string()),
             ..ActorStatus::not_running(group, instance_id)
         }
     }

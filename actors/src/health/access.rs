@@ -1,14 +1,16 @@
 //! Checks for missing Redis ACL permissions and other conditions that block writes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::GroupKey;
-use rsc_store::AccessCheck;
+use rsc_store::{AccessCheck, GroupStore};
 use tokio::sync::Mutex;
 
-use crate::services::Services;
+use super::write_errors::WriteErrorTracker;
+use crate::config::CoordinatorSettings;
+use crate::handle::registry::Registry;
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
 /// Short, because health requests wait for the check. The previous result is kept on timeout.
@@ -23,12 +25,15 @@ const PROVISION_DENIAL_TTL: Duration = Duration::from_secs(90);
 const MAX_PROVISION_DENIALS: usize = 64;
 
 /// Runs access checks and caches the result.
-#[derive(Debug, Default)]
 pub(crate) struct AccessChecker {
+    store: Arc<dyn GroupStore>,
+    registry: Arc<Registry>,
+    write_errors: Arc<WriteErrorTracker>,
+    provisioning_enabled: bool,
     last_check: Mutex<LastCheck>,
     /// When provisioning was last denied, by group. These groups may not exist, so they would not
     /// be checked otherwise.
-    provision_denials: std::sync::Mutex<BTreeMap<GroupKey, Instant>>,
+    provision_denials: parking_lot::Mutex<BTreeMap<GroupKey, Instant>>,
 }
 
 /// A missing Redis permission, or another reason why Redis rejects writes.
@@ -51,11 +56,27 @@ struct LastCheck {
 }
 
 impl AccessChecker {
+    pub(super) fn new(
+        settings: &CoordinatorSettings,
+        store: Arc<dyn GroupStore>,
+        registry: Arc<Registry>,
+        write_errors: Arc<WriteErrorTracker>,
+    ) -> Self {
+        Self {
+            store,
+            registry,
+            write_errors,
+            provisioning_enabled: settings.provisioning_enabled,
+            last_check: Mutex::default(),
+            provision_denials: parking_lot::Mutex::default(),
+        }
+    }
+
     /// Returns the last known access problem, refreshing it if it is stale or `force_refresh` is
     /// set.
     pub(crate) async fn check(
         &self,
-        services: &Services,
+
         groups: &BTreeSet<GroupKey>,
         force_refresh: bool,
     ) -> Option<AccessProblem> {
@@ -76,7 +97,7 @@ impl AccessChecker {
         let groups: BTreeSet<GroupKey> = groups
             .iter()
             .cloned()
-            .chain(services.registry.groups())
+            .chain(self.registry.groups())
             .chain(provision_denials.iter().cloned())
             .collect();
         last_check
@@ -91,13 +112,9 @@ impl AccessChecker {
                 of_stream.take(MAX_GROUPS_PER_STREAM).cloned()
             })
             .collect();
-        let check = services.store.check_access(&sample, services.settings.provisioning_enabled);
+        let check = self.store.check_access(&sample, self.provisioning_enabled);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
-            Ok(Ok(AccessCheck {
-                missing_permissions: missing,
-                write_error: no_writes,
-                all_masters_affected: is_everywhere,
-            })) => {
+            Ok(Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected })) => {
                 let is_denied = |stream: &String| {
                     missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
                 };
@@ -107,15 +124,15 @@ impl AccessChecker {
                 });
                 last_check.denied_streams = batch.into_iter().filter(is_denied).collect();
                 // If only some masters reject writes, the affected groups report their own errors.
-                services.write_errors.set_global(no_writes.as_ref().filter(|_| is_everywhere));
-                if missing.is_empty() && no_writes.is_none() {
-                    services.write_errors.clear_before(started);
+                self.write_errors.set_global(write_error.as_ref().filter(|_| all_masters_affected));
+                if missing.is_empty() && write_error.is_none() {
+                    self.write_errors.clear_before(started);
                 }
                 let others = match missing.len() {
                     0 | 1 => String::new(),
                     count => format!("; and {} more like this", count - 1),
                 };
-                let message = missing.first().map(|first| format!("{first}{others}")).or(no_writes);
+                let message = missing.first().map(|first| format!("{first}{others}")).or(write_error);
                 last_check.problem = message.map(|message| AccessProblem { message, is_current: true });
             }
             Ok(Err(error)) => tracing::debug!(%error, "Redis access check failed"),
@@ -124,30 +141,28 @@ impl AccessChecker {
         last_check.at = Some(Instant::now());
         last_check.problem.clone()
     }
-}
 
-impl AccessChecker {
     /// Remembers that Redis denied permission to create the group's streams.
     pub(crate) fn record_provision_denial(&self, group: &GroupKey) {
-        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut provision_denials = self.provision_denials.lock();
         if provision_denials.len() < MAX_PROVISION_DENIALS {
             provision_denials.insert(group.clone(), Instant::now());
         }
     }
 
     fn has_denial_since(&self, at: Instant) -> bool {
-        let provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        let provision_denials = self.provision_denials.lock();
         provision_denials.values().any(|tried| *tried >= at)
     }
 
     fn provision_denials(&self) -> Vec<GroupKey> {
-        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut provision_denials = self.provision_denials.lock();
         provision_denials.retain(|_, tried| tried.elapsed() < PROVISION_DENIAL_TTL);
         provision_denials.keys().cloned().collect()
     }
 
     fn clear_denials(&self, is_resolved: impl Fn(&GroupKey) -> bool) {
-        let mut provision_denials = self.provision_denials.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut provision_denials = self.provision_denials.lock();
         provision_denials.retain(|group, _| !is_resolved(group));
     }
 }

@@ -5,13 +5,11 @@
 //! leases have expired (protocol: "Metadata correction", ADR 0011).
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use rsc_core::Command;
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
-
-use crate::handle::inbox::Request;
+use rsc_protocol::heartbeat::HeartbeatRequest;
 
 /// Bounds memory, since clients choose the names. Beyond it, one deadline applies to all groups.
 const MAX_GROUPS: usize = 1_000;
@@ -27,14 +25,13 @@ struct Deadlines {
 }
 
 impl OrphanedLeases {
-    /// Tracks a request for a group that has neither metadata nor a tombstone.
-    pub(crate) fn track(&self, group: &GroupKey, request: &Request, lease: Duration) {
-        let Request::Command(Command::Heartbeat { request, .. }) = request else { return };
+    /// Tracks a heartbeat for a group that has neither metadata nor a tombstone.
+    pub(crate) fn track(&self, group: &GroupKey, request: &HeartbeatRequest, lease: Duration) {
         if request.member_epoch <= 0 {
             return;
         }
         let now = Instant::now();
-        let mut deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deadlines = self.0.lock();
         // Keep the first deadline: no lease has been renewed since the loss.
         if deadlines.groups.get(group).is_some_and(|until| now < *until) {
             return;
@@ -51,7 +48,7 @@ impl OrphanedLeases {
 
     /// Returns how much longer former members of `group` may be reading.
     pub(crate) fn remaining(&self, group: &GroupKey) -> Option<Duration> {
-        let deadlines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let deadlines = self.0.lock();
         let until = deadlines.groups.get(group).copied().max(deadlines.overflow)?;
         let remaining = until.saturating_duration_since(Instant::now());
         (!remaining.is_zero()).then_some(remaining)

@@ -1,9 +1,9 @@
 //! Remembers recent write errors, since reads cannot reveal that Redis is rejecting writes.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_store::StoreError;
 
@@ -79,7 +79,7 @@ impl WriteErrorTracker {
         all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.message.clone())
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, BTreeMap<Scope, WriteError>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn all(&self) -> parking_lot::MutexGuard<'_, BTreeMap<Scope, WriteError>> {
+        self.0.lock()
     }
 }

@@ -4,48 +4,45 @@
 //! and no member is expired or fenced.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use rsc_core::Group;
 use rsc_protocol::{ErrorCode, GroupKey};
 
-use crate::error::CoordinatorError;
-use crate::query::group::{Presence, presence};
+use super::presence::{Presence, presence};
+use crate::error::{CoordinatorError, Result};
 use crate::services::Services;
 
 /// Returns the reason why `group` cannot be written, if this instance knows of one.
 ///
 /// `invalid_mutex` is the mutex problem, if any, found by the caller's read of the group.
 pub(crate) async fn write_blocker(
-    services: &Arc<Services>,
+    services: &Services,
     group: &GroupKey,
     invalid_mutex: Option<CoordinatorError>,
 ) -> Option<CoordinatorError> {
     if invalid_mutex.is_some() {
         return invalid_mutex;
     }
-    let lease = services.lease();
-    if services.write_errors.recent(lease).is_some() {
+    let lease = services.settings.lease();
+    if services.health.write_errors.recent(lease).is_some() {
         // Refreshes the write errors, at most once per second.
-        services.access.check(services, &BTreeSet::new(), false).await;
-        if let Some(message) = services.write_errors.for_group(group, lease) {
-            return Some(CoordinatorError::writes_rejected(group, &message));
+        services.health.access.check(&BTreeSet::new(), false).await;
+        if let Some(message) = services.health.write_errors.for_group(group, lease) {
+            let message = format!("cannot write to group {group}: {message}");
+            return Some(CoordinatorError::new(ErrorCode::RedisUnavailable, message));
         }
     }
     let actor = services.registry.get(group)?;
     let stats = actor.status.stats();
     let is_recent = stats.error_at.is_some_and(|at| at.elapsed() <= lease);
-    stats.error.clone().filter(|health| is_recent && health.code == ErrorCode::MutexUnavailable)
+    stats.error.clone().filter(|error| is_recent && error.code == ErrorCode::MutexUnavailable)
 }
 
 /// Fails a dry run if the real operation would be unable to write to one of `groups`.
-pub(crate) async fn ensure_writable(
-    services: &Arc<Services>,
-    groups: &[Group],
-) -> Result<(), CoordinatorError> {
+pub(crate) async fn ensure_writable(services: &Services, groups: &[Group]) -> Result<()> {
     // Probe the store: an idle instance has no recent write errors to go by.
     let keys = groups.iter().map(|group| group.key.clone()).collect();
-    services.access.check(services, &keys, false).await;
+    services.health.access.check(&keys, false).await;
     for group in groups {
         if let Presence::Healthy(_, _, invalid_mutex) = presence(services, &group.key).await?
             && let Some(error) = write_blocker(services, &group.key, invalid_mutex).await

@@ -1,21 +1,21 @@
 //! Queries about a single group.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rsc_core::{Group, LoadError};
+use rsc_core::Group;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{ReadResult, StoreError};
 
-use crate::error::CoordinatorError;
+use super::presence::{Presence, presence};
+use super::views::group_response;
+use super::{blocked, views};
+use crate::error::{CoordinatorError, Result};
 use crate::group::grace::version_poll_interval;
-use crate::group::txn::DELETED;
-use crate::group::txn::delete::unhealthy_response;
-use crate::query::blocked;
-use crate::query::list::group_response;
+use crate::message::unhealthy_response;
+use crate::runtime::time::{duration_between, millis};
 use crate::services::Services;
 
 const GRACE_END_ROUNDING_MS: i64 = 100;
@@ -37,77 +37,11 @@ pub struct GroupSnapshot {
     pub is_served_elsewhere: bool,
 }
 
-/// The result of looking up a group.
-pub(crate) enum Presence {
-    /// The metadata, the store time, and an error if the mutex key has the wrong type.
-    Healthy(Box<Group>, Timestamp, Option<CoordinatorError>),
-    /// The metadata is corrupt or unexpectedly missing.
-    Unhealthy(CoordinatorError),
-    Absent(&'static str),
-}
-
-fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
-    CoordinatorError::store_logged(error, "read a group", &group.hash_tag())
-}
-
-/// Reads a group and classifies the result (protocol: "Group lifecycle").
-pub(crate) async fn presence(
-    services: &Arc<Services>,
-    group: &GroupKey,
-) -> Result<Presence, CoordinatorError> {
-    let found = services.store.read(group).await.map_err(|error| store_error(group, &error))?;
-    Ok(match found {
-        ReadResult::Metadata { now, fields, invalid_mutex_type: invalid_mutex, .. } => {
-            match rsc_core::load(group, &fields, &services.settings.timing) {
-                Ok(loaded) => {
-                    request_tick_if_overdue(services, &loaded.group, now);
-                    let blocked = invalid_mutex.map(|found| CoordinatorError::invalid_mutex(group, &found));
-                    Presence::Healthy(Box::new(loaded.group), now, blocked)
-                }
-                Err(LoadError::Collision { .. }) => {
-                    Presence::Absent("no such group exists: the key is another group's")
-                }
-                Err(error) => Presence::Unhealthy(CoordinatorError::corrupt(group, &error.to_string())),
-            }
-        }
-        ReadResult::WrongType { found, .. } => {
-            let what = format!("the key holds a {found}, not a hash");
-            Presence::Unhealthy(CoordinatorError::corrupt(group, &what))
-        }
-        ReadResult::Missing { tombstone, .. } => {
-            if tombstone.is_some_and(|tombstone| tombstone.belongs_to(group)) {
-                return Ok(Presence::Absent(DELETED));
-            }
-            let known = services.registry.is_known_to_exist(group)
-                || services.store.index_contains(group).await.map_err(|error| store_error(group, &error))?;
-            if known {
-                Presence::Unhealthy(CoordinatorError::missing(group))
-            } else {
-                Presence::Absent("no such group exists")
-            }
-        }
-    })
-}
-
-/// Wakes the actor if a deadline has passed. The instance that served the group may have died, and
-/// the local actor may not know about its members yet.
-fn request_tick_if_overdue(services: &Services, group: &Group, now: Timestamp) {
-    let timing = &services.settings.timing;
-    if group.next_deadline(timing).is_some_and(|deadline| deadline <= now)
-        && let Some(handle) = services.registry.get(&group.key)
-    {
-        handle.inbox.request_tick();
-    }
-}
-
-pub(crate) async fn group(services: &Arc<Services>, group: &GroupKey) -> Result<Group, CoordinatorError> {
+pub(crate) async fn metadata(services: &Services, group: &GroupKey) -> Result<Group> {
     Ok(snapshot(services, group).await?.group)
 }
 
-pub(crate) async fn snapshot(
-    services: &Arc<Services>,
-    group: &GroupKey,
-) -> Result<GroupSnapshot, CoordinatorError> {
+pub(crate) async fn snapshot(services: &Services, group: &GroupKey) -> Result<GroupSnapshot> {
     match presence(services, group).await? {
         Presence::Healthy(found, now, invalid_mutex) => {
             let blocked = blocked::write_blocker(services, group, invalid_mutex).await;
@@ -127,9 +61,9 @@ pub(crate) async fn snapshot(
 
 /// Returns [`GroupSnapshot::expiry_suspended_until`] and [`GroupSnapshot::is_served_elsewhere`].
 fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<Timestamp>, bool) {
-    let lease = services.lease();
+    let lease = services.settings.lease();
     let at = Instant::now();
-    let written_ago = Duration::from_millis(u64::try_from(now.since(group.updated_at)).unwrap_or(0));
+    let written_ago = duration_between(group.updated_at, now);
     // An actor that has not started yet will begin with a full grace period.
     let (mut grace_end, mut is_served_elsewhere) = (at + lease, false);
     if let Some(handle) = services.registry.get(&group.key) {
@@ -157,15 +91,8 @@ fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<
     (before, is_served_elsewhere)
 }
 
-fn millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
-}
-
 /// Summarizes a group, even an unhealthy one.
-pub(crate) async fn group_summary(
-    services: &Arc<Services>,
-    group: &GroupKey,
-) -> Result<GroupResponse, CoordinatorError> {
+pub(crate) async fn group_summary(services: &Services, group: &GroupKey) -> Result<GroupResponse> {
     match presence(services, group).await? {
         Presence::Healthy(found, _, invalid_mutex) => {
             Ok(group_response(&found, blocked::write_blocker(services, group, invalid_mutex).await))
@@ -176,10 +103,7 @@ pub(crate) async fn group_summary(
 }
 
 /// Returns the deletion time from the group's tombstone.
-pub(crate) async fn deleted_at(
-    services: &Services,
-    group: &GroupKey,
-) -> Result<Option<Timestamp>, CoordinatorError> {
+pub(crate) async fn deleted_at(services: &Services, group: &GroupKey) -> Result<Option<Timestamp>> {
     let store_error =
         |error: StoreError| CoordinatorError::store_logged(&error, "read a tombstone", &group.to_string());
     Ok(match services.store.read(group).await.map_err(store_error)? {
@@ -192,28 +116,21 @@ pub(crate) async fn deleted_at(
 
 /// Returns each group's history entries after the given ID.
 pub(crate) async fn history_since(
-    services: &Arc<Services>,
+    services: &Services,
     groups: &[(GroupKey, EntryId)],
     limit: usize,
-) -> Result<Vec<Vec<HistoryEntry>>, CoordinatorError> {
+) -> Result<Vec<Vec<HistoryEntry>>> {
     let store_error = |error: StoreError| CoordinatorError::store_logged(&error, "read histories", "");
-    let history_since = services.store.history_after(groups, limit).await.map_err(store_error)?;
-    let entry = |(id, text): (EntryId, String)| {
-        let entry = serde_json::from_str(&text).unwrap_or(serde_json::Value::String(text));
-        HistoryEntry { id, entry }
-    };
-    Ok(history_since.into_iter().map(|entries| entries.into_iter().map(entry).collect()).collect())
+    let histories = services.store.history_after(groups, limit).await.map_err(store_error)?;
+    Ok(histories.iter().map(|entries| entries.iter().map(views::history_entry).collect()).collect())
 }
 
 /// Returns the group's routing (protocol: "Producer routing").
-pub(crate) async fn routing(
-    services: &Arc<Services>,
-    key: &GroupKey,
-) -> Result<ProducerRouting, CoordinatorError> {
-    let group = group(services, key).await?;
+pub(crate) async fn routing(services: &Services, key: &GroupKey) -> Result<ProducerRouting> {
+    let group = metadata(services, key).await?;
     if group.provisioning_pending {
-        let message = format!("the streams of group {key} are still being created; try again");
-        return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
+        let message = format!("the streams of group {key} are still being created");
+        return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint());
     }
     Ok(group.routing(services.settings.timing.routing_cache_ttl_ms))
 }

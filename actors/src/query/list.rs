@@ -1,7 +1,6 @@
 //! Lists all groups.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use futures_util::StreamExt;
 use rsc_core::Group;
@@ -10,11 +9,12 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::StoreError;
 use serde::Serialize;
 
-use crate::error::CoordinatorError;
-use crate::group::txn::delete::unhealthy_response;
+use super::blocked;
+use super::views::group_response;
+use crate::error::{CoordinatorError, Result};
 use crate::handle::status::ActorStatus;
 use crate::health::write_errors::Scope;
-use crate::query::blocked;
+use crate::message::unhealthy_response;
 use crate::services::Services;
 use crate::storage::index::{IndexEntry, candidates, resolve};
 
@@ -36,26 +36,17 @@ pub struct GroupOverview {
     /// The group's name.
     pub key: GroupKey,
     /// The metadata, or the reason why it is unusable.
-    pub metadata: Result<Group, CoordinatorError>,
+    pub metadata: Result<Group>,
     /// The approximate store time of the read. Never earlier than the group's last write.
     pub now: Timestamp,
     /// The actor's status.
     pub actor: ActorStatus,
 }
 
-/// Summarizes a group, marking it unhealthy if writes are `blocked`.
-pub(crate) fn group_response(group: &Group, blocked: Option<CoordinatorError>) -> GroupResponse {
-    let group_response = group.response();
-    match blocked {
-        Some(error) => unhealthy_response(&group.key, Some(group_response), &error),
-        None => group_response,
-    }
-}
-
 fn store_error(services: &Services, error: StoreError) -> CoordinatorError {
     if matches!(error, StoreError::Rejected(_)) {
         // The returned error omits Redis's message and refers to the health endpoint for it.
-        services.write_errors.track(Scope::Index, &error);
+        services.health.write_errors.track(Scope::Index, &error);
     }
     CoordinatorError::store_logged(&error, "list the groups", "")
 }
@@ -64,9 +55,7 @@ fn store_error(services: &Services, error: StoreError) -> CoordinatorError {
 ///
 /// Also includes, with entry `None`, groups that this instance has served but the index lacks.
 /// Otherwise a flushed Redis would look healthy.
-async fn resolve_all(
-    services: &Arc<Services>,
-) -> Result<Vec<(Option<String>, IndexEntry)>, CoordinatorError> {
+async fn resolve_all(services: &Services) -> Result<Vec<(Option<String>, IndexEntry)>> {
     let entries = services.store.index().await.map_err(|error| store_error(services, error))?;
     let mut found = Vec::with_capacity(entries.len());
     for group in services.registry.groups() {
@@ -96,7 +85,7 @@ async fn resolve_all(
 }
 
 /// Summarizes all groups.
-pub(crate) async fn groups(services: &Arc<Services>) -> Result<GroupList, CoordinatorError> {
+pub(crate) async fn groups(services: &Services) -> Result<GroupList> {
     let mut list = GroupList { groups: Vec::new(), missing: Vec::new() };
     for (entry, resolved) in resolve_all(services).await? {
         match (resolved, entry) {
@@ -106,8 +95,8 @@ pub(crate) async fn groups(services: &Arc<Services>) -> Result<GroupList, Coordi
                 let blocked = blocked::write_blocker(services, &loaded.group.key, blocked).await;
                 list.groups.push(group_response(&loaded.group, blocked));
             }
-            (IndexEntry::Corrupt { group, cause: what }, _) => {
-                list.groups.push(unhealthy_response(&group, None, &CoordinatorError::corrupt(&group, &what)));
+            (IndexEntry::Corrupt { group, cause }, _) => {
+                list.groups.push(unhealthy_response(&group, None, &CoordinatorError::corrupt(&group, cause)));
             }
             (
                 IndexEntry::Missing { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey,
@@ -131,10 +120,10 @@ pub(crate) async fn groups(services: &Arc<Services>) -> Result<GroupList, Coordi
 }
 
 /// Returns an overview of every group that has, or should have, metadata.
-pub(crate) async fn overviews(services: &Arc<Services>) -> Result<Vec<GroupOverview>, CoordinatorError> {
+pub(crate) async fn overviews(services: &Services) -> Result<Vec<GroupOverview>> {
     let clock = services.store.ping().await.map_err(|error| store_error(services, error))?;
     let mut found = Vec::new();
-    let mut push = |key: GroupKey, metadata: Result<Group, CoordinatorError>| {
+    let mut push = |key: GroupKey, metadata: Result<Group>| {
         let instance_id = &services.settings.instance_id;
         let actor = match services.registry.get(&key) {
             Some(handle) => handle.status.status(&key, instance_id, handle.inbox.depth()),
@@ -151,8 +140,8 @@ pub(crate) async fn overviews(services: &Arc<Services>) -> Result<Vec<GroupOverv
                     .map_or(Ok(loaded.group), |held| Err(CoordinatorError::invalid_mutex(&key, &held)));
                 push(key, metadata);
             }
-            IndexEntry::Corrupt { group, cause: what } => {
-                let error = CoordinatorError::corrupt(&group, &what);
+            IndexEntry::Corrupt { group, cause } => {
+                let error = CoordinatorError::corrupt(&group, cause);
                 push(group, Err(error));
             }
             // Report the candidates known to have existed. If none is known, as after a restart,
@@ -174,10 +163,7 @@ pub(crate) async fn overviews(services: &Arc<Services>) -> Result<Vec<GroupOverv
 }
 
 /// Brings `known` up to date with the index.
-pub(crate) async fn refresh_names(
-    services: &Arc<Services>,
-    known: &mut BTreeMap<String, GroupKey>,
-) -> Result<(), CoordinatorError> {
+pub(crate) async fn refresh_names(services: &Services, known: &mut BTreeMap<String, GroupKey>) -> Result<()> {
     let entries = services.store.index().await.map_err(|error| store_error(services, error))?;
     known.retain(|entry, _| entries.contains(entry));
     for entry in entries {

@@ -3,5 +3,6 @@
 pub(crate) mod blocked;
 pub(crate) mod group;
 pub(crate) mod list;
+pub(crate) mod presence;
 pub(crate) mod streams;
 pub(crate) mod views;

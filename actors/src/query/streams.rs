@@ -11,21 +11,19 @@ use moka::future::Cache;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
-    ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, Message, MessagesResponse, OffsetsResponse,
-    RecordOrder,
+    ConsumptionResponse, EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
 };
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
-use serde_json::Value;
 use tokio::sync::Semaphore;
 
-use crate::Coordinator;
-use crate::error::CoordinatorError;
+use super::presence::{Presence, presence};
+use super::views::Pending;
+use super::{group, views};
+use crate::error::{CoordinatorError, Result};
 use crate::metrics;
-use crate::query::group;
-use crate::query::group::Presence;
 use crate::services::Services;
-use crate::storage::stream_lock;
+use crate::storage::index;
 
 const MAX_CONCURRENT_READS: usize = 4;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,8 +35,6 @@ const SCAN_WINDOW: u32 = 256;
 
 /// A group and its metadata version.
 type GroupVersion = (GroupKey, u64);
-/// Pending counts per consumer, by shard. `None` if the stream or consumer group does not exist.
-pub(super) type Pending = BTreeMap<u32, Option<Vec<(String, u64)>>>;
 
 /// Runs and caches the queries.
 pub(crate) struct StreamReader {
@@ -81,19 +77,95 @@ fn kibibytes(page: &MessagePage) -> u32 {
 }
 
 impl StreamReader {
+    pub(crate) async fn offsets(&self, services: &Services, key: &GroupKey) -> Result<OffsetsResponse> {
+        let group = group::metadata(services, key).await?;
+        let fetch = self.limited("offsets", key, inspect_shards(services, &group));
+        let views = self.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
+        let views = views.map_err(Arc::unwrap_or_clone)?;
+        let groups = match views::any_backlog(&views) {
+            // Only used to label consumer groups as coordinated, so errors are ignored.
+            true => index::load_stream_groups(services, key.stream_prefix()).await.unwrap_or_default(),
+            false => Vec::new(),
+        };
+        Ok(views::offsets(&group, &groups, &views))
+    }
+
+    pub(crate) async fn consumption(
+        &self,
+        services: &Services,
+        key: &GroupKey,
+    ) -> Result<ConsumptionResponse> {
+        let group = group::metadata(services, key).await?;
+        let shards = views::consumed_shards(&group);
+        let (prefix, name) = (key.stream_prefix(), key.consumer_group());
+        let fetch =
+            self.limited("consumption", key, services.store.pending_by_consumer(prefix, name, &shards));
+        let pending = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
+        let pending = pending.map_err(Arc::unwrap_or_clone)?;
+        Ok(views::consumption(&group, &pending))
+    }
+
+    pub(crate) async fn messages(
+        &self,
+        services: &Services,
+        key: &GroupKey,
+        query: &MessagesQuery,
+    ) -> Result<MessagesResponse> {
+        let group = group::metadata(services, key).await?;
+        let (prefix, shard) = (key.stream_prefix(), query.shard_index);
+        let newest_first = query.order == RecordOrder::Desc;
+        let (lowest, highest) = (query.lowest, query.highest);
+        let range = MessageRange { lowest, highest, newest_first, limit: query.limit };
+        let fetch = self.limited("messages", key, services.store.messages(prefix, shard, &range));
+        let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
+        let page = page.map_err(Arc::unwrap_or_clone)?;
+        let is_stream = page.key_type.as_deref() == Some("stream");
+        if !is_stream && !views::known_shards(&group).contains(shard) {
+            let message = format!(
+                "stream {prefix} has no shard {shard}: it has {}",
+                rsc_protocol::pluralize(group.shard_count, "shard")
+            );
+            return Err(CoordinatorError::new(ErrorCode::NotFound, message)
+                .with_hint("the offsets list current and removed shards"));
+        }
+        Ok(messages_response(key, query, &page))
+    }
+
+    pub(crate) async fn history(
+        &self,
+        services: &Services,
+        key: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryResponse> {
+        if let Presence::Absent(_) = presence(services, key).await? {
+            return Err(CoordinatorError::not_found(key));
+        }
+        let fetch = self.limited("history", key, services.store.history(key, before, limit));
+        let page = self.histories.try_get_with((key.clone(), before, limit), fetch).await;
+        let page = page.map_err(Arc::unwrap_or_clone)?;
+
+        Ok(HistoryResponse {
+            stream_prefix: key.stream_prefix().to_owned(),
+            consumer_group: key.consumer_group().to_owned(),
+            entries: page.entries.iter().map(views::history_entry).collect(),
+            next: page.entries.last().filter(|_| page.more).map(|(id, _)| *id),
+        })
+    }
+
     /// Runs `read` under the concurrency limit.
     async fn limited<T>(
         &self,
         query: &'static str,
         group: &GroupKey,
         read: impl Future<Output = Result<T, StoreError>>,
-    ) -> Result<Arc<T>, CoordinatorError> {
+    ) -> Result<Arc<T>> {
         let Ok(Ok(_permit)) = tokio::time::timeout(PERMIT_TIMEOUT, self.permits.acquire()).await else {
             metrics::stream_read(query, "overloaded");
-            let message = format!(
-                "timed out waiting behind {MAX_CONCURRENT_READS} other monitoring reads; try again later"
+            let message = format!("timed out waiting behind {MAX_CONCURRENT_READS} other monitoring reads");
+            return Err(
+                CoordinatorError::new(ErrorCode::CoordinatorOverloaded, message).with_hint("try again later")
             );
-            return Err(CoordinatorError::new(ErrorCode::CoordinatorOverloaded, message));
         };
         let result = read.await;
         metrics::stream_read(query, if result.is_ok() { "done" } else { "failed" });
@@ -116,114 +188,13 @@ pub struct MessagesQuery {
     pub limit: usize,
 }
 
-impl Coordinator {
-    /// Returns the read position and lag of each shard.
-    ///
-    /// # Errors
-    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
-    pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse, CoordinatorError> {
-        let services = self.services();
-        let group = group::group(services, key).await?;
-        let cache = &services.stream_reads;
-        let fetch = cache.limited("offsets", key, inspect_shards(services, &group));
-        let views = cache.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
-        let views = views.map_err(|error| (*error).clone())?;
-        let groups = match super::views::any_backlog(&views) {
-            // Only used to label consumer groups as coordinated, so errors are ignored.
-            true => stream_lock::load_stream_groups(services, key.stream_prefix()).await.unwrap_or_default(),
-            false => Vec::new(),
-        };
-        Ok(super::views::offsets(&group, &groups, &views))
-    }
-
-    /// Returns each member's progress, as reported by the member and by Redis.
-    ///
-    /// # Errors
-    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
-    pub async fn consumption(&self, key: &GroupKey) -> Result<ConsumptionResponse, CoordinatorError> {
-        let services = self.services();
-        let group = group::group(services, key).await?;
-        let cache = &services.stream_reads;
-        let shards = super::views::consumed_shards(&group);
-        let (prefix, name) = (key.stream_prefix(), key.consumer_group());
-        let fetch =
-            cache.limited("consumption", key, services.store.pending_by_consumer(prefix, name, &shards));
-        let pending = cache.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
-        let pending = pending.map_err(|error| (*error).clone())?;
-        Ok(super::views::consumption(&group, &pending))
-    }
-
-    /// Reads messages from one shard.
-    ///
-    /// # Errors
-    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
-    /// that is neither in the metadata nor in Redis.
-    pub async fn messages(
-        &self,
-        key: &GroupKey,
-        query: &MessagesQuery,
-    ) -> Result<MessagesResponse, CoordinatorError> {
-        let services = self.services();
-        let group = group::group(services, key).await?;
-        let cache = &services.stream_reads;
-        let (prefix, shard) = (key.stream_prefix(), query.shard_index);
-        let newest_first = query.order == RecordOrder::Desc;
-        let (lowest, highest) = (query.lowest, query.highest);
-        let range = MessageRange { lowest, highest, newest_first, limit: query.limit };
-        let fetch = cache.limited("messages", key, services.store.messages(prefix, shard, &range));
-        let page = cache.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
-        let page = page.map_err(|error| (*error).clone())?;
-        let is_stream = page.key_type.as_deref() == Some("stream");
-        if !is_stream && !super::views::known_shards(&group).contains(shard) {
-            let message = format!(
-                "stream {prefix} has no shard {shard}: it has {}; the offsets list current and removed shards",
-                rsc_protocol::pluralize(group.shard_count, "shard")
-            );
-            return Err(CoordinatorError::new(ErrorCode::NotFound, message));
-        }
-        Ok(messages_response(key, query, &page))
-    }
-
-    /// Returns up to `limit` history entries older than `before`, newest first.
-    ///
-    /// Works even if the group's metadata is missing or corrupt.
-    ///
-    /// # Errors
-    /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_OVERLOADED`.
-    pub async fn history(
-        &self,
-        key: &GroupKey,
-        before: Option<EntryId>,
-        limit: usize,
-    ) -> Result<HistoryResponse, CoordinatorError> {
-        let services = self.services();
-        if let Presence::Absent(_) = group::presence(services, key).await? {
-            return Err(CoordinatorError::not_found(key));
-        }
-        let cache = &services.stream_reads;
-        let fetch = cache.limited("history", key, services.store.history(key, before, limit));
-        let page = cache.histories.try_get_with((key.clone(), before, limit), fetch).await;
-        let page = page.map_err(|error| (*error).clone())?;
-        let entry = |(id, text): &(EntryId, String)| {
-            let entry = serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.clone()));
-            HistoryEntry { id: *id, entry }
-        };
-        Ok(HistoryResponse {
-            stream_prefix: key.stream_prefix().to_owned(),
-            consumer_group: key.consumer_group().to_owned(),
-            entries: page.entries.iter().map(entry).collect(),
-            next: page.entries.last().filter(|_| page.more).map(|(id, _)| *id),
-        })
-    }
-}
-
 /// Inspects the shards in the metadata, and scans for streams beyond them.
 ///
 /// Such streams exist if Redis lost a scale-out (protocol: "Metadata correction") or an old
 /// migration was pruned.
 async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
     let key = &group.key;
-    let mut shards = super::views::known_shards(group);
+    let mut shards = views::known_shards(group);
     let highest = shards.last();
     let mut from = group.shard_count;
     loop {

@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 
 use rsc_core::{Group, Member, ShardSet};
 use rsc_protocol::ShardRef;
+use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
-    ConsumerPending, ConsumptionResponse, ConsumptionTotals, GroupOffsets, MemberConsumption,
-    OffsetsResponse, ShardConsumption, ShardOffsets,
+    ConsumerPending, ConsumptionResponse, ConsumptionTotals, EntryId, GroupOffsets, HistoryEntry,
+    MemberConsumption, OffsetsResponse, ShardConsumption, ShardOffsets,
 };
+use rsc_protocol::resharding::DrainWait;
 use rsc_store::{BlockReason, DrainBlocker, ShardView, StreamView};
 
-use super::streams::Pending;
-use crate::resharding::drain_wait;
+use crate::error::CoordinatorError;
+use crate::message::unhealthy_response;
 
 /// Returns the shards that consumers read, plus those removed by retained migrations.
 pub(crate) fn known_shards(group: &Group) -> ShardSet {
@@ -32,8 +34,8 @@ pub(crate) fn consumed_shards(group: &Group) -> ShardSet {
 }
 
 /// A missing consumer group has no backlog if the stream is empty.
-fn has_backlog(wait: &DrainBlocker) -> bool {
-    wait.reason != BlockReason::GroupMissing || wait.undelivered > 0
+fn has_backlog(blocker: &DrainBlocker) -> bool {
+    blocker.reason != BlockReason::GroupMissing || blocker.undelivered > 0
 }
 
 /// Returns whether any shard outside the producer routing has a backlog.
@@ -45,12 +47,12 @@ pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
 
 /// Builds the `/offsets` response. `groups` are the stream's coordinated groups, if known.
 pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, ShardView>) -> OffsetsResponse {
-    let (read_set, holders) = (group.read_set(), group.owners());
+    let (read_set, owners) = (group.read_set(), group.owners());
     let row = |(&shard_index, view): (&u32, &ShardView)| {
         let mut row = empty_row(group, shard_index);
         row.routed = shard_index < group.shard_count;
         row.consumed = read_set.contains(shard_index);
-        row.owner = holders.get(&shard_index).map(|owner| (*owner).to_owned());
+        row.owner = owners.get(&shard_index).map(|owner| (*owner).to_owned());
         match view {
             ShardView::Absent => {}
             ShardView::OtherType { found } => {
@@ -129,8 +131,8 @@ fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
         consumers: group.consumers,
     };
     row.groups = view.groups.iter().map(group_row).collect();
-    let unread = view.backlog.iter().filter(|wait| has_backlog(wait));
-    row.unread = unread.map(|wait| drain_wait(groups, wait)).collect();
+    let unread = view.backlog.iter().filter(|blocker| has_backlog(blocker));
+    row.unread = unread.map(|blocker| drain_wait(groups, blocker)).collect();
 }
 
 /// Builds the `/consumption` response.
@@ -152,9 +154,9 @@ pub(crate) fn consumption(group: &Group, pending: &Pending) -> ConsumptionRespon
             totals: member_totals,
         });
     }
-    let holders = group.owners();
+    let owners = group.owners();
     let unowned =
-        consumed_shards(group).iter().filter(|shard| !holders.contains_key(shard)).collect::<ShardSet>();
+        consumed_shards(group).iter().filter(|shard| !owners.contains_key(shard)).collect::<ShardSet>();
     let unowned_shards: Vec<ShardConsumption> =
         unowned.iter().map(|shard| shard_row(group, None, shard, pending)).collect();
     ConsumptionResponse {
@@ -216,4 +218,36 @@ fn sum_of(one: ConsumptionTotals, other: ConsumptionTotals) -> ConsumptionTotals
         reported_pending: sum(one.reported_pending, other.reported_pending),
         redis_pending: sum(one.redis_pending, other.redis_pending),
     }
+}
+
+/// Summarizes a group, marking it unhealthy if writes are `blocked`.
+pub(crate) fn group_response(group: &Group, blocked: Option<CoordinatorError>) -> GroupResponse {
+    let group_response = group.response();
+    match blocked {
+        Some(error) => unhealthy_response(&group.key, Some(group_response), &error),
+        None => group_response,
+    }
+}
+
+/// Converts a consumer group's backlog to its API representation.
+pub(crate) fn drain_wait(groups: &[Group], blocker: &DrainBlocker) -> DrainWait {
+    DrainWait {
+        consumer_group: blocker.consumer_group.clone(),
+        coordinated: groups.iter().any(|group| group.key.consumer_group() == blocker.consumer_group),
+        reason: blocker.reason.as_str().to_owned(),
+        undelivered: blocker.undelivered,
+        undelivered_is_at_least: blocker.undelivered_is_lower_bound,
+        pending: blocker.pending,
+        pending_is_at_most: blocker.pending_is_upper_bound,
+        pending_without_record: blocker.dangling,
+        still_since: None,
+    }
+}
+
+/// Pending counts per consumer, by shard. `None` if the stream or consumer group does not exist.
+pub(super) type Pending = BTreeMap<u32, Option<Vec<(String, u64)>>>;
+
+/// Parses a history entry. Invalid JSON is returned as a string.
+pub(super) fn history_entry((id, text): &(EntryId, String)) -> HistoryEntry {
+    HistoryEntry { id: *id, entry: serde_json::from_str(text).unwrap_or_else(|_| text.as_str().into()) }
 }

@@ -2,25 +2,32 @@
 
 use std::sync::Arc;
 
-use rsc_core::{Group, Migration, MigrationSpec, MigrationStep, ShardSet, resharding};
+use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resharding::{
-    MigrationResponse, MigrationState, NOOP, Retire, RollbackNote, RollbackRequest, ScalePlan, ScaleRequest,
+    MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan, ScaleRequest,
     ScaleResponse,
 };
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::MutexToken;
 
-use super::reconcile;
-use super::reconcile::{commit_step, ensure_streams, new_migration_id, redis_time};
-use crate::admin::create::check_reason;
-use crate::error::CoordinatorError;
+use super::drain::group_names;
+use super::dry_run;
+use super::preconditions::{
+    check_groups, check_no_correction, check_resumable, check_target, migration_conflict,
+    migration_not_found, rollback_not_allowed, running_migration,
+};
+use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile, redis_time};
+use super::status::describe_next_step;
+use super::watcher::Resharder;
+use crate::admin::task::run_detached;
+use crate::admin::validate::check_reason;
+use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::message::WatchStream;
 use crate::metrics;
 use crate::query::blocked;
-use crate::runtime::timeout;
-use crate::runtime::timeout::Progress;
 use crate::services::Services;
-use crate::storage::stream_lock;
+use crate::storage::{index, stream_lock};
 
 /// The result of a scale request.
 #[derive(Debug)]
@@ -31,119 +38,52 @@ pub enum ScaleOutcome {
     Planned(ScalePlan),
 }
 
-fn check_target(services: &Services, requested: i64) -> Result<u32, CoordinatorError> {
-    let max = services.settings.max_shard_count;
-    match u32::try_from(requested) {
-        Ok(count) if count <= max => Ok(count),
-        _ => {
-            Err(CoordinatorError::invalid(format!("targetShardCount is {requested}: 0 to {max} are allowed")))
-        }
-    }
-}
-
-/// Runs a piece of work on the pool, whoever waits for it or not, counted at the gate. `doubt`: what may have become of it
-/// when nobody waits for its end any more.
-async fn detached<T: Send + 'static>(
-    services: &Arc<Services>,
-    in_doubt: Option<String>,
-    work: impl Future<Output = Result<T, CoordinatorError>> + Send + 'static,
-) -> Result<T, CoordinatorError> {
-    let Some(running) = services.shutdown.enter() else { return Err(CoordinatorError::terminating()) };
-    let (reply, answer) = tokio::sync::oneshot::channel();
-    let pass = Progress::new();
-    let reported = pass.clone();
-    services.arbiters.spawn(async move {
-        let _caller_gone = reply.send(reported.of(work).await);
-        drop(running);
-    });
-    timeout::answered(services.lease(), &pass, answer, in_doubt.as_deref()).await
-}
-
 /// Implements [`Coordinator::scale`](crate::Coordinator::scale).
 pub(crate) async fn scale(
-    services: &Arc<Services>,
+    resharder: &Arc<Resharder>,
     prefix: &str,
     only_group: Option<&GroupKey>,
     request: ScaleRequest,
-) -> Result<ScaleOutcome, CoordinatorError> {
-    check_stream_prefix(prefix).map_err(|error| CoordinatorError::invalid(error.to_string()))?;
+) -> Result<ScaleOutcome> {
+    check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
     check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
-    let target = check_target(services, request.target_shard_count)?;
-    let (task, prefix, only_group) = (Arc::clone(services), prefix.to_owned(), only_group.cloned());
-    let in_doubt = (!request.dry_run).then(|| timeout::migration(&prefix));
-    detached(services, in_doubt, async move {
-        let groups = stream_lock::load_stream_groups(&task, &prefix).await?;
+    let target = check_target(&resharder.services, request.target_shard_count)?;
+    let (this, prefix, only_group) = (Arc::clone(resharder), prefix.to_owned(), only_group.cloned());
+    let in_doubt = (!request.dry_run).then(|| InDoubt::MigrationStart(prefix.clone()));
+    run_detached(&resharder.services, in_doubt, async move {
+        let services = &this.services;
+        let groups = index::load_stream_groups(services, &prefix).await?;
         check_groups(&prefix, &groups, only_group.as_ref())?;
         if request.dry_run {
-            blocked::ensure_writable(&task, &groups).await?;
-            return super::dry_run::plan(&task, &prefix, &groups, target, &request)
-                .await
-                .map(ScaleOutcome::Planned);
+            blocked::ensure_writable(services, &groups).await?;
+            return dry_run::plan(&this, &prefix, &groups, target, &request).await.map(ScaleOutcome::Planned);
         }
-        let token = stream_lock::lock(&task, &prefix).await?;
-        let result = scale_locked(&task, &prefix, only_group.as_ref(), target, &request, &token).await;
-        stream_lock::unlock(&task, &prefix, token).await;
-        metrics::lifecycle("scale", result.as_ref().map_or_else(metrics::error_outcome, |_| "done"));
+        let token = stream_lock::lock(services, &prefix).await?;
+        let result = scale_locked(&this, &prefix, only_group.as_ref(), target, &request, &token).await;
+        stream_lock::unlock(services, &prefix, token).await;
+        let ScaleRequest { requested_by, reason, .. } = &request;
+        metrics::admin_operation("scale", &result);
         match &result {
-            Ok(response) => {
-                let id = &response.resharding_id;
-                tracing::info!(
-                    prefix,
-                    target,
-                    resharding_id = id,
-                    requested_by = request.requested_by,
-                    reason = request.reason,
-                    "scaled"
-                );
-                task.resharding.watch(&task, &prefix, true);
+            Ok(ScaleResponse { resharding_id, .. }) => {
+                tracing::info!(prefix, target, resharding_id, requested_by, reason, "scaled");
+                this.watch(WatchStream { prefix, immediately: true });
             }
-            Err(error) => {
-                let (code, why, requested_by) = (error.code.as_str(), error.text(), &request.requested_by);
-                match error.in_doubt {
-                    None => tracing::info!(prefix, target, requested_by, code, why, "scaling failed"),
-                    Some(_) => {
-                        tracing::warn!(prefix, target, requested_by, code, why, "outcome of scaling unknown")
-                    }
-                }
-            }
+            Err(error) => error.log_admin_failure("scale", prefix, requested_by),
         }
         result.map(ScaleOutcome::Done)
     })
     .await
 }
 
-fn check_groups(
-    prefix: &str,
-    groups: &[Group],
-    only_group: Option<&GroupKey>,
-) -> Result<(), CoordinatorError> {
-    if let Some(group) = only_group {
-        if groups.iter().all(|found| found.key != *group) {
-            return Err(CoordinatorError::not_found(group));
-        }
-        if groups.len() > 1 {
-            let message = format!(
-                "stream {prefix} has {} groups that share its shard count; scale the stream instead",
-                groups.len()
-            );
-            return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message));
-        }
-    } else if groups.is_empty() {
-        let message = format!("no group exists on stream {prefix}; create it first, or check its name");
-        return Err(CoordinatorError::new(ErrorCode::StreamNotFound, message));
-    }
-    Ok(())
-}
-
 async fn scale_locked(
-    services: &Arc<Services>,
+    Resharder { services, drains, .. }: &Resharder,
     prefix: &str,
     only_group: Option<&GroupKey>,
     target: u32,
     request: &ScaleRequest,
     token: &MutexToken,
-) -> Result<ScaleResponse, CoordinatorError> {
-    let mut groups = stream_lock::load_stream_groups(services, prefix).await?;
+) -> Result<ScaleResponse> {
+    let mut groups = index::load_stream_groups(services, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
     let running = running_migration(&groups).cloned();
     let id = match running {
@@ -154,8 +94,8 @@ async fn scale_locked(
         None => {
             check_no_correction(&groups)?;
             if groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
-                groups = reconcile::reconcile(services, prefix, token).await?.groups;
-                if let Some(running) = self::running_migration(&groups) {
+                groups = reconcile(services, drains, prefix, token).await?.groups;
+                if let Some(running) = running_migration(&groups) {
                     return Err(migration_conflict(prefix, running));
                 }
             }
@@ -165,9 +105,8 @@ async fn scale_locked(
             prepare(services, prefix, &groups, target, request).await?
         }
     };
-    let recorded = groups.first().map(|group| timeout::recorded_migration(&id, &group.key));
-    let mark_in_doubt = |error: CoordinatorError| CoordinatorError { in_doubt: recorded.clone(), ..error };
-    let pass = reconcile::reconcile(services, prefix, token).await.map_err(mark_in_doubt)?;
+    let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
+    let pass = reconcile(services, drains, prefix, token).await.map_err(mark_in_doubt)?;
     let is_behind = |group: &&Group| {
         let state = group.migration(&id).map(|migration| migration.state);
         !matches!(state, Some(MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated))
@@ -182,62 +121,9 @@ async fn scale_locked(
     Ok(response)
 }
 
-/// Returns the newest migration that is active in any of `groups`.
-pub(super) fn running_migration(groups: &[Group]) -> Option<&Migration> {
-    let running = groups.iter().filter_map(Group::active_migration);
-    running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()))
-}
-
-/// Checks that `request` repeats the request that started the running migration.
-pub(super) fn check_resumable(
-    prefix: &str,
-    running: &Migration,
-    target: u32,
-    request: &ScaleRequest,
-) -> Result<(), CoordinatorError> {
-    if running.to_shard_count != target || running.state.is_rollback() {
-        return Err(migration_conflict(prefix, running));
-    }
-    if request.retire.is_some_and(|retire| retire != running.retire) {
-        return Err(retire_conflict(prefix, running));
-    }
-    Ok(())
-}
-
-fn migration_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
-    rsc_core::CommandError::migration_running(prefix, running).into()
-}
-
-fn retire_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
-    let (id, to) = (&running.resharding_id, running.to_shard_count);
-    let retire = match running.retire {
-        Retire::Keep => "KEEP",
-        Retire::Delete => "DELETE",
-    };
-    let to = pluralize(to, "shard");
-    let rollback_hint = if running.can_roll_back() { ", or roll it back first" } else { "" };
-    let message = format!(
-        "migration {id} of stream {prefix} to {to} is running with retire {retire}, which cannot be changed; omit retire to resume it{rollback_hint}"
-    );
-    CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
-}
-
-fn group_not_ready(group: &Group, pass: &reconcile::PassResult) -> CoordinatorError {
+fn group_not_ready(group: &Group, pass: &PassResult) -> CoordinatorError {
     let message = format!("group {} has not completed this step yet: {}", group.key, pass.next.waits_for);
     CoordinatorError::new(ErrorCode::MutexUnavailable, message)
-}
-
-pub(super) fn check_no_correction(groups: &[Group]) -> Result<(), CoordinatorError> {
-    match groups.iter().find(|group| group.metadata_correction.is_some()) {
-        None => Ok(()),
-        Some(group) => {
-            let message = format!(
-                "the metadata of group {} is being corrected after Redis lost writes; try again later",
-                group.key
-            );
-            Err(CoordinatorError::new(ErrorCode::MetadataSyncInProgress, message))
-        }
-    }
 }
 
 /// Adds a new migration to every group and returns its ID. Undoes it if any group fails.
@@ -247,7 +133,7 @@ async fn prepare(
     groups: &[Group],
     target: u32,
     request: &ScaleRequest,
-) -> Result<String, CoordinatorError> {
+) -> Result<String> {
     let id = new_migration_id();
     let newest = groups.iter().flat_map(|group| group.migrations.values()).map(|it| it.created_at).max();
     let now = redis_time(services, prefix).await?;
@@ -267,8 +153,8 @@ async fn prepare(
         let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
         if let Err(error) = commit_step(services, &group.key, &id, step).await {
             let is_undone = undo_prepare(services, groups, &id, now, &error).await;
-            let in_doubt = (!is_undone).then(|| timeout::migration(prefix));
-            return Err(CoordinatorError { in_doubt, ..error });
+            let in_doubt = (!is_undone).then(|| InDoubt::MigrationStart(prefix.to_owned()));
+            return Err(error.with_in_doubt(in_doubt));
         }
     }
     Ok(id)
@@ -287,7 +173,7 @@ async fn undo_prepare(
     let mut is_undone = true;
     let note = RollbackNote {
         requested_by: "coordinator".to_owned(),
-        reason: format!("failed to prepare one group: {}", error.message),
+        reason: format!("failed to prepare one group: {}", error.clone().with_in_doubt(None)),
         requested_at: now,
     };
     for group in groups {
@@ -297,8 +183,7 @@ async fn undo_prepare(
             Ok(()) => {}
             Err(error) if error.code == ErrorCode::MigrationNotFound => {}
             Err(error) => {
-                let (group, reason) = (&group.key, &error.message);
-                tracing::warn!(%group, resharding_id = id, reason, "failed to undo partially prepared migration; it will continue");
+                tracing::warn!(group = %group.key, resharding_id = id, %error, "failed to undo partially prepared migration; it will continue");
                 is_undone = false;
             }
         }
@@ -315,10 +200,6 @@ fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleRespo
         affected_consumer_groups: group_names(groups),
         migrations: rows.collect(),
     }
-}
-
-pub(super) fn group_names(groups: &[Group]) -> Vec<String> {
-    groups.iter().map(|group| group.key.consumer_group().to_owned()).collect()
 }
 
 /// Builds the response for a stream that already has the requested count.
@@ -356,32 +237,28 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
 
 /// Implements [`Coordinator::roll_back`](crate::Coordinator::roll_back).
 pub(crate) async fn roll_back(
-    services: &Arc<Services>,
+    resharder: &Arc<Resharder>,
     group: &GroupKey,
     resharding_id: &str,
     request: RollbackRequest,
-) -> Result<MigrationResponse, CoordinatorError> {
+) -> Result<MigrationResponse> {
     check_reason(&request.requested_by, &request.reason, "the migration is rolled back")?;
-    let (task, group, id) = (Arc::clone(services), group.clone(), resharding_id.to_owned());
-    let in_doubt = Some(timeout::rollback(&id, &group));
-    detached(services, in_doubt, async move {
+    let (this, group, id) = (Arc::clone(resharder), group.clone(), resharding_id.to_owned());
+    let in_doubt = Some(InDoubt::Rollback(id.clone()));
+    run_detached(&resharder.services, in_doubt, async move {
+        let services = &this.services;
         let prefix = group.stream_prefix();
-        let token = stream_lock::lock(&task, prefix).await?;
-        let result = roll_back_locked(&task, &group, &id, &request, &token).await;
-        stream_lock::unlock(&task, prefix, token).await;
-        metrics::lifecycle("rollback", result.as_ref().map_or_else(metrics::error_outcome, |_| "done"));
+        let token = stream_lock::lock(services, prefix).await?;
+        let result = roll_back_locked(&this, &group, &id, &request, &token).await;
+        stream_lock::unlock(services, prefix, token).await;
+        let RollbackRequest { requested_by, reason } = &request;
+        metrics::admin_operation("rollback", &result);
         match &result {
-            Ok(row) => {
-                tracing::info!(%group, resharding_id = id, state = ?row.state, requested_by = request.requested_by, reason = request.reason, "rolled back");
-                task.resharding.watch(&task, prefix, true);
+            Ok(MigrationResponse { state, .. }) => {
+                tracing::info!(%group, resharding_id = id, ?state, requested_by, reason, "rolled back");
+                this.watch(WatchStream { prefix: prefix.to_owned(), immediately: true });
             }
-            Err(error) => {
-                let (code, why, requested_by) = (error.code.as_str(), error.text(), &request.requested_by);
-                match error.in_doubt {
-                    None => tracing::info!(%group, resharding_id = id, requested_by, code, why, "rollback failed"),
-                    Some(_) => tracing::warn!(%group, resharding_id = id, requested_by, code, why, "outcome of rollback unknown"),
-                }
-            }
+            Err(error) => error.log_admin_failure("rollback", &group, requested_by),
         }
         result
     })
@@ -389,14 +266,14 @@ pub(crate) async fn roll_back(
 }
 
 async fn roll_back_locked(
-    services: &Arc<Services>,
+    Resharder { services, drains, .. }: &Resharder,
     group: &GroupKey,
     id: &str,
     request: &RollbackRequest,
     token: &MutexToken,
-) -> Result<MigrationResponse, CoordinatorError> {
+) -> Result<MigrationResponse> {
     let prefix = group.stream_prefix();
-    let groups = stream_lock::load_stream_groups(services, prefix).await?;
+    let groups = index::load_stream_groups(services, prefix).await?;
     if groups.iter().all(|found| found.key != *group) {
         return Err(CoordinatorError::not_found(group));
     }
@@ -405,9 +282,10 @@ async fn roll_back_locked(
         return Err(migration_not_found(group, id));
     }
     check_no_correction(&groups)?;
+    let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::Rollback(id.to_owned()));
     let is_rolling_back = migrations().any(|(_, migration)| migration.state.is_rollback());
     if !is_rolling_back {
-        let whole = migrations().any(|(_, migration)| migration.activated_at.is_some());
+        let published = migrations().any(|(_, migration)| migration.activated_at.is_some());
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
             reason: request.reason.clone(),
@@ -418,22 +296,19 @@ async fn roll_back_locked(
             return Err(rollback_not_allowed(migration));
         }
         let (first, migration) = migrations().next().ok_or_else(|| migration_not_found(group, id))?;
-        if whole {
+        if published {
             let known = migration.from_shard_count.max(migration.to_shard_count);
             ensure_streams(services, &first.key, &ShardSet::from(0..known)).await?;
         }
-        let step = MigrationStep::Rollback { note: Box::new(note), published: whole, catch_up: false };
-        let rollback = timeout::rollback(id, group);
+        let step = MigrationStep::Rollback { note: Box::new(note), published, catch_up: false };
+
         // Describe the uncertainty in terms of the rollback rather than one internal step.
-        let doubtful = |error: CoordinatorError| CoordinatorError {
-            in_doubt: error.in_doubt.map(|_| rollback),
-            ..error
-        };
-        commit_step(services, &first.key, id, step).await.map_err(doubtful)?;
+        let relabel =
+            |error: CoordinatorError| if error.in_doubt().is_some() { mark_in_doubt(error) } else { error };
+        commit_step(services, &first.key, id, step).await.map_err(relabel)?;
     }
-    let recorded = Some(timeout::rollback(id, group));
-    let mark_in_doubt = |error: CoordinatorError| CoordinatorError { in_doubt: recorded.clone(), ..error };
-    let pass = reconcile::reconcile(services, prefix, token).await.map_err(mark_in_doubt)?;
+
+    let pass = reconcile(services, drains, prefix, token).await.map_err(mark_in_doubt)?;
     let is_behind = |group: &&Group| {
         let migration = group.migration(id);
         migration.is_some_and(|migration| {
@@ -450,55 +325,4 @@ async fn roll_back_locked(
         row.waits_for = describe_next_step(&pass.next);
     }
     Ok(row)
-}
-
-fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {
-    let id = &migration.resharding_id;
-    let why = if migration.repairs {
-        "it repairs diverging shard counts among the stream's groups".to_owned()
-    } else {
-        let stage = match migration.deleting && migration.state != MigrationState::Deprecated {
-            true => "keys of its removed shards are being deleted",
-            false => "it is finished",
-        };
-        format!("{stage}: scale to {} instead", pluralize(migration.from_shard_count, "shard"))
-    };
-    CoordinatorError::new(
-        ErrorCode::RollbackNotAllowed,
-        format!("migration {id} cannot be rolled back: {why}"),
-    )
-}
-
-fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorError {
-    let message = format!("group {group} has no migration {id}; list its migrations to find the ID");
-    CoordinatorError::new(ErrorCode::MigrationNotFound, message)
-}
-
-/// Describes the next step of a migration, or what it is waiting for.
-pub(crate) fn describe_next_step(next: &resharding::Plan) -> String {
-    match next.actions.first() {
-        None => next.waits_for.clone(),
-        Some(resharding::Action::Step { group, step, .. }) => {
-            let what = match step {
-                MigrationStep::Prepare { .. } => "prepare the migration",
-                MigrationStep::Provisioned => "mark the streams as provisioned",
-                MigrationStep::Activate => "route producers to the new shard count",
-                MigrationStep::BeginDrain => "start draining the removed shards",
-                MigrationStep::Retire(_) => "stop assigning the removed shards that are empty",
-                MigrationStep::Reopen(_) => "reassign removed shards that have new messages",
-                MigrationStep::BeginDelete => "start deleting the removed shards' keys",
-                MigrationStep::Finish => "finish the migration",
-                MigrationStep::Rollback { .. } => "start the rollback",
-                MigrationStep::RestoreCount => "route producers to the previous shard count",
-            };
-            format!("next step, in group {group}: {what}")
-        }
-        Some(resharding::Action::Provision { group, .. }) => {
-            format!("next step: create the missing streams of group {group}")
-        }
-        Some(resharding::Action::CheckDrained(_)) => {
-            "next step: check whether the removed shards are empty".to_owned()
-        }
-        Some(resharding::Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
-    }
 }

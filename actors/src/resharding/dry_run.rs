@@ -6,26 +6,26 @@ use rsc_core::{Group, ShardSet, resharding as planning};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resharding::{ScalePlan, ScaleRequest};
 
-use super::commands::{check_no_correction, check_resumable, group_names, running_migration};
-use super::reconcile::check_drained;
+use super::drain::group_names;
+use super::preconditions::{check_no_correction, check_resumable, running_migration};
 use super::status::unconsumed_groups;
-use crate::error::CoordinatorError;
-use crate::services::Services;
+use super::watcher::Resharder;
+use crate::error::Result;
 
 /// Describes the effect of a scale request, and lists the preconditions that would reject it.
 pub(super) async fn plan(
-    services: &Services,
+    Resharder { services, drains, .. }: &Resharder,
     prefix: &str,
     groups: &[Group],
     target: u32,
     request: &ScaleRequest,
-) -> Result<ScalePlan, CoordinatorError> {
+) -> Result<ScalePlan> {
     let running = running_migration(groups);
-    let error = match running {
+    let allowed = match running {
         Some(running) => check_resumable(prefix, running, target, request),
         None => check_no_correction(groups),
     };
-    let continued = running.filter(|_| error.is_ok());
+    let continued = running.filter(|_| allowed.is_ok());
     let from = match continued {
         Some(running) => running.from_shard_count,
         None => groups.first().map_or(0, |group| group.shard_count),
@@ -40,9 +40,9 @@ pub(super) async fn plan(
     let to_drain = read.minus(&wanted);
     let found = match to_drain.is_empty() {
         true => BTreeMap::new(),
-        false => check_drained(services, prefix, &to_drain, groups).await?,
+        false => drains.check(prefix, &to_drain, groups).await?,
     };
-    let lease = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
+    let routing_ttl_ms = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
     Ok(ScalePlan {
         dry_run: true,
         stream_prefix: prefix.to_owned(),
@@ -53,9 +53,9 @@ pub(super) async fn plan(
         shards_to_drain: refs(to_drain),
         keys_changing_shard: planning::share_of_keys_moved(from, target),
         retire: request.retire.or(continued.map(|running| running.retire)).unwrap_or_default(),
-        producer_cache_wait_ms: lease.saturating_add(services.settings.timing.publish_margin_ms),
+        producer_cache_wait_ms: routing_ttl_ms.saturating_add(services.settings.timing.publish_margin_ms),
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
         held_up_by: unconsumed_groups(groups, &found),
-        refusals: error.err().into_iter().map(|error| error.message).collect(),
+        refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
     })
 }

@@ -3,66 +3,70 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
 use rsc_core::{Command, Group, MigrationStep, ShardSet};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
-use rsc_store::{BlockReason, DrainBlocker, DrainStatus, MutexToken, ShardDeletion};
+use rsc_store::{BlockReason, DrainStatus, MutexToken, ShardDeletion};
 
+use super::drain::{DrainChecker, group_names, missing_groups, planner_checks};
 use crate::dispatch::submit;
-use crate::error::CoordinatorError;
-use crate::handle::inbox::Request;
+use crate::error::{CoordinatorError, Result};
+use crate::message::Request;
 use crate::metrics;
-use crate::runtime::timeout;
+use crate::runtime::time::millis;
+use crate::runtime::timeout::report_progress;
 use crate::services::Services;
-use crate::storage::provision::{MutexKeepAlive, provision};
-use crate::storage::stream_lock;
+use crate::storage::provision::provision;
+use crate::storage::stream_lock::MutexKeepAlive;
+use crate::storage::{index, stream_lock};
 
 /// Limits how long a pass holds the stream mutex. The next pass continues the work.
 const MAX_ITERATIONS: usize = 64;
 const MAX_CONCURRENT_DELETIONS: usize = 16;
 
 /// The state of the stream at the end of a pass.
-pub(crate) struct PassResult {
-    pub(crate) groups: Vec<Group>,
-    pub(crate) next: Plan,
+pub(super) struct PassResult {
+    pub(super) groups: Vec<Group>,
+    pub(super) next: Plan,
     /// The Redis time at which `next` was planned.
-    pub(crate) now: Timestamp,
+    pub(super) now: Timestamp,
 }
 
 /// Executes every migration step that is ready.
 ///
 /// # Errors
 /// Stops at the first error. Committed steps remain, and the next pass resumes after them.
-pub(crate) async fn reconcile(
+pub(super) async fn reconcile(
     services: &Arc<Services>,
+    drains: &DrainChecker,
     prefix: &str,
     token: &MutexToken,
-) -> Result<PassResult, CoordinatorError> {
+) -> Result<PassResult> {
     let mutexes = MutexKeepAlive { stream: (prefix, token), groups: Vec::new() };
-    let result = mutexes.run(services, run_steps(services, prefix, token)).await;
+    let result = mutexes.run(services, run_steps(services, drains, prefix, token)).await;
     metrics::migration_pass(if result.is_ok() { "done" } else { "failed" });
     result
 }
 
 async fn run_steps(
     services: &Arc<Services>,
+    drains: &DrainChecker,
     prefix: &str,
     token: &MutexToken,
-) -> Result<PassResult, CoordinatorError> {
-    let mut shard_states = BTreeMap::new();
+) -> Result<PassResult> {
+    let mut checks = BTreeMap::new();
     let new_migration_id = new_migration_id();
     let mut iterations = 0;
     loop {
-        let groups = stream_lock::load_stream_groups(services, prefix).await?;
+        let groups = index::load_stream_groups(services, prefix).await?;
         let now = redis_time(services, prefix).await?;
         let view = StreamView {
             groups: &groups,
             now,
             settings: &services.settings.timing,
-            checks: &shard_states,
+            checks: &checks,
             fresh_id: &new_migration_id,
         };
         let next = plan_next(&view);
@@ -72,10 +76,10 @@ async fn run_steps(
         }
         // The plan is valid only if the mutex was held throughout.
         stream_lock::renew(services, prefix, token).await?;
-        for todo in next.actions {
-            match todo {
+        for action in next.actions {
+            match action {
                 Action::CheckDrained(shards) => {
-                    shard_states.extend(check_shard_states(services, prefix, &shards, &groups).await?)
+                    checks.extend(planner_checks(&drains.check(prefix, &shards, &groups).await?))
                 }
                 Action::Delete(shards) => {
                     // Read each shard server's clock before renewing the mutex. A deletion that
@@ -89,15 +93,15 @@ async fn run_steps(
                     let deadlines =
                         deadlines.into_iter().map(|(shard, time)| (shard, time.plus(ttl))).collect();
                     stream_lock::renew(services, prefix, token).await?;
-                    shard_states.extend(delete(services, prefix, deadlines, &groups).await?);
+                    checks.extend(delete(services, prefix, deadlines, &groups).await?);
                 }
                 Action::Provision { group, shards } => {
-                    shard_states.clear();
+                    checks.clear();
                     ensure_streams(services, &group, &shards).await?;
-                    timeout::report_progress();
+                    report_progress();
                 }
                 Action::Step { group, resharding_id, step } => {
-                    shard_states.clear();
+                    checks.clear();
                     commit_step(services, &group, &resharding_id, step).await?;
                 }
             }
@@ -105,45 +109,37 @@ async fn run_steps(
     }
 }
 
-fn millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
-}
-
-pub(crate) fn new_migration_id() -> String {
+pub(super) fn new_migration_id() -> String {
     format!("reshard-{}", uuid::Uuid::new_v4())
 }
 
-pub(crate) async fn redis_time(services: &Services, prefix: &str) -> Result<Timestamp, CoordinatorError> {
+pub(super) async fn redis_time(services: &Services, prefix: &str) -> Result<Timestamp> {
     let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
     services.store.ping().await.map_err(failed)
 }
 
 /// Commits one migration step through the group's actor.
-pub(crate) async fn commit_step(
+pub(super) async fn commit_step(
     services: &Arc<Services>,
     group: &GroupKey,
     resharding_id: &str,
     step: MigrationStep,
-) -> Result<(), CoordinatorError> {
+) -> Result<()> {
     let name = step.name();
     let command = Command::Migrate { resharding_id: resharding_id.to_owned(), step };
     let result = submit(services, group, Request::Command(command)).await.map(|_| ());
     if result.is_ok() {
-        timeout::report_progress();
+        report_progress();
     }
     if let Err(error) = &result {
         let code = error.code.as_str();
-        tracing::debug!(%group, resharding_id, step = name, code, reason = error.message, "migration step failed");
+        tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
     }
     result
 }
 
 /// Provisions the shards or, if provisioning is disabled, checks that they exist.
-pub(crate) async fn ensure_streams(
-    services: &Services,
-    group: &GroupKey,
-    shards: &ShardSet,
-) -> Result<(), CoordinatorError> {
+pub(super) async fn ensure_streams(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
     if services.settings.provisioning_enabled || services.store.kind() == "memory" {
         return provision(services, group, shards).await;
     }
@@ -153,63 +149,21 @@ pub(crate) async fn ensure_streams(
         services.store.check_drained(prefix, shards, std::slice::from_ref(&name)).await.map_err(failed)?;
     let is_missing = |check: &DrainStatus| match check {
         DrainStatus::Empty { key_exists, .. } => !key_exists,
-        DrainStatus::NotEmpty { blockers: waits } => {
-            waits.iter().any(|wait| wait.reason == BlockReason::GroupMissing)
+        DrainStatus::NotEmpty { blockers } => {
+            blockers.iter().any(|blocker| blocker.reason == BlockReason::GroupMissing)
         }
     };
     match drain_checks.iter().find(|(_, check)| is_missing(check)) {
         None => Ok(()),
         Some((shard, _)) => {
             let message = format!(
-                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}; create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the migration will continue"
+                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}"
             );
-            Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message))
+            Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint(format!(
+                "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the migration will continue"
+            )))
         }
     }
-}
-
-fn coordinated(groups: &[Group]) -> Vec<String> {
-    groups.iter().map(|group| group.key.consumer_group().to_owned()).collect()
-}
-
-/// Checks whether every Redis consumer group has finished reading `shards`.
-pub(crate) async fn check_drained(
-    services: &Services,
-    prefix: &str,
-    shards: &ShardSet,
-    groups: &[Group],
-) -> Result<BTreeMap<u32, DrainStatus>, CoordinatorError> {
-    let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
-    let found = services.store.check_drained(prefix, shards, &coordinated(groups)).await.map_err(failed)?;
-    services.resharding.stalls.track(prefix, groups, &found);
-    Ok(found)
-}
-
-async fn check_shard_states(
-    services: &Services,
-    prefix: &str,
-    shards: &ShardSet,
-    groups: &[Group],
-) -> Result<BTreeMap<u32, DrainCheck>, CoordinatorError> {
-    let drain_checks = check_drained(services, prefix, shards, groups).await?;
-    Ok(drain_checks.iter().map(|(shard, check)| (*shard, shard_state(check))).collect())
-}
-
-/// Converts a drain check into planner input.
-pub(crate) fn shard_state(check: &DrainStatus) -> DrainCheck {
-    match check {
-        DrainStatus::Empty { key_exists, .. } => {
-            DrainCheck { is_empty: true, exists: *key_exists, ..DrainCheck::default() }
-        }
-        DrainStatus::NotEmpty { blockers: waits } => {
-            DrainCheck { exists: true, missing_groups: missing_groups(waits), ..DrainCheck::default() }
-        }
-    }
-}
-
-fn missing_groups(waits: &[DrainBlocker]) -> Vec<String> {
-    let missing_groups = waits.iter().filter(|wait| wait.reason == BlockReason::GroupMissing);
-    missing_groups.map(|wait| wait.consumer_group.clone()).collect()
 }
 
 /// Deletes removed shards. Each deletion atomically checks that the shard is drained and that its
@@ -219,42 +173,42 @@ async fn delete(
     prefix: &str,
     shards: BTreeMap<u32, Timestamp>,
     groups: &[Group],
-) -> Result<BTreeMap<u32, DrainCheck>, CoordinatorError> {
-    let coordinated = coordinated(groups);
+) -> Result<BTreeMap<u32, DrainCheck>> {
+    let coordinated = group_names(groups);
     let coordinated = coordinated.as_slice();
     let deletions = shards.into_iter().map(|(shard, not_after)| async move {
         let outcome = services.store.delete_shard(prefix, shard, coordinated, not_after).await;
         outcome.map(|outcome| (shard, outcome))
     });
-    let mut shard_states = BTreeMap::new();
+    let mut checks = BTreeMap::new();
     let mut outcomes = futures_util::stream::iter(deletions).buffer_unordered(MAX_CONCURRENT_DELETIONS);
     while let Some(outcome) = outcomes.next().await {
         let failed = |error| CoordinatorError::store_logged(&error, "delete an empty shard", prefix);
         let (shard, outcome) = outcome.map_err(failed)?;
         metrics::shard_deleted(matches!(outcome, ShardDeletion::Deleted));
-        let found = match outcome {
+        let check = match outcome {
             ShardDeletion::Deleted => {
                 tracing::info!(prefix, shard, "deleted drained shard");
                 DrainCheck { is_empty: true, ..DrainCheck::default() }
             }
             ShardDeletion::Absent => DrainCheck { is_empty: true, ..DrainCheck::default() },
             ShardDeletion::TooLate => {
-                let message = format!(
-                    "timed out deleting removed shards of stream {prefix}; the deletion will be retried"
-                );
-                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message));
+                let message = format!("timed out deleting removed shards of stream {prefix}");
+                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+                    .with_hint("the deletion will be retried"));
             }
-            ShardDeletion::NotEmpty { blockers: waits } => {
-                let is_scattered = waits.iter().all(|wait| wait.reason == BlockReason::PendingUndecided);
+            ShardDeletion::NotEmpty { blockers } => {
+                let is_scattered =
+                    blockers.iter().all(|blocker| blocker.reason == BlockReason::PendingUndecided);
                 DrainCheck {
                     is_empty: is_scattered,
                     exists: true,
                     is_scattered,
-                    missing_groups: missing_groups(&waits),
+                    missing_groups: missing_groups(&blockers),
                 }
             }
         };
-        shard_states.insert(shard, found);
+        checks.insert(shard, check);
     }
-    Ok(shard_states)
+    Ok(checks)
 }

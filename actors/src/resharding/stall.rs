@@ -1,10 +1,11 @@
 //! Detects stalled drains of removed shards by comparing consecutive drain checks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use moka::sync::Cache;
+use parking_lot::Mutex;
 use rsc_core::Group;
 use rsc_protocol::Timestamp;
 use rsc_store::{DrainBlocker, DrainStatus};
@@ -52,17 +53,13 @@ impl Default for StallTracker {
 
 impl StallTracker {
     /// Updates a stream's progress from new drain checks.
-    pub(super) fn track(&self, prefix: &str, groups: &[Group], found: &BTreeMap<u32, DrainStatus>) {
-        let has_backlog = found.values().any(|check| matches!(check, DrainStatus::NotEmpty { .. }));
+    pub(super) fn track(&self, prefix: &str, groups: &[Group], statuses: &BTreeMap<u32, DrainStatus>) {
+        let has_backlog = statuses.values().any(|check| matches!(check, DrainStatus::NotEmpty { .. }));
         let migration = groups.iter().find_map(|group| group.active_resharding_id.as_deref());
         let groups = groups.iter().filter(|_| has_backlog);
-        let holders = groups.map(|group| (group.key.consumer_group(), group.owners())).collect();
+        let owners = groups.map(|group| (group.key.consumer_group(), group.owners())).collect();
         let progress = self.0.get_with(prefix.to_owned(), Arc::default);
-        progress.lock().unwrap_or_else(PoisonError::into_inner).for_migration(migration).track(
-            &holders,
-            found,
-            Instant::now(),
-        );
+        progress.lock().for_migration(migration).track(&owners, statuses, Instant::now());
     }
 
     /// Returns when the shard's reader last made progress on any removed shard, if that was at
@@ -76,7 +73,7 @@ impl StallTracker {
         now: Timestamp,
     ) -> Option<Timestamp> {
         let progress = self.0.get(prefix)?;
-        let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = progress.lock();
         progress.stalled_since(shard, group, threshold, (Instant::now(), now))
     }
 }
@@ -92,16 +89,16 @@ impl StreamProgress {
 
     fn track(
         &mut self,
-        holders: &BTreeMap<&str, BTreeMap<u32, &str>>,
-        found: &BTreeMap<u32, DrainStatus>,
+        owners: &BTreeMap<&str, BTreeMap<u32, &str>>,
+        statuses: &BTreeMap<u32, DrainStatus>,
         at: Instant,
     ) {
         let mut backlogs = BTreeMap::new();
-        for (shard, check) in found {
-            let DrainStatus::NotEmpty { blockers: waits } = check else { continue };
-            for DrainBlocker { consumer_group: group, oldest_id, undelivered, pending, .. } in waits {
-                let holder = holders.get(group.as_str()).and_then(|holders| holders.get(shard));
-                let reader = (group.clone(), holder.map(|id| (*id).to_owned()));
+        for (shard, check) in statuses {
+            let DrainStatus::NotEmpty { blockers } = check else { continue };
+            for DrainBlocker { consumer_group: group, oldest_id, undelivered, pending, .. } in blockers {
+                let owner = owners.get(group.as_str()).and_then(|owners| owners.get(shard));
+                let reader = (group.clone(), owner.map(|id| (*id).to_owned()));
                 let row = Backlog {
                     reader,
                     oldest_id: oldest_id.clone(),
@@ -116,7 +113,7 @@ impl StreamProgress {
                 self.last_progress.insert(row.reader.clone(), LastProgress { at, since: None });
             }
         }
-        let was_checked = |(shard, _): &(u32, String)| found.contains_key(shard);
+        let was_checked = |(shard, _): &(u32, String)| statuses.contains_key(shard);
         for (_, row) in
             self.backlogs.iter().filter(|(key, _)| was_checked(key) && !backlogs.contains_key(*key))
         {
@@ -155,9 +152,9 @@ mod tests {
 
     /// Tracks pending counts for two shards owned by `slow` and one owned by `other`.
     fn observe(progress: &mut StreamProgress, pending: [u64; 3], at: Instant) {
-        let holders = BTreeMap::from([("g", BTreeMap::from([(2, "slow"), (3, "slow"), (4, "other")]))]);
-        let found = (2..).zip(pending).map(|(shard, pending)| {
-            let wait = DrainBlocker {
+        let owners = BTreeMap::from([("g", BTreeMap::from([(2, "slow"), (3, "slow"), (4, "other")]))]);
+        let statuses = (2..).zip(pending).map(|(shard, pending)| {
+            let blocker = DrainBlocker {
                 consumer_group: "g".to_owned(),
                 reason: BlockReason::Pending,
                 undelivered: 0,
@@ -168,9 +165,9 @@ mod tests {
                 oldest_id: None,
             };
             let empty = DrainStatus::Empty { key_exists: true, dangling: 0 };
-            (shard, if pending == 0 { empty } else { DrainStatus::NotEmpty { blockers: vec![wait] } })
+            (shard, if pending == 0 { empty } else { DrainStatus::NotEmpty { blockers: vec![blocker] } })
         });
-        progress.track(&holders, &found.collect(), at);
+        progress.track(&owners, &statuses.collect(), at);
     }
 
     #[test]

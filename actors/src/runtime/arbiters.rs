@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use actix::Arbiter;
 use actix_rt::ArbiterHandle;
 
-use crate::runtime::watchdog::{Watchdog, monitor_arbiter};
+use super::watchdog::{Watchdog, monitor_arbiter};
 
 /// A pool of actix arbiters (single-threaded runtimes). Dropping it stops them.
 pub(crate) struct ArbiterPool {

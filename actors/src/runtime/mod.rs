@@ -1,6 +1,32 @@
 //! Threads, timeouts and shutdown.
 
-pub(crate) mod arbiters;
-pub(crate) mod shutdown;
+mod arbiters;
+pub(crate) mod backoff;
+mod shutdown;
+pub(crate) mod time;
 pub(crate) mod timeout;
 pub(crate) mod watchdog;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use self::arbiters::ArbiterPool;
+use self::shutdown::Shutdown;
+use self::watchdog::Watchdog;
+use crate::config::CoordinatorSettings;
+
+pub(crate) struct Runtime {
+    pub(crate) arbiters: ArbiterPool,
+    pub(crate) watchdog: Arc<Watchdog>,
+    pub(crate) shutdown: Shutdown,
+    pub(crate) started: Instant,
+}
+
+impl Runtime {
+    pub(crate) fn start(settings: &CoordinatorSettings) -> Self {
+        let started = Instant::now();
+        let watchdog = Arc::new(Watchdog::new(settings.lease(), settings.workers, started));
+        let arbiters = ArbiterPool::start(settings.workers, &watchdog);
+        Self { arbiters, watchdog, shutdown: Shutdown::default(), started }
+    }
+}

@@ -3,8 +3,10 @@
 //! The timers run regardless of load, so an idle thread is not mistaken for a paused one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// One thread's timer. Times are milliseconds since the watchdog's origin; 0 means never.
 #[derive(Debug, Default)]
@@ -84,7 +86,7 @@ impl Watchdog {
     /// Monitors a request thread until the returned timer is dropped.
     fn register_request_thread(&self) -> Arc<ThreadTimer> {
         let timer = Arc::<ThreadTimer>::default();
-        let mut request_threads = self.request_threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut request_threads = self.request_threads.lock();
         request_threads.retain(|known| known.strong_count() > 0);
         request_threads.push(Arc::downgrade(&timer));
         timer
@@ -94,7 +96,7 @@ impl Watchdog {
     pub(crate) fn last_pause(&self, worker: usize, now: Instant) -> Option<Instant> {
         let now = self.ms(now);
         let pause = |timer: &ThreadTimer| timer.last_pause(now, self.max_gap_ms);
-        let request_threads = self.request_threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let request_threads = self.request_threads.lock();
         let request_pause = request_threads.iter().filter_map(Weak::upgrade).map(|timer| pause(&timer)).max();
         let ended = self.arbiters.get(worker).map_or(0, pause).max(request_pause.unwrap_or(0));
         (ended > 0).then(|| self.origin + Duration::from_millis(ended))

@@ -3,11 +3,13 @@
 //! An entry is a metadata key. Names may contain colons, so `{a:b:c}` can belong to stream `a` or
 //! stream `a:b`. Only the stored metadata identifies the owner.
 
-use rsc_core::{LoadError, Loaded, RawFields};
+use rsc_core::{Group, LoadError, Loaded, RawFields};
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use rsc_store::{ReadResult, StoreError};
 
+use crate::error::{CoordinatorError, Corruption, Result};
+use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 
 /// Returns every group whose metadata key is `entry`.
@@ -32,7 +34,7 @@ pub(crate) enum IndexEntry {
     Corrupt {
         /// The most likely owner.
         group: GroupKey,
-        cause: String,
+        cause: Corruption,
     },
     /// The key is missing and no candidate has a tombstone.
     Missing { candidates: Vec<GroupKey> },
@@ -54,7 +56,7 @@ pub(crate) async fn resolve(
             decode(services, first, &fields, invalid_mutex)
         }
         ReadResult::WrongType { found, .. } => {
-            IndexEntry::Corrupt { group: first, cause: format!("the key holds a {found}, not a hash") }
+            IndexEntry::Corrupt { group: first, cause: Corruption::WrongType(found) }
         }
         ReadResult::Missing { tombstone, .. } => {
             let deleted = tombstone
@@ -87,7 +89,69 @@ fn decode(
         Ok(loaded) => {
             IndexEntry::Group { group: loaded.group.key.clone(), loaded: Box::new(loaded), invalid_mutex }
         }
-        Err((group, error)) => IndexEntry::Corrupt { group, cause: error.to_string() },
+        Err((group, error)) => IndexEntry::Corrupt { group, cause: error.into() },
+    }
+}
+
+/// Returns the [`candidates`] of every metadata key that may belong to the stream, including groups
+/// that have a local actor but are missing from the index.
+pub(crate) async fn candidates_for_stream(
+    services: &Services,
+    prefix: &str,
+) -> Result<Vec<Vec<GroupKey>>, StoreError> {
+    let in_stream = |group: &GroupKey| group.stream_prefix() == prefix;
+    let entries = services.store.index().await?;
+    let mut keys: Vec<Vec<GroupKey>> = entries
+        .iter()
+        .map(|entry| candidates(entry))
+        .filter(|candidates| candidates.iter().any(in_stream))
+        .collect();
+    let known = services.registry.groups().into_iter().filter(in_stream);
+    let unindexed: Vec<GroupKey> =
+        known.filter(|group| !keys.iter().any(|candidates| candidates.contains(group))).collect();
+    keys.extend(unindexed.into_iter().map(|group| vec![group]));
+    Ok(keys)
+}
+
+/// Loads all groups of a stream, sorted by name.
+///
+/// # Errors
+/// `REDIS_UNAVAILABLE`, or `GROUP_METADATA_MISSING` or `GROUP_METADATA_CORRUPT` for any of them.
+pub(crate) async fn load_stream_groups(services: &Services, prefix: &str) -> Result<Vec<Group>> {
+    let failed = |error: StoreError| CoordinatorError::store_logged(&error, "read a stream's groups", prefix);
+    let mut groups = Vec::new();
+    for candidates in candidates_for_stream(services, prefix).await.map_err(failed)? {
+        let entry = resolve(services, candidates).await.map_err(failed)?;
+        report_progress();
+        match entry {
+            IndexEntry::Group { group, loaded, .. } if group.stream_prefix() == prefix => {
+                groups.push(loaded.group)
+            }
+            IndexEntry::Group { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
+            IndexEntry::Missing { candidates } => {
+                let group = candidates.into_iter().find(|group| group.stream_prefix() == prefix);
+                return Err(
+                    group.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group))
+                );
+            }
+            IndexEntry::Corrupt { group, cause } => {
+                return Err(CoordinatorError::corrupt(&group, cause));
+            }
+        }
+    }
+    groups.sort_by(|one, other| one.key.cmp(&other.key));
+    Ok(groups)
+}
+
+/// Returns whether a group without a tombstone should have metadata (protocol: "Group lifecycle").
+pub(crate) async fn should_exist(services: &Services, group: &GroupKey) -> Result<bool, StoreError> {
+    Ok(services.registry.is_known_to_exist(group) || services.store.index_contains(group).await?)
+}
+
+/// Removes a deleted group from the index. The supervisor retries if this fails.
+pub(crate) async fn remove(services: &Services, group: &GroupKey) {
+    if let Err(error) = services.store.index_remove(group).await {
+        tracing::warn!(%group, %error, "failed to remove deleted group from index");
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 use rsc_protocol::GroupKey;
 use rsc_store::{MutexToken, StoreError};
 
-use crate::group::txn::lock::Backoff;
+use crate::runtime::backoff::Backoff;
 use crate::services::Services;
 
 /// A mutex that this instance holds or may hold.
@@ -38,12 +38,12 @@ pub(crate) async fn release(services: &Arc<Services>, mutex: HeldMutex) {
 
 /// Retries the release until it succeeds, the mutex expires or shutdown starts.
 pub(crate) fn release_in_background(services: &Arc<Services>, mutex: HeldMutex) {
-    let task = Arc::clone(services);
-    services.arbiters.spawn(async move {
-        let expires_at = Instant::now() + task.settings.mutex_ttl;
+    let task_services = Arc::clone(services);
+    services.runtime.arbiters.spawn(async move {
+        let expires_at = Instant::now() + task_services.settings.mutex_ttl;
         let mut backoff = Backoff::new();
-        while backoff.wait(expires_at).await && !task.shutdown.is_terminating() {
-            if mutex.release(&task).await.is_ok() {
+        while backoff.wait(expires_at).await && !task_services.runtime.shutdown.is_terminating() {
+            if mutex.release(&task_services).await.is_ok() {
                 return;
             }
         }

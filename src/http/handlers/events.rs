@@ -165,7 +165,7 @@ impl Feed {
                 Ok(events) => self.backlog = events.into(),
                 // The client reconnects with its last event ID.
                 Err(error) => {
-                    tracing::debug!(reason = error.message, "event replay failed; disconnecting subscriber");
+                    tracing::debug!(%error, "event replay failed; disconnecting subscriber");
                     return None;
                 }
             }

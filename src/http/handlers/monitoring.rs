@@ -91,7 +91,7 @@ async fn check_health(state: &AppState) -> Health {
     let (groups, ready) =
         tokio::join!(tokio::time::timeout(GROUPS_TIMEOUT, coordinator.groups()), check_ready(state));
     let groups = match groups {
-        Ok(groups) => groups.map_err(|error| error.message),
+        Ok(groups) => groups.map_err(|error| error.to_string()),
         Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
     };
     let reachable = groups.is_ok() || ready.is_ok();

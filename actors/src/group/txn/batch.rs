@@ -1,96 +1,98 @@
-//! The requests that one turn decides on, and who waits for each.
+//! The data that flows through a transaction: [`Batch`], then [`Proposal`], then [`Committed`].
 
 use std::collections::BTreeSet;
 
-use rsc_core::{Command, Reply as CoreReply};
+use rsc_core::{Command, Decision, Loaded, Settings, StoreVersion};
 use rsc_protocol::Status;
+use tracing::Span;
 
-use crate::error::{CoordinatorError, TxnError};
-use crate::group::txn::Bench;
-use crate::handle::inbox::{Envelope, Reply, Request, Response};
+use crate::config::MAX_BATCH_SIZE;
+use crate::handle::inbox::Inbox;
+use crate::message::{Envelope, Replies, Request};
 
-/// A batch on its way: the commands, and who waits for each.
-pub(crate) struct Batch {
-    pub(crate) requests: Vec<Envelope>,
-    pub(crate) commands: Vec<Command>,
-    pub(crate) answered: Vec<(Envelope, Reply)>,
+/// The requests of one transaction.
+pub(super) struct Batch<'a> {
+    pub(super) requests: Vec<Envelope>,
+    /// Replies that do not depend on the transaction's outcome.
+    pub(super) early_replies: Replies,
+    /// The previous attempt's proposal, if its commit got no reply.
+    pub(super) unconfirmed: Option<Box<Proposal>>,
+    /// The source of late arrivals, or `None` if the batch must not grow.
+    inbox: Option<&'a Inbox>,
 }
 
-impl Batch {
-    pub(crate) fn of(requests: Vec<Envelope>) -> Self {
-        let mut batch = Batch { requests, commands: Vec::new(), answered: Vec::new() };
-        batch.read_commands();
-        batch
+impl<'a> Batch<'a> {
+    pub(super) fn new(requests: Vec<Envelope>, inbox: Option<&'a Inbox>) -> Self {
+        Self { requests, early_replies: Vec::new(), unconfirmed: None, inbox }
     }
 
-    /// Takes in what has come since.
-    pub(crate) fn extend(&mut self, late: Vec<Envelope>) {
-        if !late.is_empty() {
-            self.requests.extend(late);
-            self.read_commands();
+    /// Returns one command per request, or a tick if the batch is empty.
+    pub(super) fn commands(&self) -> Vec<Command> {
+        if self.requests.is_empty() {
+            return vec![Command::Tick];
         }
-    }
-
-    fn read_commands(&mut self) {
         let commands = self.requests.iter().filter_map(|envelope| match &envelope.request {
             Request::Command(command) => Some(command.clone()),
             Request::Delete(_) => None,
         });
-        self.commands = commands.collect();
-        // Maintenance comes with every decision; a turn without commands is for it alone.
-        if self.commands.is_empty() {
-            self.commands.push(Command::Tick);
+        commands.collect()
+    }
+
+    /// Adds the commands queued since the transaction started, and returns their number.
+    pub(super) fn refill(&mut self) -> usize {
+        let Some(inbox) = self.inbox else { return 0 };
+        let arrivals = inbox.take_commands(MAX_BATCH_SIZE.saturating_sub(self.requests.len()));
+        let count = arrivals.len();
+        for envelope in arrivals {
+            Span::current().follows_from(&envelope.span);
+            self.requests.push(envelope);
         }
+        count
     }
 
-    pub(crate) fn fail(self, failure: &TxnError, bench: &Bench<'_>) -> Vec<(Envelope, Reply)> {
-        let timing = &bench.services.settings.timing;
-        let mut replies = self.answered;
-        replies.extend(self.requests.into_iter().map(|envelope| {
-            let reply = failure.answer(&envelope.request, bench.group, timing);
-            (envelope, reply)
-        }));
-        replies
-    }
-
-    pub(crate) fn succeed(self, decided: Vec<CoreReply>) -> Vec<(Envelope, Reply)> {
-        let mut replies = self.answered;
-        replies.extend(self.requests.into_iter().zip(decided.into_iter().map(reply_of)));
-        replies
-    }
-
-    /// Takes the older ones of several heartbeats of one member out and answers them `RETRY`. Before a batch
-    /// is applied to a state that may already contain it: there an older report would come after the newer
-    /// one, and claim what that one has given back.
-    pub(crate) fn keep_newest_of_each_member(&mut self, timing: &rsc_core::Settings) {
+    /// Keeps only each member's newest heartbeat, replying `RETRY` to the others.
+    ///
+    /// Required before replaying a batch that may already be applied: an older heartbeat would
+    /// then follow the newer one and claim shards that the member has released.
+    pub(super) fn drop_superseded_heartbeats(&mut self, timing: &Settings) {
         let mut seen = BTreeSet::new();
-        let (mut kept, mut older) = (Vec::new(), Vec::new());
         for envelope in std::mem::take(&mut self.requests).into_iter().rev() {
-            let is_newest = match &envelope.request {
-                Request::Command(Command::Heartbeat { request, .. }) => {
-                    seen.insert(request.member_id.clone())
-                }
-                Request::Command(_) | Request::Delete(_) => true,
-            };
-            if is_newest { kept.push(envelope) } else { older.push(envelope) }
+            if envelope.request.as_heartbeat().is_none_or(|request| seen.insert(request.member_id.clone())) {
+                self.requests.push(envelope);
+            } else {
+                self.reply_retry(envelope, "superseded by a newer heartbeat from this member", timing);
+            }
         }
-        kept.reverse();
-        self.requests = kept;
-        for envelope in older {
-            let Request::Command(Command::Heartbeat { request, .. }) = &envelope.request else { continue };
-            let reason = "a newer heartbeat of this member came with it";
-            let response = rsc_core::response_without_group(request, Status::Retry, reason, timing);
-            self.answered.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
-        }
-        self.read_commands();
+        self.requests.reverse();
+    }
+
+    pub(super) fn reply_retry(&mut self, heartbeat: Envelope, reason: &str, timing: &Settings) {
+        let reply = heartbeat.request.status_reply(Status::Retry, reason, timing);
+        self.early_replies.push((heartbeat, reply));
     }
 }
 
-fn reply_of(reply: CoreReply) -> Reply {
-    match reply {
-        CoreReply::Heartbeat(response) => Ok(Response::Heartbeat(response)),
-        CoreReply::Rejected { code, message } => Err(CoordinatorError::new(code, message)),
-        CoreReply::Evicted(evicted) => Ok(Response::Evicted(evicted)),
-        CoreReply::Done => Ok(Response::Done),
+/// A decision that is not known to be stored. Its replies must not be sent.
+pub(super) struct Proposal {
+    pub(super) decision: Decision,
+    /// The version that the decision is based on.
+    pub(super) base: StoreVersion,
+}
+
+impl Proposal {
+    /// Returns whether `stored` is exactly this proposal, written once.
+    ///
+    /// It does not matter which instance wrote it: the replies are correct either way.
+    pub(super) fn matches(&self, stored: &Loaded) -> bool {
+        stored.store_version.live_revision == self.base.live_revision + 1
+            && stored.store_version.revision == self.decision.group.store_revision
+            && stored.group == self.decision.group
     }
+}
+
+/// A decision that matches the stored metadata, so its replies may be sent.
+pub(super) struct Committed {
+    pub(super) decision: Decision,
+    /// The version to advance the cache to, or `None` if a reload has already done so.
+    pub(super) version: Option<StoreVersion>,
 }

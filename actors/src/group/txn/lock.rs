@@ -1,288 +1,201 @@
-//! Entering a group's critical section, and the load checks (protocol 2).
+//! Acquires and releases the group mutex. Acquiring it loads the metadata in the same round trip.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use rand::RngExt;
 use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone};
 use rsc_protocol::{GroupKey, Timestamp};
-#[cfg(debug_assertions)]
-use rsc_store::ReadResult;
-use rsc_store::{Conflict, LockResult, MutexToken, StoreError, WriteOutcome};
+use rsc_store::{Conflict, LockResult, MutexToken, ReadResult, WriteOutcome};
 
-use crate::error::TxnError;
-use crate::group::grace::GraceCause;
-use crate::group::state::ActorState;
+use super::context::Txn;
+use crate::error::{Absence, Corruption, TxnError, may_have_executed};
+use crate::group::state::MutexState;
 use crate::metrics;
+use crate::runtime::backoff::Backoff;
 use crate::services::Services;
 
-/// The first pause while the mutex is busy; doubled up to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+/// An acquired group mutex.
+pub(super) struct GroupLock {
+    pub(super) token: MutexToken,
+    /// Redis time at acquisition.
+    pub(super) now: Timestamp,
+    /// When the request was sent. The mutex TTL started no earlier than this.
+    pub(super) requested_at: Instant,
+    /// The metadata key has a TTL, which must be removed before it deletes the group.
+    pub(super) key_has_ttl: bool,
+}
 
-/// A pause that grows, and that two instances do not make in step.
-pub(crate) struct Backoff(Duration);
-
-impl Backoff {
-    pub(crate) fn new() -> Self {
-        Backoff(FIRST_PAUSE)
-    }
-
-    /// Pauses; `false` at once if the pause would end after `deadline`.
-    pub(crate) async fn wait(&mut self, deadline: Instant) -> bool {
-        let pause = self.0.mul_f64(rand::rng().random_range(0.5..1.5));
-        self.0 = (self.0 * 2).min(LONGEST_PAUSE);
-        if Instant::now() + pause >= deadline {
-            return false;
+impl GroupLock {
+    /// Extends the mutex before a write if a third of its TTL has passed.
+    ///
+    /// # Errors
+    /// Returns the outcome to report instead of sending the write.
+    pub(super) async fn renew_if_needed(
+        &self,
+        services: &Services,
+        group: &GroupKey,
+    ) -> Result<(), WriteOutcome> {
+        if self.requested_at.elapsed() <= services.settings.mutex_ttl / 3 {
+            return Ok(());
         }
-        tokio::time::sleep(pause).await;
-        true
+        match services.store.extend_lock(group, &self.token).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(WriteOutcome::Conflict(Conflict::MutexLost)),
+            Err(error) => Err(WriteOutcome::NotApplied(error)),
+        }
     }
 }
 
-/// A held mutex and what is stored.
-#[derive(Debug)]
-pub(crate) struct Section {
-    /// Holds the mutex; to be committed, deleted or released.
-    pub(crate) token: MutexToken,
-    /// Redis time.
-    pub(crate) now: Timestamp,
-    /// What is stored.
-    pub(crate) state: Stored,
-    /// No later than this the mutex' time began to run.
-    pub(crate) since: Instant,
-}
-
-/// What a section found.
-#[derive(Debug)]
-pub(crate) enum Stored {
-    /// `memory.known` is the stored state.
-    Known {
-        /// The key carries a TTL.
-        has_ttl: bool,
-    },
-    /// There is no key.
-    Missing {
-        /// The tombstone under the group's name, whoever's it is.
-        tombstone: Option<Tombstone>,
-    },
-    /// The record of the pair whose names give the same key.
+/// A metadata key that does not hold this group's valid metadata.
+pub(super) enum UnusableKey {
+    /// The tombstone may belong to another group with the same key.
+    Missing { tombstone: Option<Box<Tombstone>> },
+    /// The key belongs to another group.
     Collision,
-    /// Something that cannot be read, or is no hash.
-    Corrupt {
-        /// What is wrong with it.
-        what: String,
-        /// Its stamp, where that much could be read.
-        version: Option<StoreVersion>,
-    },
+    /// The version is set if that much could be decoded.
+    Corrupt { cause: Corruption, version: Option<StoreVersion> },
 }
 
-/// Enters the critical section of `group` for a turn: waits while the mutex is busy, until `deadline`; takes
-/// over what an earlier attempt of this actor may still hold.
-pub(crate) async fn enter(
-    services: &Services,
-    group: &GroupKey,
-    worker: usize,
-    memory: &mut ActorState,
-    deadline: Instant,
-) -> Result<Section, TxnError> {
-    let mut takeover: Option<MutexToken> = None;
-    let mut pause = Backoff::new();
+impl UnusableKey {
+    /// Distinguishes a group that does not exist from data loss (protocol: "Group lifecycle").
+    pub(super) async fn classify(self, txn: &Txn<'_>) -> TxnError {
+        match self {
+            Self::Missing { tombstone: Some(tombstone) } if tombstone.belongs_to(txn.group) => {
+                TxnError::Absent(Absence::Deleted)
+            }
+            Self::Missing { .. } if txn.state.cache.last_seen().is_some() => TxnError::Missing,
+            // Not cached, because an operator may repair the index.
+            Self::Missing { .. } => match txn.services.store.index_contains(txn.group).await {
+                Ok(true) => TxnError::Missing,
+                Ok(false) => TxnError::Absent(Absence::Unknown),
+                Err(error) => TxnError::Store(error),
+            },
+            Self::Collision => TxnError::Absent(Absence::KeyCollision),
+            Self::Corrupt { cause, .. } => {
+                metrics::corrupt_load();
+                TxnError::Corrupt(cause)
+            }
+        }
+    }
+}
+
+/// `Ok` if the cache now matches the stored metadata.
+pub(super) type LoadResult = Result<(), UnusableKey>;
+
+/// Acquires the mutex, waiting until the transaction's lock deadline, and updates the cache.
+pub(super) async fn acquire(txn: &mut Txn<'_>) -> Result<(GroupLock, LoadResult), TxnError> {
+    let (store, group, timing) = (&txn.services.store, txn.group, txn.timing());
+    let mut takeover = None;
+    let mut backoff = Backoff::new();
     loop {
-        let token = memory.tokens.generate();
-        let before = Instant::now();
-        let entered = services.store.lock_and_load(group, &token, takeover.as_ref(), memory.version()).await;
-        let after = Instant::now();
-        let (now, state) = match entered {
+        let state = &mut *txn.state;
+        let token = state.tokens.generate();
+        let requested_at = Instant::now();
+        let result = store.lock_and_load(group, &token, takeover.as_ref(), state.cache.version()).await;
+        let received_at = Instant::now();
+        let (now, key_has_ttl, loaded) = match result {
             Ok(LockResult::Busy { holder }) => {
-                // An actor has one section at a time: any other token of its own was left there.
-                let left = memory.tokens.recognize(&holder).filter(|left| takeover.as_ref() != Some(left));
-                if left.is_some() {
-                    takeover = left;
+                // An actor runs one transaction at a time, so any earlier token of its own leaked.
+                let leaked = state.tokens.recognize(&holder);
+                if leaked.is_some() && leaked != takeover {
+                    takeover = leaked;
                     continue;
                 }
-                memory.may_hold_mutex = false;
+                state.mutex = MutexState::Released;
                 tracing::debug!(%group, holder, "the mutex is busy");
-                if pause.wait(deadline).await {
+                if backoff.wait(txn.lock_deadline).await {
                     continue;
                 }
-                return Err(TxnError::Busy);
+                return Err(TxnError::LockTimeout);
             }
-            Ok(LockResult::Unchanged { now, has_ttl }) => (now, Stored::Known { has_ttl }),
-            Ok(LockResult::Loaded { now, fields, has_ttl }) => {
-                if memory.known.is_some() {
-                    memory.others_wrote_at = Some(after);
-                }
-                memory.forget();
-                (now, load(services, group, memory, &fields, has_ttl))
-            }
+            Ok(LockResult::Unchanged { now, has_ttl }) => (now, has_ttl, Ok(())),
             Ok(LockResult::Changed { now, changes, has_ttl }) => {
-                memory.others_wrote_at = Some(after);
-                if !memory.take_in(&changes, &services.settings.timing) {
-                    memory.forget();
+                state.peer_wrote_at = Some(received_at);
+                state.replication.on_reload();
+                if !state.cache.valid_mut().is_some_and(|cached| cached.apply_changes(&changes, timing)) {
+                    // Lock again without a cached version to get a full load.
+                    state.cache.invalidate();
                     takeover = Some(token);
                     continue;
                 }
-                #[cfg(debug_assertions)]
-                expect_the_same(services, group, memory).await;
-                (now, Stored::Known { has_ttl })
+                if cfg!(debug_assertions) {
+                    verify_cache(txn).await;
+                }
+                (now, has_ttl, Ok(()))
+            }
+            Ok(LockResult::Loaded { now, fields, has_ttl }) => {
+                if state.cache.valid().is_some() {
+                    state.peer_wrote_at = Some(received_at);
+                }
+                state.replication.on_reload();
+                (now, has_ttl, decode_into_cache(txn, &fields))
             }
             Ok(LockResult::Missing { now, tombstone }) => {
-                memory.forget();
-                memory.watch.on_key_missing();
-                (now, Stored::Missing { tombstone })
+                state.grace.on_key_missing();
+                (now, false, Err(UnusableKey::Missing { tombstone: tombstone.map(Box::new) }))
             }
             Ok(LockResult::WrongType { now, found }) => {
-                memory.forget();
-                (now, Stored::Corrupt { what: format!("the key holds a {found}, not a hash"), version: None })
+                (now, false, Err(UnusableKey::Corrupt { cause: Corruption::WrongType(found), version: None }))
             }
             Err(error) => {
-                tracing::debug!(%group, %error, "could not enter the critical section");
-                memory.may_hold_mutex |= is_unanswered(&error);
+                tracing::debug!(%group, %error, "failed to acquire group mutex");
+                if may_have_executed(&error) {
+                    state.mutex = MutexState::MaybeHeld;
+                }
                 return Err(TxnError::Store(error));
             }
         };
-        memory.clock = Some((now, after));
-        memory.may_hold_mutex = false;
-        judge_service(services, group, worker, memory, now, (before, after));
-        return Ok(Section { token, now, state, since: before });
-    }
-}
-
-/// Takes in what this round trip says about the instance's right to judge members (protocol 4.1.1).
-pub(crate) fn judge_service(
-    services: &Services,
-    group: &GroupKey,
-    worker: usize,
-    memory: &mut ActorState,
-    now: Timestamp,
-    (before, after): (Instant, Instant),
-) {
-    // Asked after the answer: a stall while it was under way must be seen.
-    let stall = services.watchdog.last_pause(worker, Instant::now());
-    let version = memory.version().cloned();
-    let watch = &mut memory.watch;
-    let causes = [
-        watch.on_process_pause(stall),
-        watch.on_store_reply(after),
-        watch.on_redis_time(before, after, now),
-        version.and_then(|version| watch.on_loaded(after, &version)),
-    ];
-    if causes.contains(&Some(GraceCause::VersionRegressed)) {
-        let reached = memory.last_seen_version();
-        memory.lost_writes = memory.lost_writes.max(Some(reached));
-    }
-    for cause in causes.into_iter().flatten() {
-        report(group, cause);
-    }
-    judge_clock(group, memory, now);
-}
-
-/// Redis time that runs behind the record expires nobody (protocol 2), and while it lasts nothing else ends either:
-/// people must be told.
-fn judge_clock(group: &GroupKey, memory: &mut ActorState, now: Timestamp) {
-    let recorded = memory.known.as_ref().map(|known| known.group.updated_at);
-    let behind = recorded.map(|at| at.since(now)).filter(|behind| *behind >= WORTH_TELLING_MS);
-    if let Some(behind_ms) = behind.filter(|_| memory.redis_is_behind.is_none()) {
-        metrics::redis_time_behind();
-        tracing::warn!(%group, behind_ms, "redis time is behind what was recorded: no lease, hold or round ends until it has caught up; compare the clocks of the redis servers");
-    }
-    memory.redis_is_behind = behind;
-}
-
-/// How far Redis time may be behind a record without anybody being told, in milliseconds.
-const WORTH_TELLING_MS: i64 = 1_000;
-
-pub(crate) fn report(group: &GroupKey, cause: GraceCause) {
-    metrics::grace_period_started(cause);
-    let cause_label = cause.label();
-    if cause == GraceCause::VersionRegressed {
-        tracing::error!(%group, cause = cause_label, "redis lost writes: the record is older than what this instance has committed or seen; nobody is expired for one lease");
-    } else {
-        tracing::warn!(%group, cause = cause_label, "out of service: nobody is expired for one lease");
-    }
-}
-
-fn load(
-    services: &Services,
-    group: &GroupKey,
-    memory: &mut ActorState,
-    fields: &RawFields,
-    has_ttl: bool,
-) -> Stored {
-    match rsc_core::load(group, fields, &services.settings.timing) {
-        Ok(loaded) => {
-            memory.known = Some(loaded);
-            memory.exists = true;
-            memory.has_recent_fields = rsc_core::has_changelog(fields);
-            memory.maybe_unreplicated = true;
-            Stored::Known { has_ttl }
+        if loaded.is_err() {
+            txn.state.cache.invalidate();
         }
-        Err(LoadError::Collision { .. }) => Stored::Collision,
+        txn.state.mutex = MutexState::Held(token.clone());
+        txn.observe_round_trip(requested_at, received_at, now);
+        return Ok((GroupLock { token, now, requested_at, key_has_ttl }, loaded));
+    }
+}
+
+/// Updates the mutex state after a locked write, whose script releases the mutex if it runs.
+pub(super) fn after_write(txn: &mut Txn<'_>, outcome: &WriteOutcome) {
+    txn.state.mutex = match outcome {
+        WriteOutcome::Applied(_) | WriteOutcome::Conflict(_) => MutexState::Released,
+        // Redis is responding, so the mutex can be released normally.
+        WriteOutcome::NotApplied(error) if !may_have_executed(error) => return,
+        WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(_) => MutexState::MaybeHeld,
+    };
+}
+
+pub(super) async fn unlock_if_held(txn: &mut Txn<'_>) {
+    let MutexState::Held(token) = &txn.state.mutex else { return };
+    txn.state.mutex = match txn.services.store.unlock(txn.group, token).await {
+        Ok(()) => MutexState::Released,
         Err(error) => {
-            Stored::Corrupt { what: error.to_string(), version: rsc_core::read_version(fields).ok() }
+            tracing::debug!(group = %txn.group, %error, "failed to release group mutex");
+            MutexState::MaybeHeld
         }
-    }
+    };
 }
 
-/// Where it may cost something it is looked whether what was taken in makes the same as all of it.
-#[cfg(debug_assertions)]
-async fn expect_the_same(services: &Services, group: &GroupKey, memory: &mut ActorState) {
-    if let (Some(known), Ok(ReadResult::Metadata { fields, .. })) =
-        (&memory.known, services.store.read(group).await)
-        && let Ok(stored) = rsc_core::load(group, &fields, &services.settings.timing)
-        && stored.store_version == known.store_version
+fn decode_into_cache(txn: &mut Txn<'_>, fields: &RawFields) -> LoadResult {
+    let loaded = rsc_core::load(txn.group, fields, txn.timing()).map_err(|error| match error {
+        LoadError::Collision { .. } => UnusableKey::Collision,
+        error => UnusableKey::Corrupt { cause: error.into(), version: rsc_core::read_version(fields).ok() },
+    })?;
+    txn.state.cache.replace(loaded, rsc_core::has_changelog(fields));
+    Ok(())
+}
+
+/// Checks that applying a peer's changes gave the same result as a full load.
+async fn verify_cache(txn: &mut Txn<'_>) {
+    if let Ok(ReadResult::Metadata { fields, .. }) = txn.services.store.read(txn.group).await
+        && let Ok(stored) = rsc_core::load(txn.group, &fields, txn.timing())
+        && let Some(cached) = txn.state.cache.valid()
+        && cached.store_version == stored.store_version
     {
-        // In a test that is a fault of ours; on a server somebody may have edited the record by hand.
+        // Outside this crate's tests, the cause may be a manual edit rather than a bug.
         #[cfg(test)]
-        assert_eq!(*known, stored, "what was written since does not make the whole");
-        if *known != stored {
-            tracing::error!(%group, "what was written since does not make the whole record: did somebody edit it?");
-            memory.forget();
-            memory.known = Some(stored);
+        assert_eq!(*cached, stored, "cache differs from stored metadata");
+        if *cached != stored {
+            tracing::error!(group = %txn.group, "cache differs from stored metadata");
+            txn.state.cache.replace(stored, rsc_core::has_changelog(&fields));
         }
     }
-}
-
-/// Renews a mutex before a write that comes late, so that it does not run out under it (protocol 2). `Some`:
-/// nothing must be sent any more, and this is what became of the write.
-pub(crate) async fn renew_if_late(
-    services: &Services,
-    group: &GroupKey,
-    token: &MutexToken,
-    since: Instant,
-) -> Option<WriteOutcome> {
-    if since.elapsed() <= services.settings.mutex_ttl / 3 {
-        return None;
-    }
-    match services.store.extend_lock(group, token).await {
-        Ok(true) => None,
-        Ok(false) => Some(WriteOutcome::Conflict(Conflict::MutexLost)),
-        Err(error) => Some(WriteOutcome::NotApplied(error)),
-    }
-}
-
-/// Gives the mutex back. What goes wrong here costs others a moment: this actor takes it back as soon as Redis answers.
-pub(crate) async fn leave(services: &Services, group: &GroupKey, memory: &mut ActorState, token: MutexToken) {
-    if let Err(error) = services.store.unlock(group, &token).await {
-        tracing::debug!(%group, %error, "could not give the mutex back; it expires by itself");
-        memory.may_hold_mutex = true;
-    }
-}
-
-/// Whether the request may have been carried out all the same.
-pub(crate) fn is_unanswered(error: &StoreError) -> bool {
-    matches!(error, StoreError::Unavailable(_) | StoreError::Unexpected(_))
-}
-
-/// Whether a key that is missing without a tombstone of this group should be there: the actor has loaded it
-/// before, or the index names it. The index is asked each time, it may be rebuilt or corrected.
-pub(crate) async fn should_exist(
-    services: &Services,
-    group: &GroupKey,
-    memory: &ActorState,
-) -> Result<bool, TxnError> {
-    if memory.exists {
-        return Ok(true);
-    }
-    services.store.index_contains(group).await.map_err(TxnError::Store)
 }

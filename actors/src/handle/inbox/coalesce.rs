@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::handle::inbox::Inbox;
+use super::Inbox;
 
 /// Limits the delay when requests keep arriving.
 const MAX_DELAY: Duration = Duration::from_millis(1);
@@ -19,7 +19,7 @@ thread_local! {
 }
 
 /// Enables coalescing on the current thread, which must run a single-threaded runtime.
-pub(crate) fn enable_on_this_thread() {
+pub(crate) fn enable_wake_coalescing() {
     DEFERRED.with_borrow_mut(|deferred| {
         deferred.get_or_insert_default();
     });

@@ -221,7 +221,7 @@ fn rolls_back_when_provisioning_fails() {
             coordinator.create_stream("orders", stream_request(Some(3), &["billing", "audit"])).await;
         let rejected = rejected.unwrap_err();
         assert_eq!(rejected.code.as_str(), "REDIS_STREAM_PROVISIONING_FAILED");
-        assert!(rejected.message.contains("orders:1"), "{}", rejected.message);
+        assert!(rejected.to_string().contains("orders:1"), "{rejected}");
         for name in ["billing", "audit"] {
             assert_no_trace(&server, &key("orders", name));
             let response = Member::new("m1").heartbeat(&coordinator, &key("orders", name)).await.unwrap();

@@ -18,8 +18,8 @@ use crate::tests::{
 /// Asserts an in-doubt error that contains all `fragments`, and returns its text.
 fn assert_in_doubt<T: std::fmt::Debug>(result: Result<T, CoordinatorError>, fragments: &[&str]) -> String {
     let error = result.expect_err("refused");
-    assert!(error.in_doubt.is_some(), "{error:?}");
-    let text = error.text();
+    assert!(error.in_doubt().is_some(), "{error:?}");
+    let text = error.to_string();
     assert!(fragments.iter().all(|word| text.contains(word)), "{text}");
     assert!(!text.contains("try again"), "must not suggest a blind retry: {text}");
     text
@@ -27,7 +27,7 @@ fn assert_in_doubt<T: std::fmt::Debug>(result: Result<T, CoordinatorError>, frag
 
 fn assert_definite<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> CoordinatorError {
     let error = result.expect_err("refused");
-    assert_eq!(error.in_doubt, None, "{error:?}");
+    assert_eq!(error.in_doubt(), None, "{error:?}");
     error
 }
 
@@ -55,7 +55,10 @@ fn unverifiable_deletion_is_in_doubt() {
             store.fail_next("enter", Fault::NotSent);
             store.fail_next("delete", fault);
             let response = coordinator.delete_group(&orders(), delete_request(true)).await;
-            assert_in_doubt(response, &["orders", "billing", "may have been deleted", "GROUP_NOT_FOUND"]);
+            assert_in_doubt(
+                response,
+                &["orders", "billing", "may have been deleted", "check whether it exists"],
+            );
             assert!(store.all_faults_fired());
             if fault == Fault::RequestLost {
                 stored_group(&coordinator, &orders()).await;
@@ -66,7 +69,7 @@ fn unverifiable_deletion_is_in_doubt() {
         // A request that was never sent definitely failed.
         store.fail_next("delete", Fault::NotSent);
         let error = assert_definite(coordinator.delete_group(&orders(), delete_request(true)).await);
-        assert!(error.text().contains("try again"), "{error:?}");
+        assert!(error.to_string().contains("try again"), "{error:?}");
     });
 }
 
@@ -83,7 +86,7 @@ fn unverifiable_eviction_is_in_doubt() {
         store.fail_next("enter", Fault::NotSent);
         store.fail_next("commit", Fault::ReplyLost);
         let response = coordinator.evict(&orders(), "m1", request()).await;
-        assert_in_doubt(response, &["member m1 may have been evicted", "/members"]);
+        assert_in_doubt(response, &["member m1 may have been evicted", "FENCED"]);
         coordinator.evict(&orders(), "m1", request()).await.expect("eviction is idempotent");
     });
 }
@@ -94,8 +97,7 @@ fn creation_that_may_complete_is_in_doubt() {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
-        let fragments =
-            ["group", "billing", "may have been created", "/coord/v1/streams/orders/groups/billing"];
+        let fragments = ["group", "billing", "may have been created", "check whether it exists"];
         // The reply is lost and the follow-up read fails.
         store.fail_next("read", Fault::Pass);
         store.fail_next("read", Fault::NotSent);
@@ -121,7 +123,7 @@ fn creation_that_may_complete_is_in_doubt() {
         store.fail_next("commit", Fault::Pass);
         store.fail_next("commit", Fault::NotSent);
         let response = coordinator.create_stream("orders", stream_request(Some(2), &["a", "b"])).await;
-        assert_in_doubt(response, &["stream orders may have been created", "/coord/v1/monitoring/groups"]);
+        assert_in_doubt(response, &["stream orders may have been created", "which of its groups exist"]);
         stored_group(&coordinator, &key("orders", "a")).await;
         assert!(store.all_faults_fired());
     });
@@ -139,10 +141,7 @@ fn prepared_migration_survives_failed_request() {
         store.fail_next("provision", Fault::NotSent);
         let text = assert_in_doubt(
             coordinator.scale("orders", None, scale_request(2)).await,
-            &[
-                "is recorded and goes on by itself",
-                "/coord/v1/streams/orders/groups/billing/migrations/reshard-",
-            ],
+            &["has started and continues", "check its status"],
         );
         let group = stored_group(&coordinator, &orders()).await;
         let id = group.active_resharding_id.expect("the migration is stored");
@@ -193,7 +192,7 @@ fn times_out_within_a_third_of_a_lease() {
             let response = coordinator.create_group(&orders(), group_request(Some(1))).await;
             assert!(started.elapsed() < Duration::from_secs(3), "{call}: {:?}", started.elapsed());
             let error = response.expect_err("the request times out");
-            assert_eq!((error.code, error.in_doubt.is_some()), (ErrorCode::RedisUnavailable, true));
+            assert_eq!((error.code, error.in_doubt().is_some()), (ErrorCode::RedisUnavailable, true));
             store.unblock(call);
             if !is_created {
                 continue;
@@ -210,7 +209,7 @@ fn times_out_within_a_third_of_a_lease() {
         store.block("commit");
         let started = Instant::now();
         let scaled = coordinator.scale("other", None, scale_request(2)).await;
-        assert_in_doubt(scaled, &["a migration of stream other may have been recorded"]);
+        assert_in_doubt(scaled, &["a migration of stream other may have started"]);
         assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
         store.unblock("commit");
         store.block("delete");

@@ -39,7 +39,7 @@ fn deletion_after_lost_writes_fails_and_starts_correction() {
         // The restored group is empty. Deleting it would leave a tombstone below m1's version.
         let rejected = coordinator.delete_group(&orders(), delete_request(false)).await.unwrap_err();
         assert_eq!(rejected.code.as_str(), "METADATA_SYNC_IN_PROGRESS");
-        assert!(rejected.message.contains("lost writes"), "{}", rejected.message);
+        assert!(rejected.to_string().contains("lost writes"), "{rejected}");
         eventually("the correction starts", async || {
             stored_group(&coordinator, &orders()).await.metadata_correction.is_some()
         })

@@ -189,7 +189,7 @@ fn scales_to_zero_rolls_back_and_scales_out() {
         assert_eq!(code(scale(&coordinator, 2).await), "ACTIVE_MIGRATION_EXISTS");
         let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_to(0) };
         let rejected = coordinator.scale("orders", None, deleting).await.unwrap_err();
-        assert!(rejected.message.contains("is running with retire KEEP"), "{}", rejected.message);
+        assert!(rejected.to_string().contains("is running with retire KEEP"), "{rejected}");
         eventually("the member has released all shards", async || {
             member.heartbeat_ok(&coordinator, &groups[0]).await;
             member.owned.is_empty()

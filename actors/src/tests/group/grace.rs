@@ -71,7 +71,7 @@ fn process_pause_suspends_expiry() {
         let (mut m1, _) = two_members(&coordinator).await;
         let stalled = metrics::counter("rsc_out_of_service_total cause=stalled");
         for worker in 0..2 {
-            let arbiter = coordinator.services().arbiters.arbiter(worker);
+            let arbiter = coordinator.services().runtime.arbiters.arbiter(worker);
             arbiter.spawn_fn(move || std::thread::sleep(lease + Duration::from_millis(50)));
         }
         until(Instant::now() + lease).await;

@@ -129,7 +129,7 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
             assert!(!summary.healthy && summary.message.is_some(), "{field}");
             let rejected = coordinator.delete_group(&orders(), delete_request(false)).await.unwrap_err();
             assert_eq!(rejected.code.as_str(), "GROUP_METADATA_CORRUPT", "{field}");
-            assert!(rejected.message.contains("force"), "{}", rejected.message);
+            assert!(rejected.to_string().contains("force"), "{rejected}");
             let list = coordinator.groups().await.unwrap();
             assert!(!list.groups[0].healthy, "{field}");
             assert_eq!(server.run::<Vec<u8>>(redis::cmd("DUMP").arg(&metadata)), before, "{field}");

@@ -8,7 +8,8 @@ use rsc_core::Command;
 use rsc_protocol::Status;
 
 use crate::Coordinator;
-use crate::handle::inbox::{Request, Work};
+use crate::handle::inbox::Work;
+use crate::message::Request;
 use crate::tests::faults::FaultyStore;
 use crate::tests::member::Member;
 use crate::tests::{

@@ -1,119 +1,114 @@
-//! Calling the pure state machine: its context, a net under it, and a check of what it did.
+//! Calls the protocol engine in `rsc-core`, containing its panics and checking its results.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use rsc_core::{
-    Anomaly, Command, Context, Decision, DecisionStats, Group, Loaded, LongPolls, Reply, Transition,
-    Validator, WriteKind, decide_with_long_polls,
+    Command, Context, Decision, Group, Loaded, LongPolls, Validator, WriteKind, decide_with_long_polls,
+    validate_transition,
 };
-use rsc_protocol::{GroupKey, HeartbeatResponse, Timestamp};
+use rsc_protocol::Timestamp;
 
-use crate::group::state::ActorState;
+use super::state::{ActorState, Replication};
+use crate::error::TxnError;
 use crate::metrics;
+use crate::runtime::time::millis;
 use crate::services::Services;
 
-/// The state machine panicked. Nothing of its decision is used.
-#[derive(Debug)]
-pub(crate) struct Panicked;
+pub(crate) fn new_metadata_token() -> String {
+    uuid::Uuid::new_v4().simple().to_string()
+}
 
-/// What the state machine is told about the world at this moment.
-pub(crate) fn context(services: &Services, memory: &ActorState, now: Timestamp) -> Context {
-    let at = Instant::now();
+/// Applies `commands` to a copy of the cached group, and re-evaluates the parked long polls.
+pub(super) fn decide(
+    services: &Services,
+    state: &mut ActorState,
+    commands: &[Command],
+    now: Timestamp,
+) -> Result<Decision, TxnError> {
+    let context = context(services, state, now);
+    let cached = state.cache.valid_mut().ok_or(TxnError::Conflict)?;
+    let copy = cached.working_copy();
+    let decision = catch_panic(services, &cached.loaded, copy, commands, &state.long_polls.parked, &context)?;
+    check_invariants(&cached.loaded.group, &decision, now, &mut cached.validator);
+    Ok(decision)
+}
+
+/// Applies one command to a copy of `loaded`, without touching the cache or the long polls.
+pub(crate) fn decide_uncached(
+    services: &Services,
+    state: &ActorState,
+    loaded: &Loaded,
+    command: Command,
+    now: Timestamp,
+) -> Result<Decision, TxnError> {
+    let (copy, context) = (loaded.group.clone(), context(services, state, now));
+    let decision = catch_panic(services, loaded, copy, &[command], &LongPolls::default(), &context)?;
+    check_invariants(&loaded.group, &decision, now, &mut Validator::default());
+    Ok(decision)
+}
+
+fn context(services: &Services, state: &ActorState, now: Timestamp) -> Context {
+    let local_now = Instant::now();
     Context {
         now,
         settings: services.settings.timing.clone(),
-        may_expire: memory.watch.may_expire(at),
-        may_grant: memory.watch.may_grant(at),
-        replicas_in_sync: !memory.replicas_are_short,
-        metadata_token: Services::new_metadata_token(),
-        routing_ttl_age_ms: services.routing_ttl_age_ms(),
-        idle_until: memory.quiet_until,
+        may_expire: state.grace.may_expire(local_now),
+        may_grant: state.grace.may_grant(local_now),
+        replicas_in_sync: state.replication != Replication::Lagging,
+        metadata_token: new_metadata_token(),
+        // The routing cache TTL is fixed at startup.
+        routing_ttl_age_ms: millis(services.runtime.started.elapsed()).unsigned_abs(),
+        idle_until: state.cache.idle_until(),
     }
 }
 
-/// Decides on `commands`; `copy` is one of `loaded`'s group. A panic stays here: it must harm nobody but the command that caused it.
-pub(crate) fn decide_on(
+fn catch_panic(
     services: &Services,
     loaded: &Loaded,
     copy: Group,
     commands: &[Command],
-    waiting: &LongPolls,
+    long_polls: &LongPolls,
     context: &Context,
-    validator: &mut Validator,
-) -> Result<Decision, Panicked> {
-    // Unwind safe: what the closure touches is moved in, or given up together with the decision.
-    let decided = catch_unwind(AssertUnwindSafe(|| {
+) -> Result<Decision, TxnError> {
+    // Unwind safe: the closure modifies only `copy`, which a panic discards.
+    catch_unwind(AssertUnwindSafe(|| {
         #[cfg(test)]
         services.hooks.before_decision(commands);
-        decide_with_long_polls(loaded, copy, commands, waiting, context)
-    }));
-    match decided {
-        Ok(decision) => {
-            check(&loaded.group, &decision, context, validator);
-            Ok(decision)
-        }
-        Err(_) => {
-            metrics::decide_panicked();
-            tracing::error!(group = %loaded.group.key, commands = commands.len(), instance = services.settings.instance_id, "the state machine panicked");
-            Err(Panicked)
-        }
-    }
+        decide_with_long_polls(loaded, copy, commands, long_polls, context)
+    }))
+    .map_err(|_| {
+        metrics::decide_panicked();
+        let (group, instance) = (&loaded.group.key, &services.settings.instance_id);
+        tracing::error!(%group, commands = commands.len(), instance, "protocol engine panicked");
+        TxnError::EnginePanicked
+    })
 }
 
-/// The invariants, counted and logged and never in the way of the service. In release builds only what a
-/// structural change leaves behind is checked.
-fn check(before: &Group, decision: &Decision, context: &Context, validator: &mut Validator) {
+/// Logs and counts invariant violations without failing the transaction.
+///
+/// Release builds skip decisions that only renew leases.
+fn check_invariants(before: &Group, decision: &Decision, now: Timestamp, validator: &mut Validator) {
     let mut violations = match &decision.write {
         Some(write) if write.kind != WriteKind::LeaseOnly => validator.check(before, &decision.group, write),
         _ if cfg!(debug_assertions) => decision.group.validate(),
         _ => Vec::new(),
     };
     if cfg!(debug_assertions) {
-        violations.extend(rsc_core::validate_transition(before, &decision.group, context.now));
+        violations.extend(validate_transition(before, &decision.group, now));
     }
-    if violations.is_empty() {
-        return;
-    }
-    for violation in &violations {
-        metrics::invariant_violated(violation);
-    }
-    let texts: Vec<String> = violations.iter().map(ToString::to_string).collect();
-    tracing::error!(group = %before.key, violations = ?texts, "invariants do not hold");
-}
-
-/// What remains of a recorded decision once its group has become the memory.
-pub(crate) struct Decided {
-    pub(crate) replies: Vec<Reply>,
-    /// Of those that wait no longer.
-    pub(crate) released: Vec<HeartbeatResponse>,
-    pub(crate) signs: Vec<Anomaly>,
-    transitions: Vec<Transition>,
-    counts: DecisionStats,
-    version: u64,
-}
-
-impl Decided {
-    pub(crate) fn of(decision: Decision) -> (Group, Self) {
-        let Decision {
-            group,
-            replies,
-            long_poll_responses: released,
-            transitions,
-            anomalies: signs,
-            stats: counts,
-            ..
-        } = decision;
-        let version = group.metadata_version;
-        (group, Decided { replies, released, transitions, signs, counts, version })
+    if !violations.is_empty() {
+        violations.iter().for_each(metrics::invariant_violated);
+        let violations: Vec<String> = violations.iter().map(ToString::to_string).collect();
+        tracing::error!(group = %before.key, ?violations, "invariants do not hold");
     }
 }
 
 /// Logs and counts the transitions of a committed decision.
-pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
-    use Transition as T;
-    metrics::decided(&decision.counts);
-    let version = decision.version;
+pub(crate) fn log_transitions(decision: &Decision) {
+    use rsc_core::Transition as T;
+    metrics::decided(&decision.stats);
+    let (group, version) = (&decision.group.key, decision.group.metadata_version);
     for transition in &decision.transitions {
         match transition {
             T::GroupCreated { shard_count } => tracing::info!(%group, version, shard_count, "group created"),
@@ -162,11 +157,11 @@ pub(crate) fn log_transitions(group: &GroupKey, decision: &Decided) {
             }
         }
     }
-    if decision.counts.evidence_of_loss > 0 {
+    if decision.stats.evidence_of_loss > 0 {
         tracing::debug!(
             %group,
             version,
-            requests = decision.counts.evidence_of_loss,
+            requests = decision.stats.evidence_of_loss,
             "members report newer metadata than Redis has"
         );
     }

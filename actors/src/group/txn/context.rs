@@ -1,0 +1,215 @@
+//! The context of a running transaction, and the bookkeeping common to all its paths.
+
+use std::time::{Duration, Instant};
+
+use rsc_core::{Settings, StoreVersion};
+use rsc_protocol::{GroupKey, Timestamp};
+use rsc_store::{StoreError, WriteOutcome};
+
+use super::batch::{Batch, Committed, Proposal};
+use crate::config::{MAX_CONFLICT_RETRIES, MAX_UNKNOWN_OUTCOME_RETRIES};
+use crate::error::{Absence, TxnError};
+use crate::group::grace::GraceCause;
+use crate::group::state::ActorState;
+use crate::health::write_errors::Scope;
+use crate::message::Envelope;
+use crate::metrics;
+use crate::services::Services;
+
+pub(super) struct Txn<'a> {
+    pub(super) services: &'a Services,
+    pub(super) group: &'a GroupKey,
+    pub(super) state: &'a mut ActorState,
+    pub(super) stats: TxnStats,
+    pub(super) lock_deadline: Instant,
+    /// The index of the arbiter that runs this transaction.
+    worker: usize,
+    /// The error of an earlier write in this transaction that may have been applied.
+    unknown_write: Option<StoreError>,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct TxnStats {
+    pub(crate) batch_size: usize,
+    pub(crate) conflicts: u64,
+    pub(crate) unknown_outcomes: u64,
+    pub(crate) committed_at: Option<Timestamp>,
+    pub(crate) duration: Duration,
+}
+
+pub(crate) enum TxnOutcome {
+    /// The requests were processed, though some may have been rejected.
+    Completed,
+    Failed(TxnError),
+    /// This transaction deleted the group.
+    Deleted,
+    /// The group did not exist.
+    Absent(Absence),
+    /// The engine panicked on this batch. The requests have not been replied to.
+    RetryIndividually(Vec<Envelope>),
+}
+
+impl TxnOutcome {
+    pub(super) fn label(&self) -> &'static str {
+        match self {
+            Self::Completed => "done",
+            Self::Deleted => "deleted",
+            Self::Failed(error) => error.label(),
+            Self::Absent(reason) => TxnError::Absent(*reason).label(),
+            Self::RetryIndividually(_) => TxnError::EnginePanicked.label(),
+        }
+    }
+}
+
+impl<'a> Txn<'a> {
+    pub(super) fn new(
+        services: &'a Services,
+        group: &'a GroupKey,
+        worker: usize,
+        state: &'a mut ActorState,
+    ) -> Self {
+        let lock_deadline = Instant::now() + services.settings.mutex_acquire_timeout;
+        Self {
+            services,
+            group,
+            state,
+            stats: TxnStats::default(),
+            lock_deadline,
+            worker,
+            unknown_write: None,
+        }
+    }
+
+    pub(super) fn timing(&self) -> &'a Settings {
+        &self.services.settings.timing
+    }
+
+    /// Returns `Ok` if a failed attempt should be retried, or else the transaction's final error.
+    pub(super) fn prepare_retry(&mut self, error: TxnError) -> Result<(), TxnError> {
+        let retry = match &error {
+            TxnError::Conflict => {
+                self.stats.conflicts += 1;
+                self.stats.conflicts <= MAX_CONFLICT_RETRIES
+            }
+            TxnError::OutcomeUnknown(error) => {
+                tracing::warn!(group = %self.group, %error, "write outcome unknown; reloading");
+                self.unknown_write = Some(error.clone());
+                // Waiting for the lost reply may have used up the acquire timeout.
+                self.lock_deadline = Instant::now() + self.services.settings.mutex_acquire_timeout;
+                self.stats.unknown_outcomes += 1;
+                self.stats.unknown_outcomes <= MAX_UNKNOWN_OUTCOME_RETRIES
+            }
+            _ => false,
+        };
+        if retry {
+            return Ok(());
+        }
+        // After a write with an unknown outcome, the error must not imply that nothing was written.
+        Err(match (error, self.unknown_write.take()) {
+            (TxnError::Store(error), Some(_)) | (TxnError::LockTimeout | TxnError::Conflict, Some(error)) => {
+                TxnError::OutcomeUnknown(error)
+            }
+            (error, _) => error,
+        })
+    }
+
+    /// Ends the transaction with `error`, dropping the group's state if it does not exist.
+    pub(super) fn fail(&mut self, error: TxnError) -> TxnOutcome {
+        let TxnError::Absent(reason) = error else { return TxnOutcome::Failed(error) };
+        self.state.forget_group();
+        self.services.health.replication.remove(self.group);
+        TxnOutcome::Absent(reason)
+    }
+
+    /// Updates the cache and the write error tracker after a write, and returns the new version.
+    pub(super) fn check_write(&mut self, outcome: WriteOutcome) -> Result<StoreVersion, TxnError> {
+        match outcome {
+            WriteOutcome::Applied(version) => {
+                self.services.health.write_errors.clear(self.group);
+                Ok(version)
+            }
+            WriteOutcome::Conflict(conflict) => {
+                tracing::debug!(group = %self.group, ?conflict, "write conflict");
+                self.state.cache.invalidate();
+                Err(TxnError::Conflict)
+            }
+            WriteOutcome::Unknown(error) => {
+                self.state.cache.invalidate();
+                Err(TxnError::OutcomeUnknown(error))
+            }
+            WriteOutcome::NotApplied(error) => {
+                tracing::debug!(group = %self.group, %error, "write not applied");
+                self.track_write_error(&error);
+                Err(TxnError::Store(error))
+            }
+        }
+    }
+
+    /// Handles the outcome of committing `proposal` at Redis time `now`.
+    ///
+    /// If the outcome is unknown, keeps the proposal in `batch` for the next attempt to verify.
+    pub(super) fn check_commit(
+        &mut self,
+        outcome: WriteOutcome,
+        proposal: Proposal,
+        batch: &mut Batch<'_>,
+        now: Timestamp,
+    ) -> Result<Committed, TxnError> {
+        metrics::committed(&outcome);
+        match self.check_write(outcome) {
+            Ok(version) => {
+                self.on_committed(&version, now);
+                Ok(Committed { decision: proposal.decision, version: Some(version) })
+            }
+            Err(error @ TxnError::OutcomeUnknown(_)) => {
+                batch.unconfirmed = Some(Box::new(proposal));
+                Err(error)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(super) fn on_committed(&mut self, version: &StoreVersion, now: Timestamp) {
+        self.state.grace.on_committed(Instant::now(), version);
+        self.stats.committed_at = Some(now);
+    }
+
+    pub(super) fn track_write_error(&self, error: &StoreError) {
+        self.services.health.write_errors.track(Scope::Group(self.group.clone()), error);
+    }
+
+    /// Checks a successful round trip for pauses, outages, clock jumps and lost writes.
+    ///
+    /// `now` is the Redis time that it returned. The cache must already reflect its result.
+    pub(super) fn observe_round_trip(&mut self, sent: Instant, received: Instant, now: Timestamp) {
+        // Query the watchdog after the reply, to include a pause during the round trip.
+        let pause = self.services.runtime.watchdog.last_pause(self.worker, Instant::now());
+        let ActorState { cache, clock, grace, lost_version, .. } = &mut *self.state;
+        clock.update(now, received, cache.valid().map(|loaded| &loaded.group));
+        let causes = [
+            grace.on_process_pause(pause),
+            grace.on_store_reply(received),
+            grace.on_redis_time(sent, received, now),
+            cache.version().and_then(|version| grace.on_loaded(received, version)),
+        ];
+        if causes.contains(&Some(GraceCause::VersionRegressed)) {
+            *lost_version =
+                (*lost_version).max(cache.valid_mut().map(|cached| cached.highest_version_seen()));
+        }
+        for cause in causes.into_iter().flatten() {
+            self.report_grace_period(cause);
+        }
+    }
+
+    pub(super) fn report_grace_period(&self, grace_cause: GraceCause) {
+        let (group, cause) = (self.group, grace_cause.label());
+        let grace_period_ms = self.timing().member_lease_ttl_ms;
+        metrics::grace_period_started(cause);
+        if grace_cause == GraceCause::VersionRegressed {
+            metrics::version_regressed();
+            tracing::error!(%group, cause, grace_period_ms, "Redis lost writes; suspending member expiry");
+        } else {
+            tracing::warn!(%group, cause, grace_period_ms, "suspending member expiry");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Builds a transaction's replies.
+
+use rsc_core::{Decision, Reply as EngineReply};
+use rsc_protocol::heartbeat::{EPOCH_JOIN, HeartbeatRequest, ShardRef};
+use rsc_protocol::{HeartbeatResponse, Status};
+
+use super::batch::{Batch, Committed};
+use super::context::Txn;
+use crate::error::TxnError;
+use crate::group::engine::log_transitions;
+use crate::message::{Replies, Reply, Response};
+
+/// Applies a committed decision to the actor's state and returns the replies that are not parked.
+pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Committed) -> Replies {
+    let Committed { decision, version } = committed;
+    let (settings, state) = (&txn.services.settings, &mut *txn.state);
+    log_transitions(&decision);
+    state.lost_version = None;
+    state.anomalies.observe(decision.anomalies, &decision.group, &settings.timing);
+
+    let mut replies = std::mem::take(&mut batch.early_replies);
+    replies.extend(batch.requests.drain(..).zip(decision.replies.into_iter().map(from_engine)));
+    let replies = state.long_polls.settle(replies, decision.long_poll_responses, &decision.group, settings);
+
+    if let (Some(cached), Some(version)) = (state.cache.valid_mut(), version) {
+        cached.apply_commit(decision.group, version, decision.write.as_ref(), &settings.timing);
+    }
+    replies
+}
+
+/// Fails the batch and the long polls that this transaction should have ended.
+pub(super) fn failure(txn: &mut Txn<'_>, batch: Batch<'_>, error: &TxnError) -> Replies {
+    let long_polls = match error {
+        TxnError::Absent(_) => txn.state.long_polls.take_all(),
+        _ => txn.state.long_polls.take_due(),
+    };
+    let mut replies = batch.early_replies;
+    for envelope in batch.requests.into_iter().chain(long_polls) {
+        let reply = envelope.request.error_reply(error, txn.group, txn.timing());
+        replies.push((envelope, reply));
+    }
+    replies
+}
+
+fn from_engine(reply: EngineReply) -> Reply {
+    match reply {
+        EngineReply::Heartbeat(response) => Ok(Response::Heartbeat(response)),
+        EngineReply::Rejected(error) => Err(error.into()),
+        EngineReply::Evicted(evicted) => Ok(Response::Evicted(evicted)),
+        EngineReply::Done => Ok(Response::Done),
+    }
+}
+
+/// Returns whether any response lets a member start a shard that it is not reading.
+pub(super) fn assigns_new_shards(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
+    ok_heartbeats(txn, batch, decision).any(|(request, response)| {
+        response.assignment.assigned_shards.iter().any(|shard| !is_reading(request, shard.shard_index))
+    })
+}
+
+/// Reports newly assigned shards as pending, because a failover could lose their grants (ADR 0017).
+///
+/// Members keep the shards that they are already reading, and their leases are still renewed.
+pub(super) fn withhold_new_shards(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) {
+    for (request, HeartbeatResponse { assignment, .. }) in ok_heartbeats(txn, batch, decision) {
+        let new = assignment.assigned_shards.extract_if(.., |shard| !is_reading(request, shard.shard_index));
+        assignment.pending_shards.extend(new.map(|shard| ShardRef { shard_index: shard.shard_index }));
+        assignment.pending_shards.sort_by_key(|shard| shard.shard_index);
+    }
+}
+
+/// Pairs each `OK` response in `decision`, including those to long polls, with its request.
+fn ok_heartbeats<'a>(
+    txn: &'a Txn<'_>,
+    batch: &'a Batch<'_>,
+    decision: &'a mut Decision,
+) -> impl Iterator<Item = (&'a HeartbeatRequest, &'a mut HeartbeatResponse)> {
+    let batched = batch.requests.iter().zip(&mut decision.replies).filter_map(|(envelope, reply)| {
+        let EngineReply::Heartbeat(response) = reply else { return None };
+        Some((envelope.request.as_heartbeat()?, &mut **response))
+    });
+    let parked = &txn.state.long_polls.parked;
+    let long_polls = decision
+        .long_poll_responses
+        .iter_mut()
+        .filter_map(|response| Some((&*parked.get(&response.member_id)?.request, response)));
+    batched.chain(long_polls).filter(|(_, response)| response.status == Status::Ok)
+}
+
+fn is_reading(request: &HeartbeatRequest, shard: u32) -> bool {
+    // A joining member owns nothing, whatever it reports.
+    request.member_epoch > EPOCH_JOIN && request.owned_shards.iter().any(|owned| owned.shard_index == shard)
+}

@@ -1,0 +1,123 @@
+//! Follows the groups that peers create, change and delete.
+//!
+//! If a peer dies, this instance must expire its members and finish its migrations, even though it
+//! may never receive a request for those groups.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::{StreamExt, stream};
+use rsc_core::{LoadError, is_successor};
+use rsc_protocol::GroupKey;
+use rsc_store::{ReadResult, StoreError};
+
+use super::spawn::ensure_actor;
+use crate::services::Services;
+use crate::storage::index::{self, IndexEntry, candidates};
+
+const MAX_CONCURRENT_READS: usize = 8;
+
+/// Reconciles the registry with the group index, then polls the version of every indexed group.
+pub(super) async fn refresh_index(services: Arc<Services>) -> Result<(), StoreError> {
+    let registry = &services.registry;
+    let entries = services.store.index().await?;
+    let new = entries.iter().filter(|entry| !candidates(entry).iter().any(|group| registry.contains(group)));
+    run_all(new.map(|entry| discover(&services, entry))).await;
+
+    let index: BTreeSet<GroupKey> = entries.iter().flat_map(|entry| candidates(entry)).collect();
+    let (indexed, unindexed): (Vec<_>, Vec<_>) =
+        registry.groups().into_iter().partition(|group| index.contains(group));
+    run_all(unindexed.iter().map(|group| check_unindexed(&services, group))).await;
+    run_all(indexed.iter().map(|group| poll_version(&services, group))).await;
+    Ok(())
+}
+
+/// Polls the version of every group that had members after its last transaction.
+pub(super) async fn poll_active_groups(services: Arc<Services>) {
+    let mut groups = services.registry.groups();
+    groups
+        .retain(|group| services.registry.get(group).is_some_and(|handle| handle.status.stats().has_members));
+    run_all(groups.iter().map(|group| poll_version(&services, group))).await;
+}
+
+async fn run_all(reads: impl Iterator<Item = impl Future<Output = ()>>) {
+    stream::iter(reads).for_each_concurrent(MAX_CONCURRENT_READS, |read| read).await;
+}
+
+/// Wakes the actor if the stored metadata changed or regressed.
+///
+/// Lease renewals do not wake it. Their version is saved so that it can later detect their loss.
+async fn poll_version(services: &Services, group: &GroupKey) {
+    let Some(handle) = services.registry.get(group) else { return };
+    if handle.status.stats().in_txn {
+        return;
+    }
+    let polled_at = Instant::now();
+    let stored = match services.store.read_version(group).await {
+        Ok(Some(stored)) => stored,
+        // The next request reports missing or corrupt metadata.
+        Ok(None) => return,
+        Err(error) => return tracing::debug!(%group, %error, "failed to poll group version"),
+    };
+    let mut stats = handle.status.stats();
+    let last_seen = stats.last_polled.as_ref().map(|(_, version)| version).or(stats.version.as_ref());
+    let must_reload = match last_seen {
+        Some(seen) if *seen == stored => false,
+        Some(seen) if is_successor(&stored, seen) => {
+            let changed = stats.version.as_ref().is_none_or(|cached| cached.revision != stored.revision);
+            stats.last_polled = Some((polled_at, stored));
+            changed
+        }
+        // Redis lost writes, or the actor has not loaded the group yet.
+        _ => true,
+    };
+    drop(stats);
+    if must_reload {
+        handle.inbox.request_tick();
+    }
+}
+
+/// Handles an index entry that has no actor.
+async fn discover(services: &Arc<Services>, entry: &str) {
+    if services.runtime.shutdown.is_terminating() {
+        return;
+    }
+    match index::resolve(services, candidates(entry)).await {
+        Ok(IndexEntry::Group { group, .. }) => {
+            tracing::info!(%group, "found a group in the index");
+            ensure_actor(services, &group).inbox.request_tick();
+        }
+        Ok(IndexEntry::Deleted { group }) => {
+            tracing::info!(%group, "removing a deleted group from the index");
+            index::remove(services, &group).await;
+        }
+        Ok(IndexEntry::Corrupt { .. } | IndexEntry::Missing { .. } | IndexEntry::InvalidKey) => {}
+        Err(error) => tracing::warn!(entry, %error, "failed to resolve index entry"),
+    }
+}
+
+/// Handles an actor whose group is not in the index: a peer deleted it, or the entry was lost.
+///
+/// A tick makes the actor of a deleted group stop.
+async fn check_unindexed(services: &Services, group: &GroupKey) {
+    match services.store.read(group).await {
+        Ok(ReadResult::Metadata { fields, .. }) => {
+            match rsc_core::load(group, &fields, &services.settings.timing) {
+                Ok(_) => match services.store.index_add(group).await {
+                    Ok(()) => tracing::info!(%group, "restored index entry"),
+                    Err(error) => tracing::warn!(%group, %error, "failed to restore index entry"),
+                },
+                Err(LoadError::Collision { .. }) => services.registry.request_tick(group),
+                Err(_) => {}
+            }
+        }
+        Ok(ReadResult::Missing { tombstone: Some(tombstone), .. }) if tombstone.belongs_to(group) => {
+            services.registry.request_tick(group)
+        }
+        // Without a tombstone this is data loss. The actor stays and fails closed (protocol:
+        // "Group lifecycle").
+        Ok(ReadResult::Missing { .. } | ReadResult::WrongType { .. }) => {}
+        Err(error) => tracing::warn!(%group, %error, "failed to read unindexed group"),
+    }
+}
