@@ -101,7 +101,7 @@ impl From<AuthError> for ApiError {
 impl From<CoordinatorError> for ApiError {
     fn from(error: CoordinatorError) -> Self {
         let in_doubt_hint = error.in_doubt().map(ToString::to_string);
-ApiError { in_doubt_hint, ..ApiError::new(error.code, error.to_string()) }
+        ApiError { in_doubt_hint, ..ApiError::new(error.code, error.to_string()) }
     }
 }
 

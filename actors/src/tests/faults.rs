@@ -157,7 +157,7 @@ impl GroupStore for FaultyStore {
         takeover: Option<&MutexToken>,
         known: Option<&StoreVersion>,
     ) -> Result<LockResult, StoreError> {
-        self.intercept("enter", self.inner.lock_and_load(group, token, takeover, known)).await
+        self.intercept("lock_and_load", self.inner.lock_and_load(group, token, takeover, known)).await
     }
 
     async fn commit(
@@ -182,7 +182,7 @@ impl GroupStore for FaultyStore {
         times: RangeInclusive<Timestamp>,
     ) -> RenewOutcome {
         let renewal = self.inner.try_renew_leases(group, expected, write, times);
-        match self.begin("commit_at_once").await {
+        match self.begin("try_renew_leases").await {
             None | Some(Fault::Pass) => renewal.await,
             Some(Fault::ReplyLost) => {
                 renewal.await;
@@ -213,11 +213,11 @@ impl GroupStore for FaultyStore {
     }
 
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
-        self.intercept("release", self.inner.unlock(group, token)).await
+        self.intercept("unlock", self.inner.unlock(group, token)).await
     }
 
     async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
-        self.intercept("renew", self.inner.extend_lock(group, token)).await
+        self.intercept("extend_lock", self.inner.extend_lock(group, token)).await
     }
 
     async fn create(
@@ -265,7 +265,7 @@ impl GroupStore for FaultyStore {
     }
 
     async fn extend_stream_lock(&self, prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.intercept("renew_stream", self.inner.extend_stream_lock(prefix, token)).await
+        self.intercept("extend_stream_lock", self.inner.extend_stream_lock(prefix, token)).await
     }
 
     async fn unlock_stream(&self, prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
@@ -287,7 +287,7 @@ impl GroupStore for FaultyStore {
         shards: &ShardSet,
         coordinated: &[String],
     ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-        self.intercept("prove_empty", self.inner.check_drained(stream_prefix, shards, coordinated)).await
+        self.intercept("check_drained", self.inner.check_drained(stream_prefix, shards, coordinated)).await
     }
 
     async fn shard_times(
@@ -325,9 +325,9 @@ impl StreamReads for FaultyStore {
         stream_prefix: &str,
         consumer_group: &str,
         shards: &ShardSet,
-        judged: &ShardSet,
+        unrouted: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardView>, StoreError> {
-        let views = self.inner.shard_views(stream_prefix, consumer_group, shards, judged);
+        let views = self.inner.shard_views(stream_prefix, consumer_group, shards, unrouted);
         self.intercept("shard_views", views).await
     }
 
@@ -355,7 +355,7 @@ impl StreamReads for FaultyStore {
         shard: u32,
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError> {
-        self.intercept("records", self.inner.messages(stream_prefix, shard, range)).await
+        self.intercept("messages", self.inner.messages(stream_prefix, shard, range)).await
     }
 
     async fn history(

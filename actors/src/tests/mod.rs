@@ -3,24 +3,29 @@
 //! Tests use a real `redis-server` where storage matters, and the memory store otherwise.
 
 mod admin;
+mod ext;
 mod faults;
 mod group;
-mod member;
 mod metrics;
 mod query;
-mod redis_server;
 mod supervisor;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rsc_core::{Command, Group};
-use rsc_protocol::GroupKey;
-use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest};
+use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, GroupResponse};
 use rsc_protocol::keys::Keys;
+use rsc_protocol::resharding::ScaleRequest;
+use rsc_protocol::{GroupKey, HeartbeatResponse};
 use rsc_store::{GroupStore, MemoryStore};
+use rsc_testkit::{MemberState, RedisServer};
+use tokio::task::JoinHandle;
 
+use self::ext::{MemberExt, RedisServerExt};
+use self::faults::{Fault, FaultyStore};
 use crate::handle::inbox::Work;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
@@ -40,14 +45,14 @@ pub(crate) struct Hooks {
 
 impl Hooks {
     pub(crate) fn before_decision(&self, commands: &[Command]) {
-        let hook = self.before_decision.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let hook = self.before_decision.lock();
         if let Some(hook) = &*hook {
             hook(commands);
         }
     }
 
     pub(crate) fn before_txn(&self, work: &Work) {
-        let hook = self.before_txn.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let hook = self.before_txn.lock();
         if let Some(hook) = &*hook {
             hook(work);
         }
@@ -58,11 +63,11 @@ impl Hooks {
     }
 
     fn set_before_decision(&self, hook: impl Fn(&[Command]) + Send + Sync + 'static) {
-        *self.before_decision.lock().unwrap() = Some(Box::new(hook));
+        *self.before_decision.lock() = Some(Box::new(hook));
     }
 
     fn set_before_txn(&self, hook: impl Fn(&Work) + Send + Sync + 'static) {
-        *self.before_txn.lock().unwrap() = Some(Box::new(hook));
+        *self.before_txn.lock() = Some(Box::new(hook));
     }
 }
 
@@ -174,4 +179,39 @@ pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey)
         status.state != "IN_TURN" && status.mailbox_depth == 0
     })
     .await;
+}
+
+pub(crate) fn scale_request(count: i64) -> ScaleRequest {
+    ScaleRequest {
+        target_shard_count: count,
+        requested_by: "test".into(),
+        reason: "a test".into(),
+        deprecated_after: None,
+        retire: None,
+        dry_run: false,
+    }
+}
+
+/// Waits until the inbox of the `orders` group holds `depth` requests.
+pub(crate) async fn wait_until_queued(coordinator: &Coordinator, depth: usize) {
+    let is_queued = async || coordinator.actor(&orders()).await.unwrap().mailbox_depth == depth;
+    eventually(&format!("{depth} requests are queued"), is_queued).await;
+}
+
+/// Joins a new member to the `orders` group in the background.
+pub(crate) fn spawn_join(
+    coordinator: &Coordinator,
+    id: &str,
+) -> JoinHandle<Result<HeartbeatResponse, CoordinatorError>> {
+    let (coordinator, mut member) = (coordinator.clone(), MemberState::new(id));
+    actix::spawn(async move { member.heartbeat(&coordinator, &orders()).await })
+}
+
+/// Creates the `orders` group in the background.
+pub(crate) fn spawn_create(
+    coordinator: &Coordinator,
+    shards: i64,
+) -> JoinHandle<Result<GroupResponse, CoordinatorError>> {
+    let coordinator = coordinator.clone();
+    actix::spawn(async move { coordinator.create_group(&orders(), group_request(Some(shards))).await })
 }

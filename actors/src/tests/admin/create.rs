@@ -7,13 +7,7 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, group_request, in_system, key, long_lease, memory_store,
-    orders, start, stored_group, stream_request,
-};
+use crate::tests::*;
 
 /// The consumer groups that exist on each shard of `orders`.
 fn consumer_groups(server: &RedisServer, shards: u32) -> Vec<Vec<String>> {
@@ -60,7 +54,7 @@ fn provisions_every_group_on_every_shard() {
             let group = stored_group(&coordinator, &key("orders", name)).await;
             assert!(!group.provisioning_pending);
             assert_eq!((group.shard_count, group.state), (3, GroupState::Empty));
-            Member::new("m1").heartbeat_ok(&coordinator, &key("orders", name)).await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &key("orders", name)).await;
         }
         let again = coordinator.create_stream("orders", stream_request(None, &["third"])).await;
         assert_eq!(code(again), "STREAM_PREFIX_ALREADY_EXISTS");
@@ -147,13 +141,13 @@ fn rejects_creation_while_sibling_is_busy_or_unhealthy() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
-        let metadata = Keys::default().metadata(&orders());
-        let dump: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
-        let aggregate: String = server.run(redis::cmd("HGET").arg(&metadata).arg("aggregate"));
+        let metadata_key = Keys::default().metadata(&orders());
+        let dump = server.dump_metadata(&orders());
+        let aggregate: String = server.run(redis::cmd("HGET").arg(&metadata_key).arg("aggregate"));
         let write = |from: &str, to: &str| {
             let changed = aggregate.replace(from, to);
             assert_ne!(changed, aggregate);
-            let _: i64 = server.run(redis::cmd("HSET").arg(&metadata).arg("aggregate").arg(changed));
+            let _: i64 = server.run(redis::cmd("HSET").arg(&metadata_key).arg("aggregate").arg(changed));
         };
         let audit = || {
             let coordinator = coordinator.clone();
@@ -165,7 +159,7 @@ fn rejects_creation_while_sibling_is_busy_or_unhealthy() {
         assert_eq!(audit().await, "METADATA_SYNC_IN_PROGRESS");
         write("{", "");
         assert_eq!(audit().await, "GROUP_METADATA_CORRUPT");
-        let _: i64 = server.run(redis::cmd("DEL").arg(&metadata));
+        let _: i64 = server.run(redis::cmd("DEL").arg(&metadata_key));
         assert_eq!(audit().await, "GROUP_METADATA_MISSING");
         assert_no_trace(&server, &key("orders", "audit"));
         server.restore_metadata(&orders(), &dump);
@@ -224,7 +218,8 @@ fn rolls_back_when_provisioning_fails() {
         assert!(rejected.to_string().contains("orders:1"), "{rejected}");
         for name in ["billing", "audit"] {
             assert_no_trace(&server, &key("orders", name));
-            let response = Member::new("m1").heartbeat(&coordinator, &key("orders", name)).await.unwrap();
+            let response =
+                MemberState::new("m1").heartbeat(&coordinator, &key("orders", name)).await.unwrap();
             assert_eq!(response.status, Status::UnknownMemberId);
         }
         let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
@@ -238,7 +233,7 @@ fn rollback_preserves_tombstone() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 3).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         let reached = stored_group(&coordinator, &orders()).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         let _: i64 = server.run(redis::cmd("DEL").arg("orders:1"));
@@ -275,14 +270,14 @@ fn completes_or_rolls_back_after_store_faults() {
             assert!(store.all_faults_fired());
             let group = stored_group(&coordinator, &orders()).await;
             assert!(!group.provisioning_pending, "{call} {fault:?}");
-            Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
             coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         }
         let fails = [
             ("lock_stream", Fault::RequestLost, "REDIS_UNAVAILABLE"),
             ("index", Fault::NotSent, "REDIS_UNAVAILABLE"),
             ("read", Fault::NotSent, "REDIS_UNAVAILABLE"),
-            ("renew_stream", Fault::NotSent, "REDIS_UNAVAILABLE"),
+            ("extend_stream_lock", Fault::NotSent, "REDIS_UNAVAILABLE"),
             ("create", Fault::NotSent, "REDIS_UNAVAILABLE"),
             ("index_add", Fault::ReplyLost, "REDIS_UNAVAILABLE"),
             ("index_add", Fault::NotSent, "REDIS_UNAVAILABLE"),
@@ -307,7 +302,7 @@ fn completes_or_rolls_back_after_store_faults() {
             !stored_group(&coordinator, &orders()).await.provisioning_pending
         })
         .await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
     });
 }
 
@@ -318,25 +313,20 @@ fn renews_mutexes_during_slow_provisioning() {
         let store = FaultyStore::new(server.store());
         let (creator, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
         store.block("provision");
-        let creation = {
-            let creator = creator.clone();
-            tokio::task::spawn_local(
-                async move { creator.create_group(&orders(), group_request(Some(2))).await },
-            )
-        };
+        let creation = spawn_create(&creator, 2);
         // Four renewals, a third of the TTL apart, outlast the TTL.
         eventually("the mutexes were renewed", || async {
-            store.calls("renew") >= 4 && store.calls("renew_stream") >= 5
+            store.calls("extend_lock") >= 4 && store.calls("extend_stream_lock") >= 5
         })
         .await;
-        let response = Member::new("m1").heartbeat(&other, &orders()).await.unwrap();
+        let response = MemberState::new("m1").heartbeat(&other, &orders()).await.unwrap();
         assert_eq!(response.status, Status::Retry, "members cannot join before the streams exist");
         assert_eq!(code(other.routing(&orders()).await), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         let parallel = other.create_group(&key("orders", "audit"), group_request(None)).await;
         assert_eq!(code(parallel), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         store.unblock("provision");
         creation.await.unwrap().unwrap();
-        Member::new("m1").heartbeat_ok(&other, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&other, &orders()).await;
     });
 }
 
@@ -347,17 +337,12 @@ fn peer_completes_interrupted_creation() {
         let store = FaultyStore::new(server.store());
         let (killed, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
         store.block("provision");
-        let creation = {
-            let killed = killed.clone();
-            tokio::task::spawn_local(
-                async move { killed.create_group(&orders(), group_request(Some(3))).await },
-            )
-        };
-        eventually("the claim is made", || async { store.calls("provision") == 1 }).await;
+        let creation = spawn_create(&killed, 3);
+        eventually("the key is reserved", || async { store.calls("provision") == 1 }).await;
         store.set_disconnected(true);
         assert_eq!(consumer_groups(&server, 3), vec![Vec::<String>::new(); 3]);
         assert!(stored_group(&other, &orders()).await.provisioning_pending);
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         eventually("the member is admitted", async || {
             let response = member.heartbeat(&other, &orders()).await.unwrap();
             assert!(matches!(response.status, Status::Retry | Status::Ok), "{response:?}");
@@ -379,13 +364,8 @@ fn continues_after_caller_disconnects() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         store.block("provision");
-        let creation = {
-            let coordinator = coordinator.clone();
-            tokio::task::spawn_local(async move {
-                coordinator.create_group(&orders(), group_request(Some(2))).await
-            })
-        };
-        eventually("the claim is made", || async { store.calls("provision") == 1 }).await;
+        let creation = spawn_create(&coordinator, 2);
+        eventually("the key is reserved", || async { store.calls("provision") == 1 }).await;
         creation.abort();
         store.unblock("provision");
         eventually("the group is complete", || async {
@@ -403,7 +383,7 @@ fn creates_no_streams_if_provisioning_is_disabled() {
         settings.provisioning_enabled = false;
         let coordinator = start(settings, &server.store());
         create(&coordinator, &orders(), 2).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(consumer_groups(&server, 2), vec![Vec::<String>::new(); 2]);
     });
 }

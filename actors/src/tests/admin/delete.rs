@@ -5,13 +5,7 @@ use std::time::{Duration, Instant};
 use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
 
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, in_system, long_lease, long_mutex_store, memory_store, orders,
-    settings, start, stored_group,
-};
+use crate::tests::*;
 
 #[test]
 fn active_group_needs_force_and_is_recreated_with_higher_versions() {
@@ -19,7 +13,7 @@ fn active_group_needs_force_and_is_recreated_with_higher_versions() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
         let rejected = coordinator.delete_group(&orders(), delete_request(false)).await;
         assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
@@ -32,8 +26,7 @@ fn active_group_needs_force_and_is_recreated_with_higher_versions() {
         assert_eq!(response.status, Status::UnknownMemberId);
         assert_eq!(code(coordinator.group_summary(&orders()).await), "GROUP_NOT_FOUND");
         assert!(coordinator.groups().await.unwrap().missing.is_empty(), "not in the index any more");
-        eventually("the actor lets go", || async { coordinator.services().registry.groups().is_empty() })
-            .await;
+        eventually("the actor stops", || async { coordinator.services().registry.groups().is_empty() }).await;
         create(&coordinator, &orders(), 4).await;
         let recreated = stored_group(&coordinator, &orders()).await;
         assert!(recreated.metadata_version > before.metadata_version);
@@ -48,7 +41,7 @@ fn recreated_group_waits_for_orphaned_leases() {
     in_system(async {
         let lost = start(long_lease("a"), &memory_store());
         create(&lost, &orders(), 4).await;
-        let mut reader = Member::new("reader");
+        let mut reader = MemberState::new("reader");
         reader.heartbeat_ok(&lost, &orders()).await;
         let mut settings = long_lease("b");
         settings.timing.member_lease_ttl_ms = 3_000;
@@ -57,7 +50,7 @@ fn recreated_group_waits_for_orphaned_leases() {
         assert_eq!(response.status, Status::UnknownMemberId);
         let last_heartbeat = Instant::now();
         create(&coordinator, &orders(), 4).await;
-        let mut next = Member::new("next");
+        let mut next = MemberState::new("next");
         let response = next.heartbeat_ok(&coordinator, &orders()).await;
         if last_heartbeat.elapsed() < Duration::from_secs(2) {
             assert_eq!(response.assignment.assigned_shards, [], "others may be reading");
@@ -75,7 +68,7 @@ fn recreated_group_waits_for_orphaned_leases() {
 fn join_before_creation_does_not_delay_grants() {
     in_system(async {
         let coordinator = start(long_lease("a"), &memory_store());
-        let mut member = Member::new("early");
+        let mut member = MemberState::new("early");
         let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
         create(&coordinator, &orders(), 4).await;
@@ -111,15 +104,15 @@ fn expired_members_do_not_block_deletion() {
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
         coordinator.services().registry.get(&orders()).unwrap().inbox.request_tick();
-        eventually("the one tick", || async {
+        eventually("the first tick runs", || async {
             coordinator.actor(&orders()).await.unwrap().last_tick_at.is_some()
         })
         .await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         let last_heartbeat = Instant::now();
         let rejected = coordinator.delete_group(&orders(), delete_request(false)).await;
         assert_eq!(code(rejected), "GROUP_HAS_ACTIVE_MEMBERS");
-        eventually("the lease is over", || async { last_heartbeat.elapsed() > Duration::from_millis(1_020) })
+        eventually("the lease expires", || async { last_heartbeat.elapsed() > Duration::from_millis(1_020) })
             .await;
         let group = stored_group(&coordinator, &orders()).await;
         assert!(group.members["m1"].is_live(), "maintenance has not run");
@@ -137,29 +130,25 @@ fn requests_queued_behind_deletion_find_no_group() {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-        let send = |id: &str| {
-            let (coordinator, mut member) = (coordinator.clone(), Member::new(id));
-            tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &orders()).await })
-        };
+        let send = |id: &str| spawn_join(&coordinator, id);
         let delete = || {
             let coordinator = coordinator.clone();
             tokio::task::spawn_local(async move {
                 coordinator.delete_group(&orders(), delete_request(true)).await
             })
         };
-        store.block("enter");
-        let in_txn = send("in-turn");
-        eventually("a turn is under way", || async { store.calls("enter") == 1 }).await;
+        store.block("lock_and_load");
+        let in_txn = send("running");
+        eventually("a transaction is running", || async { store.calls("lock_and_load") == 1 }).await;
         let before = send("before");
-        eventually("one waits", || async { depth().await == 1 }).await;
+        wait_until_queued(&coordinator, 1).await;
         let deleted = delete();
-        eventually("two wait", || async { depth().await == 2 }).await;
+        wait_until_queued(&coordinator, 2).await;
         let behind = send("behind");
-        eventually("three wait", || async { depth().await == 3 }).await;
+        wait_until_queued(&coordinator, 3).await;
         let deleted_again = delete();
-        eventually("four wait", || async { depth().await == 4 }).await;
-        store.unblock("enter");
+        wait_until_queued(&coordinator, 4).await;
+        store.unblock("lock_and_load");
         assert_eq!(in_txn.await.unwrap().unwrap().status, Status::Ok);
         assert_eq!(before.await.unwrap().unwrap().status, Status::Ok);
         assert_eq!(deleted.await.unwrap().unwrap().live_members, 2);
@@ -176,7 +165,7 @@ fn deletes_once_after_unknown_outcome() {
             let store = FaultyStore::new(server.store());
             let coordinator = start(long_lease("a"), &store);
             create(&coordinator, &orders(), 4).await;
-            Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
             let before = stored_group(&coordinator, &orders()).await;
             store.fail_next("delete", fault);
             let snapshot = coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
@@ -198,12 +187,12 @@ fn actor_stops_after_peer_deletes_group() {
         let server = RedisServer::start();
         let (one, other) = (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
         create(&one, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&one, &orders()).await;
         other.delete_group(&orders(), delete_request(true)).await.unwrap();
         let response = member.heartbeat(&one, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
-        eventually("the actor lets go", || async { one.services().registry.groups().is_empty() }).await;
+        eventually("the actor stops", || async { one.services().registry.groups().is_empty() }).await;
         // A group recreated between two heartbeats does not know the member.
         create(&one, &orders(), 4).await;
         member.heartbeat_ok(&one, &orders()).await;
@@ -221,7 +210,7 @@ fn group_can_be_recreated_immediately() {
         let coordinator = start(long_lease("a"), &memory_store());
         for _ in 0..200 {
             create(&coordinator, &orders(), 2).await;
-            Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
             coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         }
     });
@@ -235,7 +224,7 @@ fn deletes_missing_group_known_only_from_index() {
         create(&one, &orders(), 4).await;
         server.take_metadata(&orders());
         let other = start(long_lease("b"), &server.store());
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         assert_eq!(code(member.heartbeat(&other, &orders()).await), "GROUP_METADATA_MISSING");
         let snapshot = other.delete_group(&orders(), delete_request(false)).await.unwrap();
         assert_eq!((snapshot.healthy, snapshot.metadata_version), (false, 0));
@@ -257,7 +246,7 @@ fn versions_increase_after_peer_deletes_missing_group() {
             stored_group(&other, &orders()).await;
             let mut members = Vec::new();
             for id in ["m1", "m2", "m3"] {
-                let mut member = Member::new(id);
+                let mut member = MemberState::new(id);
                 member.heartbeat_ok(&one, &orders()).await;
                 members.push(member);
             }

@@ -4,20 +4,13 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::EvictRequest;
-use rsc_protocol::resharding::ScaleRequest;
 
 use crate::CoordinatorError;
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    create, delete_request, eventually, group_request, in_system, key, long_lease, orders, settings, start,
-    stored_group, stream_request,
-};
+use crate::tests::*;
 
 /// Asserts an in-doubt error that contains all `fragments`, and returns its text.
 fn assert_in_doubt<T: std::fmt::Debug>(result: Result<T, CoordinatorError>, fragments: &[&str]) -> String {
-    let error = result.expect_err("refused");
+    let error = result.unwrap_err();
     assert!(error.in_doubt().is_some(), "{error:?}");
     let text = error.to_string();
     assert!(fragments.iter().all(|word| text.contains(word)), "{text}");
@@ -26,20 +19,9 @@ fn assert_in_doubt<T: std::fmt::Debug>(result: Result<T, CoordinatorError>, frag
 }
 
 fn assert_definite<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> CoordinatorError {
-    let error = result.expect_err("refused");
+    let error = result.unwrap_err();
     assert_eq!(error.in_doubt(), None, "{error:?}");
     error
-}
-
-fn scale_request(target: i64) -> ScaleRequest {
-    ScaleRequest {
-        target_shard_count: target,
-        requested_by: "test".into(),
-        reason: "a test".into(),
-        deprecated_after: None,
-        retire: None,
-        dry_run: false,
-    }
 }
 
 #[test]
@@ -51,8 +33,8 @@ fn unverifiable_deletion_is_in_doubt() {
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
             create(&coordinator, &orders(), 1).await;
             // The first load succeeds; the reload after the deletion fails.
-            store.fail_next("enter", Fault::Pass);
-            store.fail_next("enter", Fault::NotSent);
+            store.fail_next("lock_and_load", Fault::Pass);
+            store.fail_next("lock_and_load", Fault::NotSent);
             store.fail_next("delete", fault);
             let response = coordinator.delete_group(&orders(), delete_request(true)).await;
             assert_in_doubt(
@@ -80,10 +62,10 @@ fn unverifiable_eviction_is_in_doubt() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 1).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         let request = || EvictRequest { requested_by: "test".into(), reason: "a test".into() };
-        store.fail_next("enter", Fault::Pass);
-        store.fail_next("enter", Fault::NotSent);
+        store.fail_next("lock_and_load", Fault::Pass);
+        store.fail_next("lock_and_load", Fault::NotSent);
         store.fail_next("commit", Fault::ReplyLost);
         let response = coordinator.evict(&orders(), "m1", request()).await;
         assert_in_doubt(response, &["member m1 may have been evicted", "FENCED"]);
@@ -103,15 +85,15 @@ fn creation_that_may_complete_is_in_doubt() {
         store.fail_next("read", Fault::NotSent);
         store.fail_next("create", Fault::ReplyLost);
         assert_in_doubt(coordinator.create_group(&orders(), group_request(Some(2))).await, &fragments);
-        let is_there = || async { !stored_group(&coordinator, &orders()).await.provisioning_pending };
-        eventually("it is completed", is_there).await;
+        let is_provisioned = || async { !stored_group(&coordinator, &orders()).await.provisioning_pending };
+        eventually("the creation completes", is_provisioned).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         // Both provisioning attempts fail, and so does the rollback.
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("provision", Fault::NotSent);
         store.fail_next("delete", Fault::NotSent);
         assert_in_doubt(coordinator.create_group(&orders(), group_request(Some(2))).await, &fragments);
-        eventually("it is completed", is_there).await;
+        eventually("the creation completes", is_provisioned).await;
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
         // As above, but a read confirms that the rollback succeeded.
         store.fail_next("provision", Fault::NotSent);
@@ -159,8 +141,8 @@ fn undone_migration_is_not_in_doubt() {
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 1).await;
         // The first load succeeds; the reload after the lost reply fails.
-        store.fail_next("enter", Fault::Pass);
-        store.fail_next("enter", Fault::NotSent);
+        store.fail_next("lock_and_load", Fault::Pass);
+        store.fail_next("lock_and_load", Fault::NotSent);
         store.fail_next("commit", Fault::ReplyLost);
         assert_definite(coordinator.scale("orders", None, scale_request(2)).await);
         assert!(store.all_faults_fired());

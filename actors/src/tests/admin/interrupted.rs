@@ -7,13 +7,7 @@ use rsc_protocol::keys::Keys;
 use rsc_store::MemoryStore;
 
 use crate::Coordinator;
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, group_request, in_system, key, long_lease, orders, start,
-    stored_group,
-};
+use crate::tests::*;
 
 /// A store whose mutexes outlast every test.
 fn faulty_memory_store() -> (Arc<MemoryStore>, Arc<FaultyStore>) {
@@ -32,8 +26,8 @@ fn deletion_after_lost_writes_fails_and_starts_correction() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
-        let old: Vec<u8> = server.run(redis::cmd("DUMP").arg(Keys::default().metadata(&orders())));
-        let mut member = Member::new("m1");
+        let old = server.dump_metadata(&orders());
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
         server.restore_metadata(&orders(), &old);
         // The restored group is empty. Deleting it would leave a tombstone below m1's version.
@@ -55,32 +49,32 @@ fn slow_write_renews_mutex_first() {
         settings.mutex_ttl = Duration::from_millis(30);
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         let steal = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let (thief, mutex) = (Arc::clone(&steal), Keys::default().mutex(&orders()));
+        let (should_steal, mutex) = (Arc::clone(&steal), Keys::default().mutex(&orders()));
         coordinator.services().hooks.set_before_decision(move |_| {
             std::thread::sleep(Duration::from_millis(15));
-            if thief.swap(false, std::sync::atomic::Ordering::SeqCst) {
+            if should_steal.swap(false, std::sync::atomic::Ordering::SeqCst) {
                 memory.edit(|keyspace| keyspace.remove(&mutex));
             }
         });
         let calls = |call| store.calls(call);
-        let (renewals, commits) = (calls("renew"), calls("commit"));
+        let (renewals, commits) = (calls("extend_lock"), calls("commit"));
         member.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!((calls("renew"), calls("commit")), (renewals + 1, commits + 1));
+        assert_eq!((calls("extend_lock"), calls("commit")), (renewals + 1, commits + 1));
 
         // If the mutex was lost, the commit is not sent and the batch is retried.
         steal.store(true, std::sync::atomic::Ordering::SeqCst);
         member.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!((calls("renew"), calls("commit")), (renewals + 3, commits + 2));
+        assert_eq!((calls("extend_lock"), calls("commit")), (renewals + 3, commits + 2));
         assert_eq!(coordinator.actor(&orders()).await.unwrap().conflicts, 1);
 
-        store.fail_next("renew", Fault::NotSent);
+        store.fail_next("extend_lock", Fault::NotSent);
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
         assert_eq!(calls("commit"), commits + 2);
         member.heartbeat_ok(&coordinator, &orders()).await;
 
-        store.fail_next("renew", Fault::NotSent);
+        store.fail_next("extend_lock", Fault::NotSent);
         let rejected = coordinator.delete_group(&orders(), delete_request(true)).await;
         assert_eq!((code(rejected), calls("delete")), ("REDIS_UNAVAILABLE", 0));
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
@@ -95,7 +89,7 @@ fn deletion_retry_spares_recreated_group() {
         let store = FaultyStore::new(server.store());
         let (one, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
         create(&one, &orders(), 4).await;
-        Member::new("m1").heartbeat_ok(&one, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&one, &orders()).await;
         let before = stored_group(&one, &orders()).await;
         store.fail_next("delete", Fault::ReplyLost);
         store.block("lost");
@@ -105,7 +99,7 @@ fn deletion_retry_spares_recreated_group() {
         };
         eventually("the group is deleted", || async { store.calls("lost") == 1 }).await;
         create(&other, &orders(), 4).await;
-        let mut member = Member::new("m2");
+        let mut member = MemberState::new("m2");
         member.heartbeat_ok(&other, &orders()).await;
         store.unblock("lost");
         assert_eq!(deletion.await.unwrap().unwrap(), before.response());
@@ -122,7 +116,7 @@ fn actor_completes_unverifiable_reservation() {
         let busy = "COORDINATOR_STATE_MUTEX_UNAVAILABLE";
         for (faults, expected) in [
             (vec![("read", Fault::Pass), ("read", Fault::NotSent)], "REDIS_UNAVAILABLE"),
-            (vec![("renew", Fault::NotSent)], busy),
+            (vec![("extend_lock", Fault::NotSent)], busy),
         ] {
             let (_, store) = faulty_memory_store();
             let mut settings = long_lease("a");
@@ -140,7 +134,7 @@ fn actor_completes_unverifiable_reservation() {
             })
             .await;
             eventually("the group is in the index", async || is_listed(&coordinator).await).await;
-            Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         }
     });
 }
@@ -156,8 +150,7 @@ fn failed_reservation_leaves_no_missing_group() {
         let rejected = coordinator.create_group(&orders(), group_request(Some(2))).await;
         assert_eq!(code(rejected), "REDIS_UNAVAILABLE");
         assert!(store.all_faults_fired());
-        eventually("the actor lets go", || async { coordinator.services().registry.groups().is_empty() })
-            .await;
+        eventually("the actor stops", || async { coordinator.services().registry.groups().is_empty() }).await;
         create(&coordinator, &orders(), 2).await;
     });
 }
@@ -201,7 +194,7 @@ fn repeated_lock_timeouts_mark_group_unhealthy() {
         settings.mutex_acquire_timeout = Duration::from_millis(50);
         let coordinator = start(settings, &server.store());
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
         let mutex = Keys::default().mutex(&orders());
         let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
@@ -211,7 +204,7 @@ fn repeated_lock_timeouts_mark_group_unhealthy() {
         }
         let _: i64 = server.run(redis::cmd("DEL").arg(&mutex));
         // Retry, because the short acquire timeout can expire on a slow machine.
-        eventually("it works again", async || {
+        eventually("the group recovers", async || {
             member.heartbeat(&coordinator, &orders()).await.unwrap();
             coordinator.actor(&orders()).await.unwrap().state == "IDLE"
         })

@@ -8,12 +8,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackRequest, ScaleRequest};
 use rsc_store::{GroupStore, MemoryStore, ReadResult};
 
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::{
-    code, create, eventually, in_system, key, memory_store, orders, settings, start, stored_group,
-    stream_request, wait_until_idle,
-};
+use crate::tests::*;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings, ScaleOutcome};
 
 /// Settings with short routing cache TTLs and frequent index refreshes.
@@ -25,19 +20,8 @@ fn fast_settings(instance_id: &str) -> CoordinatorSettings {
     settings
 }
 
-fn scale_to(count: i64) -> ScaleRequest {
-    ScaleRequest {
-        target_shard_count: count,
-        requested_by: "test".into(),
-        reason: "a test".into(),
-        deprecated_after: None,
-        retire: None,
-        dry_run: false,
-    }
-}
-
 async fn scale(coordinator: &Coordinator, count: i64) -> Result<String, CoordinatorError> {
-    match coordinator.scale("orders", None, scale_to(count)).await? {
+    match coordinator.scale("orders", None, scale_request(count)).await? {
         ScaleOutcome::Done(response) => Ok(response.resharding_id),
         ScaleOutcome::Planned(plan) => panic!("unexpected dry run: {plan:?}"),
     }
@@ -110,7 +94,7 @@ fn idle_peer_expires_members_that_joined_elsewhere() {
             two.actor(&orders()).await.is_ok_and(|actor| actor.turns > 0)
         })
         .await;
-        Member::new("m1").heartbeat_ok(&one, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&one, &orders()).await;
         one.begin_termination();
         one.stopped(Duration::from_secs(10)).await.unwrap();
         // Read the store directly: a read through the coordinator would request a tick.
@@ -134,9 +118,9 @@ fn correction_in_one_group_blocks_migration_in_all() {
         wait_until_idle(&coordinator, &groups[0]).await;
         wait_until_idle(&coordinator, &groups[1]).await;
         // A version ahead of the stored one starts a metadata correction in the second group.
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &groups[1]).await;
-        member.version += 5;
+        member.metadata_version += 5;
         member.heartbeat(&coordinator, &groups[1]).await.unwrap();
         assert!(stored_group(&coordinator, &groups[1]).await.metadata_correction.is_some());
         assert_eq!(code(scale(&coordinator, 6).await), "METADATA_SYNC_IN_PROGRESS");
@@ -181,13 +165,13 @@ fn scales_to_zero_rolls_back_and_scales_out() {
         let store: Arc<MemoryStore> = memory_store();
         let coordinator = start(fast_settings("one"), &store);
         let groups = two_groups(&coordinator, 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &groups[0]).await;
         member.heartbeat_ok(&coordinator, &groups[0]).await;
         let id = scale(&coordinator, 0).await.unwrap();
         assert_eq!(scale(&coordinator, 0).await.unwrap(), id, "the same migration is resumed");
         assert_eq!(code(scale(&coordinator, 2).await), "ACTIVE_MIGRATION_EXISTS");
-        let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_to(0) };
+        let deleting = ScaleRequest { retire: Some(Retire::Delete), ..scale_request(0) };
         let rejected = coordinator.scale("orders", None, deleting).await.unwrap_err();
         assert!(rejected.to_string().contains("is running with retire KEEP"), "{rejected}");
         eventually("the member has released all shards", async || {

@@ -5,13 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rsc_protocol::Status;
 
-use crate::tests::faults::FaultyStore;
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, eventually, in_system, long_lease, long_mutex_store, orders, start, stored_group,
-    wait_until_idle,
-};
+use crate::tests::*;
 
 #[test]
 fn batches_concurrent_heartbeats() {
@@ -20,7 +14,7 @@ fn batches_concurrent_heartbeats() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 100).await;
-        let mut members: Vec<Member> = (0..100).map(|n| Member::new(&format!("m{n:03}"))).collect();
+        let mut members: Vec<MemberState> = (0..100).map(|n| MemberState::new(&format!("m{n:03}"))).collect();
         for round in 0..4 {
             let commits_before = store.calls("commit");
             let heartbeats = members.iter_mut().map(|member| {
@@ -47,7 +41,7 @@ fn older_heartbeat_in_same_batch_gets_retry() {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
-        let (mut early, mut twice) = (Member::new("early"), Member::new("twice"));
+        let mut twice = MemberState::new("twice");
         twice.heartbeat_ok(&coordinator, &orders()).await;
 
         store.block("commit");
@@ -57,16 +51,12 @@ fn older_heartbeat_in_same_batch_gets_retry() {
             let (coordinator, group) = (coordinator.clone(), orders());
             tokio::task::spawn_local(async move { coordinator.heartbeat(&group, "twice", request).await })
         };
-        let first = {
-            let (coordinator, group) = (coordinator.clone(), orders());
-            tokio::task::spawn_local(async move { early.heartbeat(&coordinator, &group).await })
-        };
-        eventually("a turn is under way", || async { store.calls("commit") > committed }).await;
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
+        let first = spawn_join(&coordinator, "early");
+        eventually("a transaction is running", || async { store.calls("commit") > committed }).await;
         let older = send(older);
-        eventually("the older waits", || async { depth().await == 1 }).await;
+        wait_until_queued(&coordinator, 1).await;
         let newer = send(newer);
-        eventually("both wait", || async { depth().await == 2 }).await;
+        wait_until_queued(&coordinator, 2).await;
         store.unblock("commit");
 
         assert_eq!(first.await.unwrap().unwrap().status, Status::Ok);
@@ -87,18 +77,14 @@ fn full_inbox_rejects_then_recovers() {
         settings.mailbox_capacity = 3;
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
-        store.block("enter");
-        let heartbeat = |id: &str| {
-            let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(id));
-            tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
-        };
-        let in_txn = heartbeat("in-turn");
-        eventually("a turn is under way", || async { store.calls("enter") == 1 }).await;
+        store.block("lock_and_load");
+        let heartbeat = |id: &str| spawn_join(&coordinator, id);
+        let in_txn = heartbeat("running");
+        eventually("a transaction is running", || async { store.calls("lock_and_load") == 1 }).await;
         let waiting: Vec<_> = (0..3).map(|n| heartbeat(&format!("waiting-{n}"))).collect();
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-        eventually("the queue is full", || async { depth().await == 3 }).await;
+        wait_until_queued(&coordinator, 3).await;
         assert_eq!(code(heartbeat("too-many").await.unwrap()), "COORDINATOR_OVERLOADED");
-        store.unblock("enter");
+        store.unblock("lock_and_load");
         for response in join_all(waiting.into_iter().chain([in_txn])).await {
             assert_eq!(response.unwrap().unwrap().status, Status::Ok);
         }
@@ -112,14 +98,11 @@ fn commits_after_caller_disconnects() {
         let store = FaultyStore::new(long_mutex_store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
-        for call in ["enter", "commit"] {
+        for call in ["lock_and_load", "commit"] {
             store.block(call);
             let before = store.calls(call);
             let id = format!("gone-{call}");
-            let heartbeat = {
-                let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(&id));
-                tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
-            };
+            let heartbeat = spawn_join(&coordinator, &id);
             eventually("the transaction is blocked", || async { store.calls(call) > before }).await;
             heartbeat.abort();
             assert!(heartbeat.await.unwrap_err().is_cancelled());
@@ -129,7 +112,7 @@ fn commits_after_caller_disconnects() {
             })
             .await;
         }
-        let mut next = Member::new("next");
+        let mut next = MemberState::new("next");
         next.heartbeat_ok(&coordinator, &orders()).await;
     });
 }
@@ -144,15 +127,11 @@ fn limits_batch_size() {
         create(&coordinator, &orders(), 4).await;
         let committed = store.calls("commit");
         store.block("commit");
-        let heartbeat = |id: String| {
-            let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(&id));
-            tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
-        };
+        let heartbeat = |id: String| spawn_join(&coordinator, &id);
         let first = heartbeat("first".to_owned());
-        eventually("a turn is under way", || async { store.calls("commit") > committed }).await;
+        eventually("a transaction is running", || async { store.calls("commit") > committed }).await;
         let heartbeats: Vec<_> = (0..1_500).map(|n| heartbeat(format!("m{n}"))).collect();
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-        eventually("all wait", || async { depth().await == 1_500 }).await;
+        wait_until_queued(&coordinator, 1_500).await;
         store.unblock("commit");
         for response in join_all(heartbeats.into_iter().chain([first])).await {
             assert_eq!(response.unwrap().unwrap().status, Status::Ok);
@@ -171,18 +150,14 @@ async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Optio
     settings.timing.member_lease_ttl_ms = u64::try_from(lease.as_millis()).unwrap();
     let coordinator = start(settings, &store);
     create(&coordinator, &orders(), 4).await;
-    store.block("enter");
-    let heartbeat = |id: &str| {
-        let (coordinator, group, mut member) = (coordinator.clone(), orders(), Member::new(id));
-        tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &group).await })
-    };
+    store.block("lock_and_load");
+    let heartbeat = |id: &str| spawn_join(&coordinator, id);
     let first = heartbeat("first");
-    eventually("a turn is under way", || async { store.calls("enter") == 1 }).await;
+    eventually("a transaction is running", || async { store.calls("lock_and_load") == 1 }).await;
     let late = heartbeat("late");
-    let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-    eventually("the other one waits", || async { depth().await == 1 }).await;
+    wait_until_queued(&coordinator, 1).await;
     tokio::time::sleep(longer).await;
-    store.unblock("enter");
+    store.unblock("lock_and_load");
     for response in [first, late] {
         assert_eq!(response.await.unwrap().unwrap().status, Status::Ok);
     }

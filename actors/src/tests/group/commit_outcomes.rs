@@ -6,10 +6,7 @@ use rsc_core::Group;
 use rsc_protocol::Status;
 
 use crate::Coordinator;
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{code, create, eventually, in_system, long_lease, orders, start, stored_group};
+use crate::tests::*;
 
 /// Metadata version, group epoch and revision, plus each member's ID, epoch and shards.
 type Fingerprint = ([u64; 3], Vec<(String, u64, Vec<u32>)>);
@@ -24,12 +21,12 @@ fn fingerprint(group: &Group) -> Fingerprint {
     ([group.metadata_version, group.group_epoch, group.store_revision], members)
 }
 
-async fn with_one_member(server: &RedisServer) -> (std::sync::Arc<FaultyStore>, Coordinator, Member) {
+async fn with_one_member(server: &RedisServer) -> (std::sync::Arc<FaultyStore>, Coordinator, MemberState) {
     // A long TTL makes a leaked mutex fail the test instead of expiring.
     let store = FaultyStore::new(server.store_with(Duration::from_secs(3_600)));
     let coordinator = start(long_lease("a"), &store);
     create(&coordinator, &orders(), 4).await;
-    let mut member = Member::new("m1");
+    let mut member = MemberState::new("m1");
     member.heartbeat_ok(&coordinator, &orders()).await;
     member.heartbeat_ok(&coordinator, &orders()).await;
     (store, coordinator, member)
@@ -46,7 +43,7 @@ fn applies_join_once_after_unknown_outcome() {
             if let Some(fault) = fault {
                 store.fail_next("commit", fault);
             }
-            let mut joining = Member::new("m2");
+            let mut joining = MemberState::new("m2");
             let response = joining.heartbeat_ok(&coordinator, &orders()).await;
             assert!(store.all_faults_fired());
             let group = stored_group(&coordinator, &orders()).await;
@@ -64,7 +61,7 @@ fn applies_join_once_after_unknown_outcome() {
             assert_eq!(status.unknown_outcomes, u64::from(fault.is_some()));
             // The actor's cache matches the store.
             joining.heartbeat_ok(&coordinator, &orders()).await;
-            coordinator.delete_group(&orders(), crate::tests::delete_request(true)).await.unwrap();
+            coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
             let _: () = server.run(redis::cmd("FLUSHALL").arg("SYNC"));
         }
     });
@@ -75,10 +72,10 @@ fn applies_release_once_after_unknown_outcome() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
-        let mut m2 = Member::new("m2");
+        let mut m2 = MemberState::new("m2");
         m2.heartbeat_ok(&coordinator, &orders()).await;
         m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert_eq!(m1.revoked.len(), 2, "two of m1's four shards are revoked");
+        assert_eq!(m1.draining.len(), 2, "two of m1's four shards are revoked");
         store.fail_next("commit", Fault::ReplyLost);
         m1.heartbeat_ok(&coordinator, &orders()).await;
         assert!(store.all_faults_fired());
@@ -95,7 +92,7 @@ fn retry_does_not_replay_older_heartbeat() {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
         let peer = start(long_lease("b"), &server.store());
-        let mut m2 = Member::new("m2");
+        let mut m2 = MemberState::new("m2");
         m2.heartbeat_ok(&coordinator, &orders()).await;
         // Without sequence numbers, only arrival order distinguishes m1's reports: first it owns
         // four shards, then it has released two.
@@ -110,15 +107,14 @@ fn retry_does_not_replay_older_heartbeat() {
             let (coordinator, group) = (coordinator.clone(), orders());
             tokio::task::spawn_local(async move { coordinator.heartbeat(&group, id, request).await })
         };
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
         let committed = store.calls("commit");
         store.block("commit");
         let first = send("m2", m2.request());
-        eventually("a turn is under way", || async { store.calls("commit") > committed }).await;
+        eventually("a transaction is running", || async { store.calls("commit") > committed }).await;
         let older = send("m1", still_reading);
-        eventually("the older waits", || async { depth().await == 1 }).await;
+        wait_until_queued(&coordinator, 1).await;
         let newer = send("m1", released);
-        eventually("both wait", || async { depth().await == 2 }).await;
+        wait_until_queued(&coordinator, 2).await;
 
         // m2's commit succeeds. The reply to m1's commit is lost, and the actor notices only after
         // the peer has granted the released shards to m2.
@@ -127,7 +123,7 @@ fn retry_does_not_replay_older_heartbeat() {
         store.block("lost");
         store.unblock("commit");
         first.await.unwrap().unwrap();
-        eventually("the commit is made", || async { store.calls("lost") == 1 }).await;
+        eventually("the commit is applied", || async { store.calls("lost") == 1 }).await;
         let granted = m2.heartbeat_ok(&peer, &orders()).await;
         assert_eq!(granted.assignment.assigned_shards.len(), 2);
         store.unblock("lost");
@@ -177,7 +173,7 @@ fn unverifiable_commit_fails() {
         store.fail_next("commit", Fault::ReplyLost);
         // The first load succeeds; the reload after the lost reply fails.
         store.block("commit");
-        let mut joining = Member::new("m2");
+        let mut joining = MemberState::new("m2");
         let request = joining.request();
         let again = request.clone();
         let heartbeat = {
@@ -185,8 +181,8 @@ fn unverifiable_commit_fails() {
             tokio::task::spawn_local(async move { coordinator.heartbeat(&group, "m2", request).await })
         };
         let commits = store.calls("commit");
-        eventually("the turn commits", || async { store.calls("commit") > commits }).await;
-        store.fail_next("enter", Fault::NotSent);
+        eventually("the commit starts", || async { store.calls("commit") > commits }).await;
+        store.fail_next("lock_and_load", Fault::NotSent);
         store.unblock("commit");
         assert_eq!(code(heartbeat.await.unwrap()), "REDIS_UNAVAILABLE");
         // The commit was applied, so repeating the join returns the same result.
@@ -204,11 +200,8 @@ fn lock_timeout_after_unknown_outcome_is_an_error() {
         let (store, coordinator, _) = with_one_member(&server).await;
         store.block("lost");
         store.fail_next("commit", Fault::ReplyLost);
-        let heartbeat = {
-            let (coordinator, mut joining) = (coordinator.clone(), Member::new("m2"));
-            tokio::task::spawn_local(async move { joining.heartbeat(&coordinator, &orders()).await })
-        };
-        eventually("the commit is made", || async { store.calls("lost") == 1 }).await;
+        let heartbeat = spawn_join(&coordinator, "m2");
+        eventually("the commit is applied", || async { store.calls("lost") == 1 }).await;
         let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
         let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
         store.unblock("lost");
@@ -225,7 +218,7 @@ fn lost_lock_reply_does_not_block_group() {
     in_system(async {
         let server = RedisServer::start();
         let (store, coordinator, mut m1) = with_one_member(&server).await;
-        store.fail_next("enter", Fault::ReplyLost);
+        store.fail_next("lock_and_load", Fault::ReplyLost);
         assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
         m1.heartbeat_ok(&coordinator, &orders()).await;
     });
@@ -242,7 +235,7 @@ fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
         let (coordinator_1, group) = (coordinator.clone(), orders());
         let heartbeat =
             tokio::task::spawn_local(async move { coordinator_1.heartbeat(&group, "m1", request).await });
-        let deleted = coordinator.delete_group(&orders(), crate::tests::delete_request(true)).await;
+        let deleted = coordinator.delete_group(&orders(), delete_request(true)).await;
         assert_eq!(code(deleted), "COORDINATOR_STATE_MUTEX_UNAVAILABLE");
         let response = heartbeat.await.unwrap().unwrap();
         assert_eq!(response.status, Status::Retry);
@@ -257,20 +250,20 @@ fn limits_conflict_retries() {
     in_system(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
-        let metadata = rsc_protocol::keys::Keys::default().metadata(&orders());
+        let metadata_key = Keys::default().metadata(&orders());
         let conflicts = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
         // Write between load and commit, ignoring the mutex, `conflicts` times.
-        let (mine, port) = (conflicts.clone(), server.port());
+        let (counter, port) = (conflicts.clone(), server.port());
         coordinator.services().hooks.set_before_decision(move |_| {
             use std::sync::atomic::Ordering::SeqCst;
-            if mine.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+            if counter.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
                 let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
                 let mut connection = client.get_connection().unwrap();
                 // Imitate a peer's lease renewal.
                 let id = uuid::Uuid::new_v4().to_string();
                 let mut write = redis::pipe();
-                write.cmd("HINCRBY").arg(&metadata).arg("liveRevision").arg(1);
-                write.cmd("HSET").arg(&metadata).arg("writeId").arg(id);
+                write.cmd("HINCRBY").arg(&metadata_key).arg("liveRevision").arg(1);
+                write.cmd("HSET").arg(&metadata_key).arg("writeId").arg(id);
                 let _: (i64, i64) = write.query(&mut connection).unwrap();
             }
         });

@@ -3,15 +3,12 @@
 use rsc_protocol::Status;
 
 use crate::Coordinator;
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{code, create, in_system, long_lease, orders, start, stored_group};
+use crate::tests::*;
 
 /// Creates a group of four shards and a member that owns them all.
-async fn settled_member(coordinator: &Coordinator) -> Member {
+async fn settled_member(coordinator: &Coordinator) -> MemberState {
     create(coordinator, &orders(), 4).await;
-    let mut member = Member::new("m1");
+    let mut member = MemberState::new("m1");
     for _ in 0..3 {
         member.heartbeat_ok(coordinator, &orders()).await;
     }
@@ -27,11 +24,11 @@ fn renews_lease_in_one_store_call() {
         let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
         let before = stored_group(&coordinator, &orders()).await;
-        let calls = (store.all_calls(), store.calls("commit_at_once"));
+        let calls = (store.all_calls(), store.calls("try_renew_leases"));
         for _ in 0..10 {
             member.heartbeat_ok(&coordinator, &orders()).await;
         }
-        assert_eq!((store.all_calls(), store.calls("commit_at_once")), (calls.0 + 10, calls.1 + 10));
+        assert_eq!((store.all_calls(), store.calls("try_renew_leases")), (calls.0 + 10, calls.1 + 10));
         // Another instance reads it from Redis.
         let other = start(long_lease("b"), &server.store());
         let after = stored_group(&other, &orders()).await;
@@ -54,7 +51,7 @@ fn response_reflects_peer_commit() {
         let coordinator = start(long_lease("a"), &store);
         let mut m1 = settled_member(&coordinator).await;
         let peer = start(long_lease("b"), &server.store());
-        Member::new("m2").heartbeat_ok(&peer, &orders()).await;
+        MemberState::new("m2").heartbeat_ok(&peer, &orders()).await;
         let response = m1.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(response.assignment.assigned_shards.len(), 2, "m1 gives two of its shards to m2");
     });
@@ -68,14 +65,14 @@ fn persists_renewal_after_unknown_outcome() {
         let coordinator = start(long_lease("a"), &store);
         let mut member = settled_member(&coordinator).await;
         for fault in [Fault::ReplyLost, Fault::RequestLost] {
-            store.fail_next("commit_at_once", fault);
+            store.fail_next("try_renew_leases", fault);
             let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
             assert_eq!(response.status, Status::Ok, "{fault:?}: {}", response.reason);
             assert!(store.all_faults_fired());
             let recorded = stored_group(&start(long_lease("b"), &server.store()), &orders()).await;
             assert_eq!(recorded.members["m1"].lease.sequence, Some(member.sequence), "{fault:?}");
         }
-        store.fail_next("commit_at_once", Fault::NotSent);
+        store.fail_next("try_renew_leases", Fault::NotSent);
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
         member.heartbeat_ok(&coordinator, &orders()).await;
     });
@@ -93,11 +90,11 @@ fn backs_off_after_being_declined() {
             server.run::<i64>(redis::cmd(command).arg(key).arg(value))
         };
         ttl("PEXPIRE", &["600000"]);
-        let attempts = store.calls("commit_at_once");
+        let attempts = store.calls("try_renew_leases");
         for _ in 0..5 {
             member.heartbeat_ok(&coordinator, &orders()).await;
         }
-        assert_eq!(store.calls("commit_at_once"), attempts + 1);
+        assert_eq!(store.calls("try_renew_leases"), attempts + 1);
         assert_eq!(ttl("PTTL", &[]), -1, "the locked path removes the TTL");
     });
 }
@@ -130,11 +127,11 @@ fn coalesces_requests_even_if_first_caller_disconnects() {
 #[test]
 fn applies_peer_renewals_without_full_reload() {
     in_system(async {
-        crate::tests::metrics::install_recorder();
+        metrics::install_recorder();
         let server = RedisServer::start();
         let both = ["a", "b"].map(|name| start(long_lease(name), &server.store()));
         let mut member = settled_member(&both[0]).await;
-        let deltas_applied = || crate::tests::metrics::counter("rsc_store_enter_total outcome=changed");
+        let deltas_applied = || metrics::counter("rsc_store_enter_total outcome=changed");
         let before = deltas_applied();
         for coordinator in both.iter().cycle().take(14) {
             member.heartbeat_ok(coordinator, &orders()).await;
@@ -144,7 +141,7 @@ fn applies_peer_renewals_without_full_reload() {
         let has_changelog =
             || server.run::<Vec<String>>(redis::cmd("HKEYS").arg(&key)).concat().contains("write:");
         assert!(has_changelog());
-        Member::new("m2").heartbeat_ok(&start(long_lease("c"), &server.store()), &orders()).await;
+        MemberState::new("m2").heartbeat_ok(&start(long_lease("c"), &server.store()), &orders()).await;
         assert!(!has_changelog(), "a sole writer removes the changelog");
     });
 }

@@ -9,13 +9,7 @@ use rsc_protocol::{Status, Timestamp};
 use rsc_store::MemoryStore;
 use rsc_store::memory::{Clock, ManualClock};
 
-use crate::tests::faults::FaultyStore;
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, in_system, long_lease, memory_store, metrics, orders, settings,
-    start, stored_group,
-};
+use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
 
 fn with_lease(lease_ms: u64) -> CoordinatorSettings {
@@ -25,10 +19,10 @@ fn with_lease(lease_ms: u64) -> CoordinatorSettings {
 }
 
 /// Creates a group and keeps `m1` and `m2` alive until the startup grace period ends.
-async fn two_members(coordinator: &Coordinator) -> (Member, Member) {
+async fn two_members(coordinator: &Coordinator) -> (MemberState, MemberState) {
     create(coordinator, &orders(), 4).await;
-    let (mut m1, mut m2) = (Member::new("m1"), Member::new("m2"));
-    eventually("the instance is in service", async || {
+    let (mut m1, mut m2) = (MemberState::new("m1"), MemberState::new("m2"));
+    eventually("the startup grace period ends", async || {
         tokio::time::sleep(Duration::from_millis(20)).await;
         m1.heartbeat_ok(coordinator, &orders()).await;
         m2.heartbeat_ok(coordinator, &orders()).await;
@@ -109,10 +103,10 @@ fn redis_rollback_suspends_expiry() {
         let coordinator = start(with_lease(1_000), &server.store());
         let (mut m1, mut m2) = two_members(&coordinator).await;
         let regressions = metrics::counter("rsc_metadata_version_regression_total");
-        let metadata = Keys::default().metadata(&orders());
-        let old: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
+
+        let old = server.dump_metadata(&orders());
         let taken = Instant::now();
-        eventually("the old leases are over", async || {
+        eventually("the old leases expire", async || {
             tokio::time::sleep(Duration::from_millis(20)).await;
             m1.heartbeat_ok(&coordinator, &orders()).await;
             m2.heartbeat_ok(&coordinator, &orders()).await;
@@ -149,9 +143,9 @@ fn new_instance_corrects_members_ahead_of_redis() {
         let server = RedisServer::start();
         let one = start(with_lease(500), &server.store());
         let (mut m1, mut m2) = two_members(&one).await;
-        let metadata = Keys::default().metadata(&orders());
-        let old: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
-        let mut m3 = Member::new("m3");
+
+        let old = server.dump_metadata(&orders());
+        let mut m3 = MemberState::new("m3");
         for _ in 0..4 {
             m3.heartbeat(&one, &orders()).await.unwrap();
             m1.heartbeat(&one, &orders()).await.unwrap();
@@ -185,7 +179,7 @@ fn peer_commits_do_not_suspend_expiry() {
         for _ in 0..10 {
             m1.heartbeat_ok(&other, &orders()).await;
             m2.heartbeat_ok(&one, &orders()).await;
-            Member::new("m3").heartbeat_ok(&other, &orders()).await;
+            MemberState::new("m3").heartbeat_ok(&other, &orders()).await;
         }
         let status = one.actor(&orders()).await.unwrap();
         assert!(status.in_service, "{status:?}");
@@ -225,7 +219,7 @@ fn clock_jump_suspends_expiry_and_grants() {
         m2.heartbeat_ok(&coordinator, &orders()).await;
         let waiting = m1.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!((m1.owned.len(), waiting.assignment.pending_shards.len()), (2, 2));
-        eventually("they are granted", async || {
+        eventually("the shards are granted", async || {
             tokio::time::sleep(Duration::from_millis(20)).await;
             m1.heartbeat_ok(&coordinator, &orders()).await;
             m1.owned.len() == 4
@@ -242,7 +236,7 @@ fn restart_suspends_expiry() {
         let first = start(with_lease(400), &server.store());
         let (mut m1, _) = two_members(&first).await;
         first.begin_termination();
-        first.stopped(crate::tests::TIMEOUT).await.unwrap();
+        first.stopped(TIMEOUT).await.unwrap();
         until(Instant::now() + Duration::from_millis(450)).await;
         let second = start(with_lease(400), &server.store());
         let response = m1.heartbeat(&second, &orders()).await.unwrap();

@@ -2,12 +2,7 @@
 
 use std::time::Duration;
 
-use crate::tests::faults::FaultyStore;
-use crate::tests::member::Member;
-use crate::tests::{
-    create, eventually, in_system, long_lease, memory_store, orders, settings, start, stored_group,
-    wait_until_idle,
-};
+use crate::tests::*;
 
 /// Waits for the supervisor's first index read, so that it is not counted against the group.
 async fn wait_for_index_refresh(store: &FaultyStore) {
@@ -31,7 +26,7 @@ fn empty_group_makes_no_store_calls() {
         let coordinator = start(settings, &store);
         wait_for_index_refresh(&store).await;
         create(&coordinator, &orders(), 4).await;
-        let mut unknown_member = Member::new("unknown");
+        let mut unknown_member = MemberState::new("unknown");
         unknown_member.epoch = 7;
         unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
         wait_until_idle(&coordinator, &orders()).await;
@@ -48,7 +43,7 @@ fn does_not_tick_before_first_lease_expiry() {
         let coordinator = start(long_lease("a"), &store);
         wait_for_index_refresh(&store).await;
         create(&coordinator, &orders(), 4).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         wait_until_idle(&coordinator, &orders()).await;
         let before = store.all_calls();
         sleep_many_ticks().await;
@@ -65,15 +60,18 @@ fn tick_expires_member_then_goes_idle() {
         let coordinator = start(settings, &store);
         wait_for_index_refresh(&store).await;
         create(&coordinator, &orders(), 4).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         wait_until_idle(&coordinator, &orders()).await;
-        let entered = store.calls("enter");
+        let locks = store.calls("lock_and_load");
         eventually("the silent member is expired", || async {
             coordinator.actor(&orders()).await.unwrap().last_tick_at.is_some()
         })
         .await;
         assert_eq!(stored_group(&coordinator, &orders()).await.live_members().count(), 0);
-        assert!(store.calls("enter") - entered <= 2, "one tick, or two if the first came a moment early");
+        assert!(
+            store.calls("lock_and_load") - locks <= 2,
+            "one tick, or two if the first came a moment early"
+        );
         wait_until_idle(&coordinator, &orders()).await;
         let before = store.all_calls();
         sleep_many_ticks().await;
@@ -87,16 +85,16 @@ fn unknown_groups_start_no_actors() {
         let store = FaultyStore::new(memory_store());
         let coordinator = start(long_lease("a"), &store);
         for n in 0..200 {
-            let group = crate::tests::key("unknown", &format!("g{n}"));
-            let response = Member::new("m1").heartbeat(&coordinator, &group).await.unwrap();
+            let group = key("unknown", &format!("g{n}"));
+            let response = MemberState::new("m1").heartbeat(&coordinator, &group).await.unwrap();
             assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
             assert_eq!(response.metadata_version, 0);
-            assert_eq!(crate::tests::code(coordinator.group(&group).await), "GROUP_NOT_FOUND");
-            assert_eq!(crate::tests::code(coordinator.actor(&group).await), "GROUP_NOT_FOUND");
-            let deleted = coordinator.delete_group(&group, crate::tests::delete_request(true)).await;
-            assert_eq!(crate::tests::code(deleted), "GROUP_NOT_FOUND");
+            assert_eq!(code(coordinator.group(&group).await), "GROUP_NOT_FOUND");
+            assert_eq!(code(coordinator.actor(&group).await), "GROUP_NOT_FOUND");
+            let deleted = coordinator.delete_group(&group, delete_request(true)).await;
+            assert_eq!(code(deleted), "GROUP_NOT_FOUND");
         }
         assert!(coordinator.services().registry.groups().is_empty());
-        assert_eq!(store.calls("enter"), 0);
+        assert_eq!(store.calls("lock_and_load"), 0);
     });
 }

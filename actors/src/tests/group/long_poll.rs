@@ -1,18 +1,13 @@
 //! Events that end a long poll, and the response to each (protocol: "Long polling").
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::admin::EvictRequest;
 use rsc_protocol::{HeartbeatResponse, Status};
 use tokio::task::JoinHandle;
 
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, in_system, long_lease, memory_store, orders, start,
-    stored_group, wait_until_idle,
-};
+use crate::tests::*;
 use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
 
 /// Settings under which a long poll outlasts any test.
@@ -22,24 +17,24 @@ fn long_interval() -> CoordinatorSettings {
     settings
 }
 
-type LongPoll = JoinHandle<(Member, Result<HeartbeatResponse, CoordinatorError>)>;
+type LongPoll = JoinHandle<(MemberState, Result<HeartbeatResponse, CoordinatorError>)>;
 
 /// Sends the member's next heartbeat as a long poll.
-fn long_poll(coordinator: &Coordinator, mut member: Member, wait_ms: u64) -> LongPoll {
+fn long_poll(coordinator: &Coordinator, mut member: MemberState, wait_ms: u64) -> LongPoll {
     let coordinator = coordinator.clone();
     actix::spawn(async move {
         let mut request = member.request();
         request.wait_ms = Some(wait_ms);
-        let answer = coordinator.heartbeat(&orders(), &member.id.clone(), request).await;
-        if let Ok(response) = &answer {
+        let result = coordinator.heartbeat(&orders(), &member.id.clone(), request).await;
+        if let Ok(response) = &result {
             member.apply(response);
         }
-        (member, answer)
+        (member, result)
     })
 }
 
 /// Starts a long poll and waits until it is parked.
-async fn park(coordinator: &Coordinator, member: Member, wait_ms: u64) -> LongPoll {
+async fn park(coordinator: &Coordinator, member: MemberState, wait_ms: u64) -> LongPoll {
     let (id, sequence) = (member.id.clone(), member.sequence + 1);
     let poll = long_poll(coordinator, member, wait_ms);
     eventually("the heartbeat is committed", async || {
@@ -52,8 +47,8 @@ async fn park(coordinator: &Coordinator, member: Member, wait_ms: u64) -> LongPo
 }
 
 /// A member that has joined and reads all of the group's shards.
-async fn reader(coordinator: &Coordinator, id: &str) -> Member {
-    let mut member = Member::new(id);
+async fn reader(coordinator: &Coordinator, id: &str) -> MemberState {
+    let mut member = MemberState::new(id);
     member.heartbeat_ok(coordinator, &orders()).await;
     member.heartbeat_ok(coordinator, &orders()).await;
     member
@@ -87,21 +82,24 @@ fn handoff_does_not_wait_for_heartbeat_interval() {
         create(&coordinator, &orders(), 2).await;
         let owner = reader(&coordinator, "a").await;
         let owner = park(&coordinator, owner, 190_000).await;
-        let mut newcomer = Member::new("b");
+        let mut newcomer = MemberState::new("b");
         newcomer.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(newcomer.owned.len(), 0, "the owner still reads");
         let (mut owner, revocation) = owner.await.unwrap();
         let revocation = revocation.unwrap();
-        assert_eq!((revocation.status, owner.owned.len(), owner.revoked.len()), (Status::Ok, 1, 1));
+        assert_eq!((revocation.status, owner.owned.len(), owner.draining.len()), (Status::Ok, 1, 1));
         assert_eq!(revocation.assignment.revoking_shards.len(), 1);
-        let given = owner.revoked.clone();
+        let released: BTreeSet<u32> = owner.draining.keys().copied().collect();
         let newcomer = park(&coordinator, newcomer, 190_000).await;
         owner.heartbeat_ok(&coordinator, &orders()).await;
-        let (newcomer, given_to) = newcomer.await.unwrap();
-        assert_eq!(given_to.unwrap().status, Status::Ok);
-        assert_eq!(newcomer.owned, given, "the released shard is granted");
+        let (newcomer, grant) = newcomer.await.unwrap();
+        assert_eq!(grant.unwrap().status, Status::Ok);
+        assert_eq!(newcomer.owned, released, "the released shard is granted");
         let metadata = stored_group(&coordinator, &orders()).await;
-        assert_eq!(metadata.members["b"].granted.keys().copied().collect::<Vec<_>>(), Vec::from_iter(given));
+        assert_eq!(
+            metadata.members["b"].granted.keys().copied().collect::<Vec<_>>(),
+            Vec::from_iter(released)
+        );
     });
 }
 
@@ -127,15 +125,16 @@ fn rejected_heartbeat_does_not_end_long_poll() {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let member = reader(&coordinator, "a").await;
-        let mut unknown_member = Member { instance: "other".to_owned(), ..member.clone() };
+        let mut impostor = member.clone();
+        impostor.instance_id = Some("other".to_owned());
         let poll = park(&coordinator, member, 190_000).await;
-        let rejected = unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
+        let rejected = impostor.heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(rejected.status, Status::FencedMemberEpoch);
         wait_until_idle(&coordinator, &orders()).await;
         assert!(!poll.is_finished());
         // A new incarnation that joins does end it, by fencing the member.
-        let mut successor = Member::new("a");
-        successor.instance = "successor".to_owned();
+        let mut successor = MemberState::new("a");
+
         successor.heartbeat_ok(&coordinator, &orders()).await;
         let (_, response) = poll.await.unwrap();
         assert_eq!(response.unwrap().status, Status::FencedMemberEpoch);
@@ -162,7 +161,7 @@ fn shutdown_ends_all_long_polls() {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
         let mut first = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
-        let mut other = Member::new("b");
+        let mut other = MemberState::new("b");
         other.heartbeat_ok(&coordinator, &orders()).await;
         let (mut owner, _) = (&mut first).await.unwrap();
         owner.heartbeat_ok(&coordinator, &orders()).await;
@@ -172,7 +171,7 @@ fn shutdown_ends_all_long_polls() {
         for poll in poll {
             assert_eq!(code(poll.await.unwrap().1), "COORDINATOR_TERMINATING");
         }
-        coordinator.stopped(crate::tests::TIMEOUT).await.unwrap();
+        coordinator.stopped(TIMEOUT).await.unwrap();
     });
 }
 
@@ -198,7 +197,7 @@ fn store_failure_at_timeout_is_an_error() {
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 2).await;
         let poll = park(&coordinator, reader(&coordinator, "a").await, 1_000).await;
-        store.fail_next("enter", Fault::NotSent);
+        store.fail_next("lock_and_load", Fault::NotSent);
         assert_eq!(code(poll.await.unwrap().1), "REDIS_UNAVAILABLE");
     });
 }
@@ -215,13 +214,13 @@ fn peer_commit_ends_long_poll() {
         // Both have served the group.
         owner.heartbeat_ok(&two, &orders()).await;
         let owner = park(&one, owner, 190_000).await;
-        let mut newcomer = Member::new("b");
+        let mut newcomer = MemberState::new("b");
         newcomer.heartbeat_ok(&two, &orders()).await;
         let (mut owner, revocation) = owner.await.unwrap();
-        assert_eq!((revocation.unwrap().status, owner.revoked.len()), (Status::Ok, 1));
+        assert_eq!((revocation.unwrap().status, owner.draining.len()), (Status::Ok, 1));
         let newcomer = park(&two, newcomer, 190_000).await;
         owner.heartbeat_ok(&one, &orders()).await;
-        let (newcomer, given) = newcomer.await.unwrap();
-        assert_eq!((given.unwrap().status, newcomer.owned.len()), (Status::Ok, 1));
+        let (newcomer, grant) = newcomer.await.unwrap();
+        assert_eq!((grant.unwrap().status, newcomer.owned.len()), (Status::Ok, 1));
     });
 }

@@ -2,10 +2,7 @@
 
 use rsc_protocol::Status;
 
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{create, eventually, in_system, long_lease, orders, start, stored_group};
+use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
 
 fn replicated_settings(instance_id: &str) -> CoordinatorSettings {
@@ -13,7 +10,7 @@ fn replicated_settings(instance_id: &str) -> CoordinatorSettings {
 }
 
 /// Sends a heartbeat and returns the numbers of assigned and pending shards.
-async fn heartbeat(member: &mut Member, coordinator: &Coordinator) -> (usize, usize) {
+async fn heartbeat(member: &mut MemberState, coordinator: &Coordinator) -> (usize, usize) {
     let response = member.heartbeat(coordinator, &orders()).await.unwrap();
     assert_eq!(response.status, Status::Ok);
     (response.assignment.assigned_shards.len(), response.assignment.pending_shards.len())
@@ -39,7 +36,7 @@ fn withholds_grants_after_unknown_outcome() {
             let store = FaultyStore::new(server.replicated_store());
             let coordinator = start(replicated_settings("a"), &store);
             create(&coordinator, &orders(), 4).await;
-            let mut member = Member::new("m1");
+            let mut member = MemberState::new("m1");
             store.fail_next("commit_replicated", fault);
             assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}: grants are withheld");
             assert!(store.all_faults_fired(), "{fault:?}");
@@ -80,7 +77,7 @@ fn peer_also_withholds_unreplicated_grants() {
         let one = start(replicated_settings("a"), &store);
         let other = start(replicated_settings("b"), &FaultyStore::new(server.replicated_store()));
         create(&one, &orders(), 4).await;
-        let (mut first, mut second) = (Member::new("m1"), Member::new("m2"));
+        let (mut first, mut second) = (MemberState::new("m1"), MemberState::new("m2"));
         store.fail_next("commit_replicated", Fault::ReplyLost);
         store.block("lost");
         let joining = {

@@ -12,10 +12,7 @@ use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 
 use crate::Coordinator;
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{create, in_system, long_lease, orders, start, stored_group};
+use crate::tests::*;
 
 const SHARDS: u32 = 24;
 
@@ -47,13 +44,13 @@ async fn run_member(
     id: String,
     seed: u64,
     heartbeats: usize,
-) -> Member {
+) -> MemberState {
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut member = Member::new(&id);
+    let mut member = MemberState::new(&id);
     for _ in 0..heartbeats {
         if member.epoch > 0 && rng.random_bool(0.03) {
             readers.stop(&id, std::mem::take(&mut member.owned));
-            member.revoked.clear();
+            member.draining.clear();
             member.epoch = if rng.random_bool(0.5) { -1 } else { 0 };
         }
         let coordinator = &coordinators[rng.random_range(0..coordinators.len())];
@@ -83,7 +80,7 @@ async fn churn(
     readers: &Arc<Readers>,
     members: usize,
     heartbeats: usize,
-) -> Vec<Member> {
+) -> Vec<MemberState> {
     let tasks = (0..members).map(|n| {
         let (coordinators, readers) = (coordinators.to_vec(), readers.clone());
         tokio::task::spawn_local(run_member(coordinators, readers, format!("m{n:02}"), n as u64, heartbeats))
@@ -96,7 +93,7 @@ async fn churn(
 }
 
 /// Sends heartbeats from all members until the group is stable.
-async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: Vec<Member>) {
+async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: Vec<MemberState>) {
     for round in 0.. {
         assert!(round < 100, "does not become stable: {:?}", stored_group(&coordinators[0], &orders()).await);
         for (at, member) in members.iter_mut().enumerate() {
@@ -156,7 +153,7 @@ fn random_routing_survives_lost_replies() {
                     1 => Fault::RequestLost,
                     _ => Fault::Pass,
                 };
-                store.fail_next("enter", fault);
+                store.fail_next("lock_and_load", fault);
             }
         }
         let readers = Arc::new(Readers::default());

@@ -3,12 +3,7 @@
 use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
 
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, group_request, in_system, key, long_lease, metrics, orders,
-    settings, start, stored_group, wait_until_idle,
-};
+use crate::tests::*;
 
 #[test]
 fn missing_key_fails_closed_and_restore_expires_no_members() {
@@ -22,10 +17,10 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
         let lease = std::time::Duration::from_millis(3_000);
         let coordinator = start(settings, &server.store());
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
         member.heartbeat_ok(&coordinator, &orders()).await;
-        eventually("the instance is in service", async || {
+        eventually("the startup grace period ends", async || {
             member.heartbeat_ok(&coordinator, &orders()).await;
             coordinator.actor(&orders()).await.unwrap().in_service
         })
@@ -33,7 +28,7 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
 
         let dump = server.take_metadata(&orders());
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
-        let mut newcomer = Member::new("m2");
+        let mut newcomer = MemberState::new("m2");
         assert_eq!(code(newcomer.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
         assert_eq!(code(coordinator.routing(&orders()).await), "GROUP_METADATA_MISSING");
         let created = coordinator.create_group(&orders(), group_request(None)).await;
@@ -48,9 +43,9 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
 
         // The lease runs out while the key is gone.
         let lease_end = std::time::Instant::now() + lease;
-        eventually("the lease is over", || async { std::time::Instant::now() > lease_end }).await;
+        eventually("the lease expires", || async { std::time::Instant::now() > lease_end }).await;
         server.restore_metadata(&orders(), &dump);
-        let other = Member::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
+        let other = MemberState::new("m3").heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(other.status, Status::Ok);
         let group = stored_group(&coordinator, &orders()).await;
         assert!(group.members["m1"].is_live(), "expiry is suspended");
@@ -68,7 +63,7 @@ fn flushed_group_is_missing_for_instance_that_served_it() {
         let (serving, fresh) =
             (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
         create(&serving, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&serving, &orders()).await;
         wait_until_idle(&serving, &orders()).await;
         let _: () = server.run(redis::cmd("FLUSHALL").arg("SYNC"));
@@ -78,10 +73,10 @@ fn flushed_group_is_missing_for_instance_that_served_it() {
         // The operator recovers by deleting and recreating the group.
         let deleted = serving.delete_group(&orders(), delete_request(false)).await.unwrap();
         assert!(!deleted.healthy);
-        assert_eq!(deleted.metadata_version, member.version, "the last cached version");
+        assert_eq!(deleted.metadata_version, member.metadata_version, "the last cached version");
         create(&serving, &orders(), 4).await;
         assert!(
-            stored_group(&serving, &orders()).await.metadata_version > member.version,
+            stored_group(&serving, &orders()).await.metadata_version > member.metadata_version,
             "versions increase"
         );
         let response = member.heartbeat(&fresh, &orders()).await.unwrap();
@@ -95,7 +90,7 @@ fn flushed_group_is_listed_as_unhealthy() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         let _: String = server.run(&redis::cmd("FLUSHALL"));
         let list = coordinator.groups().await.unwrap();
         assert_eq!(list.groups.len(), 1, "{list:?}");
@@ -110,19 +105,19 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
-        let metadata = Keys::default().metadata(&orders());
-        let dump: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
+        let metadata_key = Keys::default().metadata(&orders());
+        let dump = server.dump_metadata(&orders());
         let set = |field: &str, value: &str| {
-            let _: i64 = server.run(redis::cmd("HSET").arg(&metadata).arg(field).arg(value));
+            let _: i64 = server.run(redis::cmd("HSET").arg(&metadata_key).arg(field).arg(value));
         };
         for (field, value) in
             [("aggregate", "{"), ("schemaVersion", "2"), ("revision", "77"), ("layoutVersion", "9")]
         {
             set(field, value);
             set("writeId", "external");
-            let before: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
+            let before = server.dump_metadata(&orders());
             let rejected = member.heartbeat(&coordinator, &orders()).await.unwrap_err();
             assert_eq!(rejected.code.as_str(), "GROUP_METADATA_CORRUPT", "{field}");
             let summary = coordinator.group_summary(&orders()).await.unwrap();
@@ -132,7 +127,7 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
             assert!(rejected.to_string().contains("force"), "{rejected}");
             let list = coordinator.groups().await.unwrap();
             assert!(!list.groups[0].healthy, "{field}");
-            assert_eq!(server.run::<Vec<u8>>(redis::cmd("DUMP").arg(&metadata)), before, "{field}");
+            assert_eq!(server.dump_metadata(&orders()), before, "{field}");
             server.restore_metadata(&orders(), &dump);
             // After the first iteration, the restore is a rollback and starts a metadata
             // correction.
@@ -150,17 +145,17 @@ fn wrong_key_type_requires_forced_deletion() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
-        let metadata = Keys::default().metadata(&orders());
-        let _: () = server.run(redis::cmd("SET").arg(&metadata).arg("text"));
+        let metadata_key = Keys::default().metadata(&orders());
+        let _: () = server.run(redis::cmd("SET").arg(&metadata_key).arg("text"));
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_CORRUPT");
         let rejected = coordinator.delete_group(&orders(), delete_request(false)).await;
         assert_eq!(code(rejected), "GROUP_METADATA_CORRUPT");
         coordinator.delete_group(&orders(), delete_request(true)).await.unwrap();
-        assert!(!server.exists(&metadata));
+        assert!(!server.exists(&metadata_key));
         create(&coordinator, &orders(), 4).await;
-        assert!(stored_group(&coordinator, &orders()).await.metadata_version > member.version);
+        assert!(stored_group(&coordinator, &orders()).await.metadata_version > member.metadata_version);
     });
 }
 
@@ -173,19 +168,19 @@ fn colliding_name_is_not_found() {
         create(&coordinator, &owner, 4).await;
         let created = coordinator.create_group(&shadow, group_request(None)).await;
         assert_eq!(code(created), "GROUP_KEY_COLLISION");
-        let response = Member::new("m1").heartbeat(&coordinator, &shadow).await.unwrap();
+        let response = MemberState::new("m1").heartbeat(&coordinator, &shadow).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
         assert_eq!(code(coordinator.group_summary(&shadow).await), "GROUP_NOT_FOUND");
         assert_eq!(code(coordinator.routing(&shadow).await), "GROUP_NOT_FOUND");
         let deleted = coordinator.delete_group(&shadow, delete_request(true)).await;
         assert_eq!(code(deleted), "GROUP_NOT_FOUND");
-        Member::new("m1").heartbeat_ok(&coordinator, &owner).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &owner).await;
         // After the owner is deleted, the other name can use the key, with higher versions.
         let reached = stored_group(&coordinator, &owner).await;
         coordinator.delete_group(&owner, delete_request(true)).await.unwrap();
         create(&coordinator, &shadow, 4).await;
         assert!(stored_group(&coordinator, &shadow).await.metadata_version > reached.metadata_version);
-        let response = Member::new("m1").heartbeat(&coordinator, &owner).await.unwrap();
+        let response = MemberState::new("m1").heartbeat(&coordinator, &owner).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
     });
 }
@@ -196,19 +191,19 @@ fn removes_ttl_from_metadata_key() {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
-        let metadata = Keys::default().metadata(&orders());
-        let ttl = || server.run::<i64>(redis::cmd("PTTL").arg(&metadata));
-        let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata).arg(1_000));
+        let metadata_key = Keys::default().metadata(&orders());
+        let ttl = || server.run::<i64>(redis::cmd("PTTL").arg(&metadata_key));
+        let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata_key).arg(1_000));
         assert!(ttl() > 0);
-        let mut unknown_member = Member::new("unknown");
+        let mut unknown_member = MemberState::new("unknown");
         unknown_member.epoch = 9;
         let response = unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
         assert_eq!(ttl(), -1);
         stored_group(&coordinator, &orders()).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-        let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata).arg(1_000));
-        Member::new("m2").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata_key).arg(1_000));
+        MemberState::new("m2").heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(ttl(), -1);
     });
 }
@@ -217,24 +212,23 @@ fn removes_ttl_from_metadata_key() {
 fn reads_never_take_the_mutex_and_never_write() {
     in_system(async {
         let server = RedisServer::start();
-        let store = crate::tests::faults::FaultyStore::new(server.store());
+        let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
         wait_until_idle(&coordinator, &orders()).await;
-        let metadata = Keys::default().metadata(&orders());
         let mutex = Keys::default().mutex(&orders());
         let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
-        let before: Vec<u8> = server.run(redis::cmd("DUMP").arg(&metadata));
-        let (entered, committed) = (store.calls("enter"), store.calls("commit"));
+        let before = server.dump_metadata(&orders());
+        let (locks, committed) = (store.calls("lock_and_load"), store.calls("commit"));
         coordinator.group(&orders()).await.unwrap();
         coordinator.group_summary(&orders()).await.unwrap();
         let routing = coordinator.routing(&orders()).await.unwrap();
         assert_eq!((routing.shard_count, routing.routing_cache_ttl_ms), (4, 30_000));
         assert_eq!(coordinator.groups().await.unwrap().groups.len(), 1);
         coordinator.actor(&orders()).await.unwrap();
-        assert_eq!((store.calls("enter"), store.calls("commit")), (entered, committed));
-        assert_eq!(server.run::<Vec<u8>>(redis::cmd("DUMP").arg(&metadata)), before);
+        assert_eq!((store.calls("lock_and_load"), store.calls("commit")), (locks, committed));
+        assert_eq!(server.dump_metadata(&orders()), before);
     });
 }
 
@@ -248,18 +242,18 @@ fn invariant_violation_is_counted_but_not_fatal() {
         let coordinator = start(long_lease("a"), &server.store());
         create(&coordinator, &orders(), 4).await;
         for id in ["m1", "m2"] {
-            Member::new(id).heartbeat_ok(&coordinator, &orders()).await;
+            MemberState::new(id).heartbeat_ok(&coordinator, &orders()).await;
         }
         assert_eq!(violations(), before);
-        let metadata = Keys::default().metadata(&orders());
-        let text: String = server.run(redis::cmd("HGET").arg(&metadata).arg("aggregate"));
+        let metadata_key = Keys::default().metadata(&orders());
+        let text: String = server.run(redis::cmd("HGET").arg(&metadata_key).arg("aggregate"));
         let mut aggregate: serde_json::Value = serde_json::from_str(&text).unwrap();
         for id in ["m1", "m2"] {
             aggregate["members"][id]["currentAssignment"] = serde_json::json!([{"shardIndex": 0}]);
         }
         let change = [("aggregate", aggregate.to_string()), ("writeId", "a repair gone wrong".to_owned())];
-        let _: i64 = server.run(redis::cmd("HSET").arg(&metadata).arg(&change));
-        Member::new("m3").heartbeat_ok(&coordinator, &orders()).await;
+        let _: i64 = server.run(redis::cmd("HSET").arg(&metadata_key).arg(&change));
+        MemberState::new("m3").heartbeat_ok(&coordinator, &orders()).await;
         assert!(violations() > before);
         assert_eq!(coordinator.group(&orders()).await.unwrap().live_members().count(), 3);
     });

@@ -4,10 +4,7 @@ use futures_util::future::join_all;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::{EntryId, RecordOrder};
 
-use crate::tests::faults::{Fault, FaultyStore};
-use crate::tests::{
-    code, create, eventually, in_system, key, long_lease, long_mutex_store, memory_store, orders, start,
-};
+use crate::tests::*;
 use crate::{Coordinator, MessagesQuery};
 
 const QUERY: MessagesQuery = MessagesQuery {
@@ -25,7 +22,7 @@ async fn run_all_queries(coordinator: &Coordinator, group: &GroupKey) {
     coordinator.history(group, None, 10).await.unwrap();
 }
 
-const CALLS: [&str; 4] = ["shard_views", "pending_by_consumer", "records", "history"];
+const CALLS: [&str; 4] = ["shard_views", "pending_by_consumer", "messages", "history"];
 
 #[test]
 fn caches_identical_queries() {
@@ -58,10 +55,10 @@ fn caches_identical_queries() {
         }
 
         // Different parameters miss the cache.
-        let (records, histories) = (store.calls("records"), store.calls("history"));
+        let (records, histories) = (store.calls("messages"), store.calls("history"));
         coordinator.messages(&group, &MessagesQuery { shard_index: 1, ..QUERY }).await.unwrap();
         coordinator.history(&group, None, 11).await.unwrap();
-        assert_eq!((store.calls("records"), store.calls("history")), (records + 1, histories + 1));
+        assert_eq!((store.calls("messages"), store.calls("history")), (records + 1, histories + 1));
 
         // Cached results expire.
         let before = CALLS.map(|call| store.calls(call));

@@ -53,7 +53,7 @@ impl Handler<Note> for Recorder {
 impl Handler<Panic> for Recorder {
     type Result = ();
     fn handle(&mut self, _: Panic, _: &mut Self::Context) {
-        panic!("on purpose");
+        panic!("injected panic");
     }
 }
 
@@ -70,8 +70,8 @@ impl Handler<StartWork> for Recorder {
 fn recorder(arbiter: &Arbiter) -> (actix::Addr<Recorder>, mpsc::UnboundedReceiver<String>, Arc<AtomicUsize>) {
     let (seen, events) = mpsc::unbounded_channel();
     let ended = Arc::new(AtomicUsize::new(0));
-    let mine = ended.clone();
-    let actor = Recorder::start_in_arbiter(&arbiter.handle(), move |_| Recorder { seen, ended: mine });
+    let counter = ended.clone();
+    let actor = Recorder::start_in_arbiter(&arbiter.handle(), move |_| Recorder { seen, ended: counter });
     (actor, events, ended)
 }
 

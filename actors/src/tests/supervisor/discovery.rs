@@ -5,12 +5,7 @@ use std::time::Duration;
 use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
 
-use crate::tests::faults::FaultyStore;
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    code, create, delete_request, eventually, in_system, long_lease, orders, settings, start, stored_group,
-};
+use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
 
 fn refreshing(mut settings: CoordinatorSettings) -> CoordinatorSettings {
@@ -45,7 +40,7 @@ fn follows_creation_and_deletion_by_peer() {
         let (one, other) =
             (start(long_lease("a"), &server.store()), start(refreshing(long_lease("b")), &server.store()));
         create(&one, &orders(), 4).await;
-        eventually("it is found", || has_actor(&other)).await;
+        eventually("the group is discovered", || has_actor(&other)).await;
         one.delete_group(&orders(), delete_request(true)).await.unwrap();
         eventually("the actor stops", async || !has_actor(&other).await).await;
     });
@@ -58,9 +53,9 @@ fn expires_members_of_dead_peer() {
         let store = FaultyStore::new(server.store());
         let dying = start(short_lease("a"), &store);
         create(&dying, &orders(), 4).await;
-        Member::new("m1").heartbeat_ok(&dying, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;
         let survivor = start(short_lease("b"), &server.store());
-        eventually("it is found", || has_actor(&survivor)).await;
+        eventually("the group is discovered", || has_actor(&survivor)).await;
         store.set_disconnected(true);
         // Read through a third instance, so that the reads do not wake the survivor.
         let observer = start(long_lease("c"), &server.store());
@@ -84,7 +79,7 @@ fn read_of_overdue_group_triggers_expiry() {
             survivor.actor(&orders()).await.unwrap().turns == 1
         })
         .await;
-        Member::new("m1").heartbeat_ok(&dying, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;
         store.set_disconnected(true);
         eventually("the member is expired", || async {
             stored_group(&survivor, &orders()).await.live_members().count() == 0
@@ -113,7 +108,7 @@ fn reports_dangling_index_entries() {
         sorted.sort();
         assert_eq!(list.missing, sorted);
         // An indexed group without metadata fails closed until an operator deletes it.
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         assert_eq!(code(member.heartbeat(&coordinator, &orders()).await), "GROUP_METADATA_MISSING");
         coordinator.delete_group(&orders(), delete_request(false)).await.unwrap();
         create(&coordinator, &orders(), 4).await;
@@ -129,7 +124,7 @@ fn serves_and_reindexes_unindexed_group() {
         create(&one, &orders(), 4).await;
         let _: i64 = server.run(redis::cmd("DEL").arg(Keys::default().groups()));
         let other = start(refreshing(long_lease("b")), &server.store());
-        Member::new("m1").heartbeat_ok(&other, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&other, &orders()).await;
         eventually("it is in the index again", || async { in_index(&server) }).await;
     });
 }
@@ -141,10 +136,10 @@ fn removes_deleted_group_from_index() {
         let store = FaultyStore::new(server.store());
         let one = start(long_lease("a"), &store);
         create(&one, &orders(), 4).await;
-        store.fail_next("index_remove", crate::tests::faults::Fault::NotSent);
+        store.fail_next("index_remove", Fault::NotSent);
         one.delete_group(&orders(), delete_request(false)).await.unwrap();
         assert!(in_index(&server));
-        let response = Member::new("m1").heartbeat(&one, &orders()).await.unwrap();
+        let response = MemberState::new("m1").heartbeat(&one, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId, "the tombstone overrides the index");
         let _other = start(refreshing(long_lease("b")), &server.store());
         eventually("the entry is removed", || async { !in_index(&server) }).await;
@@ -158,7 +153,7 @@ fn keeps_actor_after_redis_is_flushed() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(refreshing(long_lease("a")), &store);
         create(&coordinator, &orders(), 4).await;
-        let mut member = Member::new("m1");
+        let mut member = MemberState::new("m1");
         member.heartbeat_ok(&coordinator, &orders()).await;
         let _: () = server.run(redis::cmd("FLUSHALL").arg("SYNC"));
         wait_for_refreshes(&store, 3).await;
@@ -178,13 +173,16 @@ fn starts_while_redis_is_unavailable() {
         store.set_disconnected(true);
         let coordinator = start(refreshing(long_lease("b")), &store);
         assert_eq!(code(coordinator.ready().await), "REDIS_UNAVAILABLE");
-        assert_eq!(code(Member::new("m1").heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
+        assert_eq!(
+            code(MemberState::new("m1").heartbeat(&coordinator, &orders()).await),
+            "REDIS_UNAVAILABLE"
+        );
         assert_eq!(code(coordinator.groups().await), "REDIS_UNAVAILABLE");
         wait_for_refreshes(&store, 2).await;
         store.set_disconnected(false);
         eventually("it is ready", || async { coordinator.ready().await.is_ok() }).await;
         eventually("the group is found", || has_actor(&coordinator)).await;
-        Member::new("m1").heartbeat_ok(&coordinator, &orders()).await;
+        MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
     });
 }
 

@@ -10,22 +10,10 @@ use rsc_protocol::Status;
 use crate::Coordinator;
 use crate::handle::inbox::Work;
 use crate::message::Request;
-use crate::tests::faults::FaultyStore;
-use crate::tests::member::Member;
-use crate::tests::{
-    code, create, eventually, in_system, long_lease, memory_store, orders, start, stored_group,
-};
+use crate::tests::*;
 
 fn is_from(command: &Command, id: &str) -> bool {
     matches!(command, Command::Heartbeat { request, .. } if request.member_id == id)
-}
-
-fn heartbeat(
-    coordinator: &Coordinator,
-    id: &str,
-) -> tokio::task::JoinHandle<Result<rsc_protocol::HeartbeatResponse, crate::CoordinatorError>> {
-    let (coordinator, mut member) = (coordinator.clone(), Member::new(id));
-    tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &orders()).await })
 }
 
 /// Queues four heartbeats behind a running transaction.
@@ -35,13 +23,12 @@ async fn four_in_one_batch(
 ) -> Vec<tokio::task::JoinHandle<Result<rsc_protocol::HeartbeatResponse, crate::CoordinatorError>>> {
     store.block("commit");
     let before = store.calls("commit");
-    let mut heartbeats = vec![heartbeat(coordinator, "first")];
-    eventually("a turn is under way", || async { store.calls("commit") > before }).await;
+    let mut heartbeats = vec![spawn_join(coordinator, "first")];
+    eventually("a transaction is running", || async { store.calls("commit") > before }).await;
     for id in ["one", "poison", "two", "three"] {
-        heartbeats.push(heartbeat(coordinator, id));
+        heartbeats.push(spawn_join(coordinator, id));
     }
-    let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-    eventually("four wait", || async { depth().await == 4 }).await;
+    wait_until_queued(coordinator, 4).await;
     store.unblock("commit");
     heartbeats
 }
@@ -53,7 +40,7 @@ fn engine_panic_fails_only_the_offending_command() {
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 8).await;
         coordinator.services().hooks.set_before_decision(|commands| {
-            assert!(!commands.iter().any(|command| is_from(command, "poison")), "on purpose");
+            assert!(!commands.iter().any(|command| is_from(command, "poison")), "injected panic");
         });
         let heartbeats = four_in_one_batch(&coordinator, &store).await;
         let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
@@ -79,7 +66,7 @@ fn crashed_actor_fails_its_batch_and_restarts() {
             let poisoned = batch.iter().any(
                 |envelope| matches!(&envelope.request, Request::Command(command) if is_from(command, "poison")),
             );
-            assert!(!poisoned || crashed.swap(true, Ordering::SeqCst), "on purpose");
+            assert!(!poisoned || crashed.swap(true, Ordering::SeqCst), "injected panic");
         });
         let heartbeats = four_in_one_batch(&coordinator, &store).await;
         let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
@@ -88,7 +75,7 @@ fn crashed_actor_fails_its_batch_and_restarts() {
             assert_eq!(code(response.clone()), "INTERNAL_ERROR", "part of the crashed batch");
         }
         for id in ["one", "poison", "two", "three"] {
-            assert_eq!(heartbeat(&coordinator, id).await.unwrap().unwrap().status, Status::Ok);
+            assert_eq!(spawn_join(&coordinator, id).await.unwrap().unwrap().status, Status::Ok);
         }
         let status = coordinator.actor(&orders()).await.unwrap();
         assert_eq!(status.restarts, 1);
@@ -105,19 +92,18 @@ fn restarted_actor_serves_queued_requests() {
         let (release, held) = std::sync::mpsc::channel::<()>();
         let held = std::sync::Mutex::new(held);
         let started = Arc::new(AtomicBool::new(false));
-        let has_begun = started.clone();
+        let has_started = started.clone();
         coordinator.services().hooks.set_before_txn(move |_| {
             if !started.swap(true, Ordering::SeqCst) {
                 // Block the actor's thread until the other requests are queued.
                 let _released = held.lock().unwrap().recv();
-                panic!("on purpose");
+                panic!("injected panic");
             }
         });
-        let lost = heartbeat(&coordinator, "lost");
-        eventually("the transaction starts", || async { has_begun.load(Ordering::SeqCst) }).await;
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-        let waiting: Vec<_> = ["one", "two"].map(|id| heartbeat(&coordinator, id)).into_iter().collect();
-        eventually("two wait", || async { depth().await == 2 }).await;
+        let lost = spawn_join(&coordinator, "lost");
+        eventually("the transaction starts", || async { has_started.load(Ordering::SeqCst) }).await;
+        let waiting: Vec<_> = ["one", "two"].map(|id| spawn_join(&coordinator, id)).into_iter().collect();
+        wait_until_queued(&coordinator, 2).await;
         release.send(()).unwrap();
         assert_eq!(code(lost.await.unwrap()), "INTERNAL_ERROR");
         for response in join_all(waiting).await {

@@ -4,13 +4,7 @@ use std::time::Duration;
 
 use rsc_protocol::Status;
 
-use crate::tests::faults::FaultyStore;
-use crate::tests::member::Member;
-use crate::tests::redis_server::RedisServer;
-use crate::tests::{
-    TIMEOUT, code, create, delete_request, eventually, group_request, in_system, key, long_lease, orders,
-    start, stored_group,
-};
+use crate::tests::*;
 
 #[test]
 fn finishes_running_transaction_and_rejects_the_rest() {
@@ -19,17 +13,13 @@ fn finishes_running_transaction_and_rejects_the_rest() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 4).await;
-        let send = |id: &str| {
-            let (coordinator, mut member) = (coordinator.clone(), Member::new(id));
-            tokio::task::spawn_local(async move { member.heartbeat(&coordinator, &orders()).await })
-        };
+        let send = |id: &str| spawn_join(&coordinator, id);
         let commits = store.calls("commit");
         store.block("commit");
         let running = send("running");
-        eventually("the turn commits", || async { store.calls("commit") > commits }).await;
+        eventually("the commit starts", || async { store.calls("commit") > commits }).await;
         let envelope = send("queued");
-        let depth = || async { coordinator.actor(&orders()).await.unwrap().mailbox_depth };
-        eventually("one waits", || async { depth().await == 1 }).await;
+        wait_until_queued(&coordinator, 1).await;
 
         coordinator.begin_termination();
         assert!(coordinator.is_terminating());
@@ -52,7 +42,7 @@ fn finishes_running_transaction_and_rejects_the_rest() {
         let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
         assert!(!server.exists(&mutex));
         let next = start(long_lease("b"), &server.store());
-        Member::new("late").heartbeat_ok(&next, &orders()).await;
+        MemberState::new("late").heartbeat_ok(&next, &orders()).await;
     });
 }
 
@@ -63,13 +53,8 @@ fn waits_for_running_creation() {
         let store = FaultyStore::new(server.store());
         let coordinator = start(long_lease("a"), &store);
         store.block("provision");
-        let creation = {
-            let coordinator = coordinator.clone();
-            tokio::task::spawn_local(async move {
-                coordinator.create_group(&orders(), group_request(Some(2))).await
-            })
-        };
-        eventually("the claim is made", || async { store.calls("provision") == 1 }).await;
+        let creation = spawn_create(&coordinator, 2);
+        eventually("the key is reserved", || async { store.calls("provision") == 1 }).await;
         coordinator.begin_termination();
         eventually("only the creation is left", || async {
             coordinator.stopped(Duration::from_millis(5)).await == Err(1)
@@ -87,13 +72,13 @@ fn stops_idle_actors_and_ticks() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let mut settings = crate::tests::settings("a");
+        let mut settings = settings("a");
         settings.timing.member_lease_ttl_ms = 300;
         let coordinator = start(settings, &store);
         for n in 0..20 {
             let group = key("orders", &format!("g{n}"));
             coordinator.create_group(&group, group_request(Some(2))).await.unwrap();
-            Member::new("m1").heartbeat_ok(&coordinator, &group).await;
+            MemberState::new("m1").heartbeat_ok(&coordinator, &group).await;
         }
         coordinator.begin_termination();
         coordinator.begin_termination();
