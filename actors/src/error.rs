@@ -119,7 +119,7 @@ impl CoordinatorError {
     }
 
     pub(crate) fn invalid_mutex(group: &GroupKey, key_type: &str) -> Self {
-        let message = format!("cannot lock group {group}: its mutex key holds a {key_type}");
+        let message = format!("cannot lock group {group}: its mutex key holds a {key_type}, not a mutex");
         Self::new(ErrorCode::RedisUnavailable, message)
             .with_hint("run `rsc doctor` to find the key, then remove it")
     }

@@ -17,7 +17,7 @@ use rsc_testkit::{Api, Daemon, LoadBalancer, RedisSentinel, SentinelSettings, gr
 pub(crate) const DAEMONS: usize = 2;
 
 /// Log messages that fail the test.
-const FATAL_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
+const FATAL_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "group actor crashed"];
 
 /// A coordinator that is replaced after it is killed.
 struct DaemonSlot {

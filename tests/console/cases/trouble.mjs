@@ -12,7 +12,7 @@ export default async function ({ page, url, ask, until }) {
   const first = page.locator(".groups tbody tr").first();
   await until("the spoilt one is the first", async () => (await first.innerText()).includes("spoilt") && (await first.innerText()).includes("GROUP_METADATA_CORRUPT"));
   const listed = (await call(url, "GET", "monitoring/groups")).groups.find((group) => group.consumerGroup === "spoilt");
-  const [what] = listed.message.split(": repair it");
+  const [what] = listed.message.split("; repair it");
   assert.ok((await first.innerText()).includes(what), "word for word");
   assert.match(await first.innerText(), /delete the group and tick “Delete although …”/);
   assert.match(await first.innerText(), /unknown/);

@@ -43,15 +43,16 @@ async fn delete_with_lost_reply_is_in_doubt() {
     assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
     assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
     let message = response.expect_error(ErrorCode::RedisUnavailable);
-    assert!(message.contains("may have been deleted all the same"), "{message}");
-    assert!(message.contains("GET /coord/v1/streams/orders/groups/orders"), "{message}");
+    assert!(message.contains("may have been deleted"), "{message}");
+    assert!(message.contains("check whether it exists"), "{message}");
     assert!(!message.contains("try again"), "{message}");
     assert_eq!(response.json()["inDoubt"], true);
     let entry = newest_audit(&api).await;
     assert_eq!((entry.outcome, entry.status), (AuditOutcome::Unknown, 503), "{entry:?}");
     assert_eq!(entry.message.as_deref(), Some(message.as_str()));
     proxy.set_partitioned(false);
-    wait_until("the unknown outcome is logged", async || daemon.log().contains("perhaps deleted")).await;
+    wait_until("the unknown outcome is logged", async || daemon.log().contains("admin operation in doubt"))
+        .await;
 }
 
 #[tokio::test]
@@ -71,7 +72,7 @@ async fn create_times_out_and_completes_after_redis_resumes() {
     });
     assert!(started.elapsed() < RESPONSE_DEADLINE, "{:?}", started.elapsed());
     let message = response.expect_error(ErrorCode::RedisUnavailable);
-    assert!(message.contains("group orders:orders may have been created all the same"), "{message}");
+    assert!(message.contains("group orders:orders may have been created"), "{message}");
     let entry = newest_audit(&api).await;
     assert_eq!((entry.action.as_str(), entry.outcome), ("create_stream", AuditOutcome::Unknown));
     redis.resume();

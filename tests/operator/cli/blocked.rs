@@ -179,7 +179,7 @@ async fn reports_contended_mutex() {
             !api.group(&group).await.healthy
         })
         .await;
-        expect_cause_reported(&cli, "somebody else keeps the mutex of group orders:g").await;
+        expect_cause_reported(&cli, "timed out acquiring the mutex of group orders:g").await;
         let changes: [&[&str]; 2] = [
             &["evict", "orders", "g", "m1", "--reason", "r"],
             &["delete", "orders", "g", "--force", "--reason", "r"],

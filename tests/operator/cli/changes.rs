@@ -44,7 +44,7 @@ async fn dry_run_changes_nothing() {
         (
             vec!["evict", "orders", "a", "m1", "--reason", " "],
             2,
-            "reason is blank: say why the member is evicted",
+            "reason is blank; state why the member is evicted",
         ),
         (vec!["delete", "orders", "a", "--reason", ""], 2, "reason is blank"),
         (vec!["rollback", "moving", "g", &id, "--reason", &long], 2, "reason has 5000 bytes"),

@@ -60,7 +60,7 @@ async fn withholds_unreplicated_grants() {
         assert!(health["reason"].as_str().unwrap().contains("redis.wait-replicas"), "{health}");
         assert!(api.metric("rsc_replica_shortfall_total").await > 0.0);
     }
-    one.wait_for_log("replicas do not have the last commit").await;
+    one.wait_for_log("commit is under-replicated").await;
 
     redis.resume(1);
     wait_until("the newcomer has its shards", async || {

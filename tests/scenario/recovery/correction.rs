@@ -353,7 +353,7 @@ async fn expect_actor_detects(loss: Loss) {
     // Without heartbeats, the actor reloads the group when the stored leases end.
     wait_until("the actor detects the loss", async || fixture.loss_metrics().await == [0.0, 1.0, 1.0]).await;
     assert!(fixture.correction_active().await);
-    fixture.daemon.wait_for_log("redis lost writes").await;
+    fixture.daemon.wait_for_log("Redis lost writes").await;
     let actor = fixture.api.get(&format!("{}/actor", monitoring_path(&fixture.group))).await.success();
     assert_eq!(actor["inService"], json!(false), "{actor}");
     let delete = json!({"requestedBy": "test", "reason": "impatience", "force": true});

@@ -102,7 +102,7 @@ pub(crate) async fn preflight(
         Some(action) => check_reason(requester.requested_by, requester.reason.unwrap_or_default(), action),
         None => check_request(requester.requested_by, requester.reason),
     };
-    checked.map_err(|rejection| api_error(rejection.code, &rejection.message))?;
+    checked.map_err(|rejection| api_error(rejection.code, &rejection.to_string()))?;
     let health: Health = client.fetch(&["monitoring", "health"]).await?;
     if let Some(message) = health.store.no_writes {
         return Ok(Plan::rejected(

@@ -5,7 +5,7 @@ use tokio::task::spawn_blocking;
 use super::consumers::peak_rss_kb;
 use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
-const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
+const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "group actor crashed"];
 
 /// Coordinators that share one Redis, each behind its own proxy.
 pub(crate) struct Coordinators {
