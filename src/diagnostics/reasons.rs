@@ -75,7 +75,7 @@ pub(crate) enum Reason {
 pub(crate) fn of<'a>(look: &'a GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
     let group = &look.group;
     if let Some(why) = why_blocked(look) {
-        return vec![blocked(why)];
+        return vec![blocked(&why)];
     }
     let mut rows = Vec::new();
     rows.extend(correction(group));

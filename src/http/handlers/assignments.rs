@@ -35,7 +35,7 @@ pub(crate) struct Assignments<'a> {
     expires_nobody_before: Option<Timestamp>,
     /// Why nothing can be recorded of the group, with what to do: no heartbeat counts then, and nobody is expired or fenced.
     #[serde(skip_serializing_if = "Option::is_none")]
-    blocked: Option<&'a str>,
+    blocked: Option<String>,
     /// Another coordinator serves the group: when that one expires and fences is told as the record has it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_elsewhere: bool,
@@ -339,8 +339,8 @@ pub(crate) fn looked_at(look: &GroupSnapshot) -> LookedAt {
 }
 
 /// Why nothing can be recorded of the group, for people.
-pub(crate) fn why_blocked(look: &GroupSnapshot) -> Option<&str> {
-    look.blocked.as_ref().map(|refusal| refusal.message.as_str())
+pub(crate) fn why_blocked(look: &GroupSnapshot) -> Option<String> {
+    look.blocked.as_ref().map(ToString::to_string)
 }
 
 /// How the wait for a member ends if it does nothing.

@@ -26,7 +26,7 @@ pub(crate) struct Members<'a> {
     expires_nobody_before: Option<Timestamp>,
     /// Why nothing can be recorded of the group, with what to do: no heartbeat counts then, and nobody is expired or fenced.
     #[serde(skip_serializing_if = "Option::is_none")]
-    blocked: Option<&'a str>,
+    blocked: Option<String>,
     /// Another coordinator serves the group: when that one expires and fences is told as the record has it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_elsewhere: bool,
