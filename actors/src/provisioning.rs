@@ -38,7 +38,7 @@ pub(crate) async fn provision(
         let mut code = ErrorCode::ProvisioningFailed;
         let message = match &error {
             ProvisionError::WrongType { .. } => format!("group {group}: {error}"),
-            ProvisionError::Store(StoreError::Rejected(said)) if said.starts_with("NOPERM") => {
+            ProvisionError::Store(error) if error.is_permission_denied() => {
                 services.access.record_provision_denial(group);
                 format!(
                     "the redis user may not create the streams of group {group} (XGROUP CREATE … MKSTREAM on {}): give it this \

@@ -105,7 +105,7 @@ impl CoordinatorError {
     pub(crate) fn store(error: &StoreError) -> Self {
         let message = match error {
             StoreError::Unavailable(_) => "redis did not answer in time: try again",
-            StoreError::WrongType(what) => what.as_str(),
+            StoreError::WrongType(error) => &error.to_string(),
             StoreError::Rejected(_) => {
                 "redis refused the command: GET /coord/v1/monitoring/health says why, and so does the coordinator's log"
             }

@@ -98,6 +98,7 @@ impl AccessChecker {
                 write_error: no_writes,
                 all_masters_affected: is_everywhere,
             })) => {
+                let no_writes = no_writes.map(|error| error.to_string());
                 let is_denied = |stream: &String| {
                     missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
                 };

@@ -39,7 +39,7 @@ pub(crate) struct FaultyStore {
 }
 
 fn injected_error() -> StoreError {
-    StoreError::Unavailable("injected fault".to_owned())
+    rsc_store::ErrorDetail::other("injected fault").unavailable()
 }
 
 impl FaultyStore {

@@ -220,7 +220,7 @@ fn builder(needs_tls: bool, settings: &CoordinatorSettings) -> Result<reqwest::C
         Some(path) => Trust::File(path),
     };
     let config = rsc_redis::client_config(trust)
-        .map_err(|reason| StartError::invalid_setting("coordinator_ca_file", &reason))?;
+        .map_err(|reason| StartError::invalid_setting("coordinator_ca_file", &reason.to_string()))?;
     Ok(reqwest::Client::builder().tls_backend_preconfigured(config))
 }
 

@@ -5,7 +5,7 @@ use rsc_redis::RedisClientError;
 use thiserror::Error;
 
 /// Why a consumer or a producer did not start.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// A setting cannot work: which one, and why.

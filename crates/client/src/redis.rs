@@ -36,8 +36,8 @@ impl Redis {
             return Err(StartError::invalid_setting("command_timeout", "must be greater than zero"));
         }
         let connect_timeout = settings.connect_timeout;
-        let Deployment { client: servers, io_runtime, .. } = Deployment::new(settings)
-            .map_err(|error| StartError::Redis(settings.name_style.tell(&error.to_string())))?;
+        let Deployment { client: servers, io_runtime, .. } =
+            Deployment::new(settings).map_err(|error| StartError::Redis(error.to_string()))?;
         Ok(Redis { servers, command_timeout, connect_timeout, _io_runtime: io_runtime })
     }
 

@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::address::{Address, NodeMappings};
 use super::dial::{Dialer, Endpoint};
-use super::link::{CommandError, Deadlines, Reply, ServerError};
+use super::link::{Deadlines, Reply};
 use super::servers::{ConnectionRole, Node, fixed};
 use super::slots::{SlotMap, key_slot};
-use crate::error::RedisClientError;
+use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, Setting};
 
 /// Maximum number of consecutive redirections for one command.
 const MAX_REDIRECTIONS: u32 = 16;
@@ -200,9 +200,7 @@ impl Cluster {
                 replies[index] = reply;
             }
         }
-        replies.into_iter().collect::<Option<Vec<_>>>().ok_or_else(|| {
-            CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned()))
-        })
+        replies.into_iter().collect::<Option<Vec<_>>>().ok_or_else(CommandError::missing_reply)
     }
 
     /// Refreshes the slot map and connects to every master.
@@ -210,7 +208,7 @@ impl Cluster {
         let generation = self.table().generation;
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed?,
-            Err(_) => return Err(no_node("no node has told the cluster's layout in time")),
+            Err(_) => return Err(unavailable(Cause::NoSlotMap)),
         }
         let masters: Vec<Address> = self
             .nodes()
@@ -228,18 +226,11 @@ impl Cluster {
         for (address, result) in connected {
             match result {
                 Ok(()) => {}
-                Err(RedisClientError::Unavailable(reason)) if !self.seeds.contains(&address) => {
-                    let sentence = format!(
-                        "the cluster announces a master at {address}, which cannot be reached: {reason}: if it is reached \
-                         under another address from here, say so in redis.node-mappings"
-                    );
+                Err(RedisClientError::Unavailable(detail)) if !self.seeds.contains(&address) => {
+                    let detail = detail.hint(Hint::MapAddress(address.to_string()), self.dialer.name_style);
                     // A seed served the slot map. If no announced address works, the mappings are
                     // wrong.
-                    return Err(if all_failed {
-                        RedisClientError::Misconfigured(sentence)
-                    } else {
-                        RedisClientError::Unavailable(sentence)
-                    });
+                    return Err(if all_failed { detail.misconfigured() } else { detail.unavailable() });
                 }
                 Err(error) => return Err(error),
             }
@@ -282,7 +273,7 @@ impl Cluster {
         }
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed,
-            Err(_) => Err(no_node("no node has told the cluster's layout in time")),
+            Err(_) => Err(unavailable(Cause::NoSlotMap)),
         }
     }
 
@@ -338,13 +329,11 @@ impl Cluster {
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed.map_err(CommandError::NotSent)?,
             Err(_) => {
-                return Err(CommandError::NotSent(no_node("no node has told the cluster's layout in time")));
+                return Err(CommandError::NotSent(unavailable(Cause::NoSlotMap)));
             }
         }
         let found = self.table().owner(slot);
-        found.ok_or_else(|| {
-            CommandError::NotSent(no_node(&format!("slot {slot} of the cluster has no master")))
-        })
+        found.ok_or_else(|| CommandError::NotSent(unavailable(Cause::UnservedSlot(slot))))
     }
 
     async fn send(
@@ -431,7 +420,7 @@ impl Cluster {
             return in_flight.clone().boxed();
         }
         let (sender, receiver) = oneshot::channel();
-        let cancelled = || Err(no_node("the look at the cluster's layout was cut off"));
+        let cancelled = || Err(unavailable(Cause::ShuttingDown));
         let in_flight =
             receiver.map(move |receiver| receiver.unwrap_or_else(|_| cancelled())).boxed().shared();
         let last_finished = refresh_state.last_finished;
@@ -504,7 +493,7 @@ impl Cluster {
                 return Ok(votes.swap_remove(index).0);
             }
         }
-        Err(last_error.unwrap_or_else(|| no_node(&self.dialer.name_style.tell("redis.urls names no node"))))
+        Err(last_error.unwrap_or_else(|| unavailable(Cause::NoSlotMap)))
     }
 
     async fn fetch_slot_map(&self, address: &Address) -> Result<SlotMap, RedisClientError> {
@@ -514,15 +503,17 @@ impl Cluster {
         command.arg("SLOTS");
         let reply = node.connection(ConnectionRole::Monitoring, "").command(&command, deadline).await;
         let reply = reply.map_err(|failure| match failure {
-            CommandError::Rejected(ServerError { code, message, name_style }) if code == "ERR" => {
-                let mode = name_style.tell("redis.mode");
-                RedisClientError::Misconfigured(format!("{mode} is cluster, but {address} says: {message}"))
+            CommandError::Rejected(error) if error.code == "ERR" => {
+                ErrorDetail::at(address, Cause::Reply(error))
+                    .hint(Hint::Check(&[Setting::Mode]), self.dialer.name_style)
+                    .misconfigured()
             }
             failure => failure.into_error(),
         })?;
         SlotMap::parse(reply, address, &self.mappings).ok_or_else(|| {
             // Not a configuration error: slots may still be assigned later.
-            RedisClientError::Rejected(format!("CLUSTERDOWN {address} knows no node that serves slots"))
+            let message = format!("CLUSTERDOWN {address} knows no node that serves slots");
+            ServerError::parse(message, self.dialer.name_style).into_error()
         })
     }
 }
@@ -534,6 +525,6 @@ fn is_redirection(server_error: &ServerError) -> bool {
     )
 }
 
-fn no_node(what: &str) -> RedisClientError {
-    RedisClientError::Unavailable(what.to_owned())
+fn unavailable(cause: Cause) -> RedisClientError {
+    ErrorDetail::new(cause).unavailable()
 }

@@ -12,8 +12,9 @@ use super::dial::{Dialer, Endpoint, ServerKind};
 use super::link::{Connection, Target};
 use super::sentinel::Sentinels;
 use super::servers::{Node, RedisClient, fixed};
-use super::settings::{ConnectionSettings, RedisMode, ResolvedSettings, SettingsError};
+use super::settings::{ConnectionSettings, RedisMode, ResolvedSettings};
 use super::tls::Tls;
+use crate::error::{InvalidValue, Setting, SettingsError};
 
 /// The dedicated runtime that drives shared connections.
 ///
@@ -29,7 +30,7 @@ impl IoRuntime {
             .thread_name("rsc-redis")
             .enable_all()
             .build()
-            .map_err(|error| SettingsError::Thread(error.to_string()))?;
+            .map_err(|error| SettingsError::Thread(Arc::new(error)))?;
         let handle = runtime.handle().clone();
         Ok((IoRuntime(Some(runtime)), handle))
     }
@@ -93,7 +94,7 @@ impl Deployment {
         let client = match &settings.mode {
             RedisMode::Standalone => {
                 let Some((endpoint, _)) = configured.into_iter().next() else {
-                    return Err(SettingsError::NoUrl);
+                    return Err(settings.invalid(Setting::Urls, InvalidValue::NoUrl));
                 };
                 RedisClient::Single(Arc::new(fixed(
                     &dialer(login, ServerKind::Standalone, tls),
@@ -102,8 +103,10 @@ impl Deployment {
                 )))
             }
             RedisMode::Cluster => {
-                let seeds =
-                    configured.into_iter().map(|(endpoint, _)| tcp(endpoint)).collect::<Result<_, _>>()?;
+                let seeds = configured
+                    .into_iter()
+                    .map(|(endpoint, _)| tcp(settings, endpoint))
+                    .collect::<Result<_, _>>()?;
                 let dialer = dialer(login, ServerKind::ClusterNode, tls);
                 RedisClient::Cluster(Arc::new(Cluster::new(dialer, seeds, mappings, connections)))
             }
@@ -111,7 +114,7 @@ impl Deployment {
                 let sentinel_connections = configured
                     .into_iter()
                     .map(|(endpoint, login)| {
-                        let target = Target::Server(Endpoint::Tcp(tcp(endpoint)?));
+                        let target = Target::Server(Endpoint::Tcp(tcp(settings, endpoint)?));
                         Ok(Arc::new(Connection::new(
                             dialer(login, ServerKind::Sentinel, tls.clone()),
                             target,
@@ -140,11 +143,11 @@ impl Deployment {
 }
 
 /// Rejects Unix sockets: cluster nodes and sentinels announce each other by TCP address.
-fn tcp(endpoint: Endpoint) -> Result<Address, SettingsError> {
+fn tcp(settings: &ConnectionSettings, endpoint: Endpoint) -> Result<Address, SettingsError> {
     match endpoint {
         Endpoint::Tcp(address) => Ok(address),
         Endpoint::Unix(path) => {
-            Err(SettingsError::Url(format!("{} is a socket of one server", path.display())))
+            Err(settings.invalid(Setting::Urls, InvalidValue::UnsupportedAddress(path.display().to_string())))
         }
     }
 }

@@ -7,9 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use ::redis::aio::MultiplexedConnection;
-use ::redis::{
-    AsyncConnectionConfig, ErrorKind, RedisConnectionInfo, RedisError, RedisResult, ServerErrorKind, Value,
-};
+use ::redis::{AsyncConnectionConfig, ErrorKind, RedisConnectionInfo, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
@@ -17,12 +15,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
-use super::address::Address;
-use super::stranger::{self, CachedProbe, ProbeResult};
-use super::tls::{self, Tls};
-use super::values::text;
-use crate::error::RedisClientError;
-use crate::words::SettingNameStyle;
+use crate::address::Address;
+use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
+use crate::stranger::{self, CachedProbe, ProbeResult};
+use crate::tls::Tls;
+use crate::values::text;
 
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
 /// connection.
@@ -115,85 +112,59 @@ impl Drop for Driver {
 impl Dialer {
     /// Opens a connection. The caller must apply a timeout.
     pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
-        self.try_to_dial(endpoint).await.map_err(|error| match error {
-            RedisClientError::Misconfigured(what) => {
-                RedisClientError::Misconfigured(self.name_style.tell(&what))
-            }
-            other => other,
-        })
-    }
-
-    async fn try_to_dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
         let opened = self.open(endpoint).await;
         let Endpoint::Tcp(address) = endpoint else { return opened };
-        match opened {
-            Ok(established) => {
-                self.probe_cache().remove(address);
-                Ok(established)
+        match &opened {
+            Ok(_) => _ = self.probe_cache().remove(address),
+            // redis-rs sometimes reports a reply that it cannot parse as a closed connection.
+            Err(RedisClientError::Unavailable(detail) | RedisClientError::Misconfigured(detail))
+                if matches!(detail.cause, Cause::ClosedByPeer(_) | Cause::NotRedis { .. }) =>
+            {
+                self.diagnose_peer(address, endpoint).await?
             }
-            // redis-rs closes the connection on a reply that it cannot parse, sometimes without
-            // saying so.
-            Err(RedisClientError::Unavailable(reason)) if reason.contains(HUNG_UP) => Err(self
-                .diagnose_peer(address, endpoint)
-                .await
-                .unwrap_or(RedisClientError::Unavailable(reason))),
-            Err(RedisClientError::Misconfigured(reason)) if reason.contains(NOT_REDIS) => Err(self
-                .diagnose_peer(address, endpoint)
-                .await
-                .unwrap_or(RedisClientError::Misconfigured(reason))),
-            Err(error) => Err(error),
+            Err(_) => {}
         }
+        opened
     }
 
-    /// Probes the peer to explain a failed attempt. Returns `None` if the probe is inconclusive.
-    async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Option<RedisClientError> {
-        let cached = self.probe_cache().get(address).filter(|probed| probed.is_fresh()).cloned();
+    /// Probes the peer after a failed attempt, and fails if it finds a more specific error.
+    async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Result<(), RedisClientError> {
+        let cached = self.probe_cache().get(address).filter(|cached| cached.is_fresh()).cloned();
         let result = match cached {
-            Some(probed) => probed.result,
+            Some(cached) => cached.result,
             None => {
                 // A quarter of the limit is reserved for connecting.
                 let time_limit = self.connect_timeout / 4;
-                let probed = timeout(time_limit, self.probe(address, endpoint, time_limit * 3 / 4)).await;
-                let result = match probed {
-                    Ok(Ok(result)) => result,
-                    Ok(Err(refused)) => return Some(refused),
-                    Err(_) => ProbeResult::Inconclusive,
-                };
+                let probed = timeout(time_limit, self.probe(address, time_limit * 3 / 4)).await;
+                let result = probed.unwrap_or(Ok(ProbeResult::Inconclusive))?;
                 self.probe_cache().insert(address.clone(), CachedProbe::now(result.clone()));
                 result
             }
         };
-        match result {
-            ProbeResult::Inconclusive => None,
-            ProbeResult::Rejected(message) if message.contains(MAX_CLIENTS_MESSAGE) => {
-                Some(RedisClientError::Rejected(format!("{message} ({endpoint})")))
+        Err(match result {
+            ProbeResult::Inconclusive => return Ok(()),
+            ProbeResult::Rejected(message) => match ServerError::parse(message, self.name_style) {
+                error if error.is_max_clients() => error.with_server(endpoint).into_error(),
+                error => ErrorDetail::at(endpoint, Cause::Reply(error)).misconfigured(),
+            },
+            ProbeResult::RequiresTls => {
+                self.misconfigured(endpoint, Cause::TlsRequired, Hint::UseScheme("rediss"))
             }
-            ProbeResult::Rejected(message) => {
-                Some(RedisClientError::Misconfigured(format!("{endpoint} turns everybody away: {message}")))
-            }
-            ProbeResult::RequiresTls => Some(RedisClientError::Misconfigured(format!(
-                "{endpoint} wants TLS: its URL in redis.urls has to begin with rediss://"
-            ))),
-            ProbeResult::NotRedis(message) => Some(another_service(endpoint, Some(&message))),
-        }
+            ProbeResult::NotRedis(banner) => self.not_redis(endpoint, Some(banner)),
+        })
     }
 
-    async fn probe(
-        &self,
-        address: &Address,
-        endpoint: &Endpoint,
-        time_limit: Duration,
-    ) -> Result<ProbeResult, RedisClientError> {
+    async fn probe(&self, address: &Address, time_limit: Duration) -> Result<ProbeResult, RedisClientError> {
         let Ok(socket) = self.socket(address).await else { return Ok(ProbeResult::Inconclusive) };
         let Some(tls) = &self.tls else {
             return Ok(stranger::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
         };
         // A TLS 1.3 server rejects a client certificate after the handshake, and a failed write
         // loses the alert. The probe reads first, so it receives the alert.
-        let stream = tls.wrap(&address.host, socket, endpoint).await?;
+        let stream = tls.wrap(address, socket).await?;
         match stranger::probe(stream, time_limit).await.map_err(RedisError::from) {
             Ok(result) => Ok(result),
-            Err(error) => tls::behind(&error, endpoint).map_or(Ok(ProbeResult::Inconclusive), Err),
+            Err(error) => tls.late_alert(&error, address).map_or(Ok(ProbeResult::Inconclusive), Err),
         }
     }
 
@@ -209,7 +180,7 @@ impl Dialer {
             },
             (Endpoint::Tcp(address), Some(tls)) => {
                 let socket =
-                    self.socket(address).await.map_err(|error| connect_error(&error, endpoint, self))?;
+                    self.socket(address).await.map_err(|error| self.connect_error(error, endpoint))?;
                 self.log_in(self.handshake(tls, address, socket, endpoint).await?).await
             }
             (Endpoint::Unix(path), _) => match UnixStream::connect(path).await {
@@ -217,7 +188,7 @@ impl Dialer {
                 Err(error) => Err(error.into()),
             },
         };
-        let (mut connection, driver) = opened.map_err(|error| connect_error(&error, endpoint, self))?;
+        let (mut connection, driver) = opened.map_err(|error| self.connect_error(error, endpoint))?;
         let client_id = self.initialize(&mut connection, endpoint).await?;
         Ok(Established { connection, driver, client_id })
     }
@@ -232,7 +203,7 @@ impl Dialer {
         socket: TcpStream,
         endpoint: &Endpoint,
     ) -> Result<TlsStream<TcpStream>, RedisClientError> {
-        let handshake = tls.wrap(&address.host, socket, endpoint);
+        let handshake = tls.wrap(address, socket);
         tokio::pin!(handshake);
         if let Ok(result) = timeout(self.connect_timeout / 2, &mut handshake).await {
             return result;
@@ -246,9 +217,7 @@ impl Dialer {
             biased;
             result = &mut handshake => return result,
             plaintext = probe => if plaintext.unwrap_or(false) {
-                return Err(RedisClientError::Misconfigured(format!(
-                    "{endpoint} is a Redis without TLS on this port: its URL in redis.urls has to begin with redis://"
-                )));
+                return Err(self.misconfigured(endpoint, Cause::TlsUnsupported, Hint::UseScheme("redis")));
             }
         }
         handshake.await
@@ -301,22 +270,22 @@ impl Dialer {
             .ignore_errors()
             .query_async(connection)
             .await
-            .map_err(|error| connect_error(&error, endpoint, self))?;
+            .map_err(|error| self.connect_error(error, endpoint))?;
         // Protocols such as POP3 greet with `+OK` and reply `-ERR` to everything else.
         let is_generic_error = |reply: &RedisResult<Value>| {
             reply.as_ref().is_err_and(|error| {
-                server_code(error).as_deref() == Some("ERR")
-                    && !server_text(error).contains(MAX_CLIENTS_MESSAGE)
+                error.code() == Some("ERR")
+                    && !ServerError::from_redis(error, self.name_style).is_max_clients()
             })
         };
         if replies.len() > 1 && replies.iter().all(is_generic_error) {
-            return Err(another_service(endpoint, None));
+            return Err(self.not_redis(endpoint, None));
         }
         let mut replies = replies.into_iter();
-        if let Some(Ok(named)) = replies.next()
-            && named != Value::Okay
+        if let Some(Ok(reply)) = replies.next()
+            && reply != Value::Okay
         {
-            return Err(another_service(endpoint, Some(&reply_text(&named))));
+            return Err(self.not_redis(endpoint, Some(reply_text(&reply))));
         }
         let client_id = match self.fetch_client_id.then(|| replies.next()) {
             Some(Some(Ok(Value::Int(id)))) => Some(id),
@@ -324,8 +293,8 @@ impl Dialer {
         };
         match replies.next() {
             Some(Ok(info)) => self.check_mode(&text(info).unwrap_or_default(), endpoint)?,
-            Some(Err(error)) if server_code(&error).as_deref() == Some("NOAUTH") => {
-                return Err(connect_error(&error, endpoint, self));
+            Some(Err(error)) if error.code() == Some("NOAUTH") => {
+                return Err(self.connect_error(error, endpoint));
             }
             Some(Err(_)) | None => {}
         }
@@ -334,59 +303,82 @@ impl Dialer {
             && let Some(role) = role.into_iter().next().and_then(|role| text(role).ok())
             && role != "master"
         {
-            let what = format!("the sentinels name {endpoint} as master, but it is a {role}");
-            return Err(RedisClientError::Unavailable(what));
+            return Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable());
         }
         Ok(client_id)
     }
 
     /// Rejects a server whose mode differs from the configured one.
     fn check_mode(&self, info: &str, endpoint: &Endpoint) -> Result<(), RedisClientError> {
-        let field = |name: &str| {
-            info.lines().find_map(|line| line.strip_prefix(name)).and_then(|rest| rest.strip_prefix(':'))
-        };
-        let Some(found) = field("redis_mode").or_else(|| field("server_mode")).map(str::trim) else {
-            return Ok(());
-        };
-        let (configured, wanted) = match self.kind {
+        let (configured, expected) = match self.kind {
             ServerKind::Any => return Ok(()),
             ServerKind::Standalone => ("standalone", "standalone"),
             ServerKind::ClusterNode => ("cluster", "cluster"),
             ServerKind::Master => ("sentinel", "standalone"),
             ServerKind::Sentinel => ("sentinel", "sentinel"),
         };
-        if found == wanted || !matches!(found, "standalone" | "cluster" | "sentinel") {
-            return Ok(());
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let reported = field("redis_mode:").or_else(|| field("server_mode:"));
+        let found = ["standalone", "cluster", "sentinel"].into_iter().find(|mode| Some(*mode) == reported);
+        let Some(found) = found.filter(|found| *found != expected) else { return Ok(()) };
+        let hint = match self.kind {
+            ServerKind::Master => Hint::Text("the master behind sentinels must be a standalone server"),
+            _ => Hint::ChangeMode { configured, found },
+        };
+        Err(self.misconfigured(endpoint, Cause::WrongMode { found }, hint))
+    }
+
+    /// Classifies a failed connection attempt.
+    fn connect_error(&self, error: RedisError, endpoint: &Endpoint) -> RedisClientError {
+        if ServerError::is_reply(&error) {
+            let reply = ServerError::from_redis(&error, self.name_style);
+            let is_transient =
+                matches!(reply.code.as_str(), "LOADING" | "BUSY" | "MASTERDOWN" | "TRYAGAIN" | "CLUSTERDOWN");
+            if is_transient || reply.is_max_clients() {
+                return reply.with_server(endpoint).into_error();
+            }
+            return self.login_error(endpoint, Some(reply));
         }
-        let is = match found {
-            "cluster" => "a node of a Redis Cluster",
-            "sentinel" => "a sentinel",
-            _ => "a standalone server",
-        };
-        let hint = match (self.kind, found) {
-            (ServerKind::Master, _) => {
-                "the master that the sentinels name must be a standalone server".to_owned()
+        if let Some(alert) = self.tls.as_ref().and_then(|tls| tls.late_alert(&error, endpoint)) {
+            return alert;
+        }
+        match error.kind() {
+            // redis-rs discards the server's reply in this case.
+            ErrorKind::AuthenticationFailed => self.login_error(endpoint, None),
+            ErrorKind::Parse => self.not_redis(endpoint, None),
+            _ if error.is_connection_dropped() && !error.is_connection_refusal() => {
+                let hint = match (endpoint, &self.tls) {
+                    (Endpoint::Tcp(_), None) => {
+                        Hint::Text("it may require TLS (rediss://) or have reached maxclients")
+                    }
+                    (Endpoint::Tcp(_), Some(_)) => Hint::ClientCertificate,
+                    (Endpoint::Unix(_), _) => Hint::Text("it may have reached maxclients"),
+                };
+                ErrorDetail::at(endpoint, Cause::ClosedByPeer(error))
+                    .hint(hint, self.name_style)
+                    .unavailable()
             }
-            (ServerKind::Sentinel, "standalone") => {
-                "redis.urls must name the sentinels, or redis.mode be standalone".to_owned()
-            }
-            (_, "sentinel") => "set redis.mode = \"sentinel\" and redis.sentinel-master".to_owned(),
-            (_, found) => format!("set redis.mode = \"{found}\""),
+            _ => ErrorDetail::at(endpoint, Cause::Connect(error)).unavailable(),
+        }
+    }
+
+    fn login_error(&self, endpoint: &Endpoint, reply: Option<ServerError>) -> RedisClientError {
+        let hint = match &reply {
+            _ if self.kind == ServerKind::Sentinel => Hint::SentinelCredentials,
+            Some(reply) if reply.message.contains("DB index") => Hint::Check(&[Setting::Database]),
+            _ => Hint::CREDENTIALS,
         };
-        Err(RedisClientError::Misconfigured(format!(
-            "redis.mode is {configured}, but {endpoint} is {is}: {hint}"
-        )))
+        self.misconfigured(endpoint, Cause::Login(reply), hint)
+    }
+
+    fn not_redis(&self, endpoint: &Endpoint, banner: Option<String>) -> RedisClientError {
+        self.misconfigured(endpoint, Cause::NotRedis { banner }, Hint::Check(&[Setting::Urls]))
+    }
+
+    fn misconfigured(&self, endpoint: &Endpoint, cause: Cause, hint: Hint) -> RedisClientError {
+        ErrorDetail::at(endpoint, cause).hint(hint, self.name_style).misconfigured()
     }
 }
-
-/// What is said of a connection that ended before anything was understood.
-const HUNG_UP: &str = ": it hung up";
-
-/// Part of the error reply of a server that has reached `maxclients`.
-const MAX_CLIENTS_MESSAGE: &str = "max number of clients";
-
-/// What is said of whoever does not answer like a Redis.
-const NOT_REDIS: &str = "not in the language of Redis";
 
 /// Flattens a reply to text for an error message.
 fn reply_text(reply: &Value) -> String {
@@ -394,91 +386,4 @@ fn reply_text(reply: &Value) -> String {
         Value::Array(items) => items.iter().map(reply_text).collect::<Vec<_>>().join(" "),
         other => text(other.clone()).unwrap_or_default(),
     }
-}
-
-/// Something is there, and it is no Redis. `said`: what it said first, as far as it could be shown.
-fn another_service(endpoint: &Endpoint, message: Option<&str>) -> RedisClientError {
-    let message = match message {
-        None => String::new(),
-        Some("") => ", but with bytes that are no text".to_owned(),
-        Some(message) => format!(" {message:?}"),
-    };
-    RedisClientError::Misconfigured(format!(
-        "{endpoint} answers{message}, {NOT_REDIS}: is it a web server, or another service? See redis.urls"
-    ))
-}
-
-/// Classifies a failed connection attempt.
-fn connect_error(error: &RedisError, endpoint: &Endpoint, dialer: &Dialer) -> RedisClientError {
-    let code = server_code(error);
-    if code.is_none() && error.kind() != ErrorKind::AuthenticationFailed {
-        if let Some(refused) = tls::behind(error, endpoint) {
-            return refused;
-        }
-        if error.kind() == ErrorKind::Parse {
-            return another_service(endpoint, None);
-        }
-        let hint = if error.is_connection_dropped() && !error.is_connection_refusal() {
-            let hint = match (endpoint, &dialer.tls) {
-                (Endpoint::Tcp(_), None) => "if it wants TLS, the URL begins with rediss://; or it",
-                (Endpoint::Tcp(_), Some(_)) => {
-                    "perhaps it wants a certificate (redis.tls.certificate-file), or it"
-                }
-                (Endpoint::Unix(_), _) => "perhaps it",
-            };
-            format!("{HUNG_UP}; {hint} has reached maxclients")
-        } else {
-            String::new()
-        };
-        return RedisClientError::Unavailable(format!("cannot connect: {error} ({endpoint}){hint}"));
-    }
-    // redis-rs keeps the server's own words to itself here.
-    let message = if code.is_some() { server_text(error) } else { "wrong user or password".to_owned() };
-    match code.as_deref() {
-        Some("LOADING" | "BUSY" | "MASTERDOWN" | "TRYAGAIN" | "CLUSTERDOWN") => {
-            RedisClientError::Rejected(format!("{message} ({endpoint})"))
-        }
-        Some("ERR") if message.contains(MAX_CLIENTS_MESSAGE) => {
-            RedisClientError::Rejected(format!("{message} ({endpoint})"))
-        }
-        _ => RedisClientError::Misconfigured(format!(
-            "{endpoint} refuses the login: {message}: {}",
-            login_remedy(&message, dialer.kind)
-        )),
-    }
-}
-
-/// What to do about a login that is refused.
-fn login_remedy(message: &str, kind: ServerKind) -> &'static str {
-    if kind == ServerKind::Sentinel {
-        "write the sentinels' user and password into redis.urls; redis.password is for the servers they name"
-    } else if message.contains("DB index") {
-        "see redis.database and the server's \"databases\""
-    } else if message.starts_with("NOAUTH") {
-        "set redis.password, and redis.username where ACLs are used"
-    } else {
-        "see redis.username and redis.password"
-    }
-}
-
-/// The first word of a server's error answer; `None` for every error of another origin.
-pub(crate) fn server_code(error: &RedisError) -> Option<String> {
-    match error.kind() {
-        ErrorKind::Server(_) | ErrorKind::Extension => Some(error.code().unwrap_or("ERR").to_owned()),
-        _ => None,
-    }
-}
-
-/// A server's error answer as it was sent.
-pub(crate) fn server_text(error: &RedisError) -> String {
-    match (error.code(), error.detail()) {
-        (Some(code), Some(detail)) => format!("{code} {detail}"),
-        _ => error.to_string(),
-    }
-}
-
-/// Whether a server says that it takes no writes; Redis 6.2 wraps what a script's command was refused with into an
-/// error of the script.
-pub(crate) fn is_read_only(error: &RedisError) -> bool {
-    error.kind() == ErrorKind::Server(ServerErrorKind::ReadOnly) || server_text(error).contains("-READONLY")
 }

@@ -18,7 +18,7 @@ mod error;
 mod home;
 mod link;
 mod meter;
-mod remedy;
+
 mod sentinel;
 mod servers;
 mod settings;
@@ -26,19 +26,20 @@ mod slots;
 mod stranger;
 mod tls;
 mod values;
-mod words;
 
 pub use address::{Address, NodeMappings};
 pub use cluster::Cluster;
 pub use deployment::{Deployment, IoRuntime};
 pub use dial::{Dialer, Endpoint, ServerKind};
-pub use error::RedisClientError;
+pub use error::{
+    Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, RedisClientError, ServerError, Setting,
+    SettingNameStyle, SettingsError, TlsError, WrongTypeError,
+};
 pub use home::use_thread_local_connections;
-pub use link::{CommandError, Connection, Deadlines, Reply, ServerError, Target};
+pub use link::{Connection, Deadlines, Reply, Target};
 pub use sentinel::Sentinels;
 pub use servers::{ConnectionRole, Node, RedisClient};
-pub use settings::{ConnectionSettings, RedisMode, SettingsError};
+pub use settings::{ConnectionSettings, RedisMode};
 pub use slots::{key_slot, parse_slotless_nodes, parse_slotless_shards};
 pub use tls::{TlsSettings, Trust, client_config};
 pub use values::{text, unexpected};
-pub use words::SettingNameStyle;

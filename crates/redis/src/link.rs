@@ -21,13 +21,11 @@ use rand::RngExt;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::address::Address;
-use super::dial::{Dialer, Driver, Endpoint, Established, is_read_only, server_code, server_text};
-use super::remedy::with_remedy;
-use super::sentinel::Sentinels;
-use crate::error::RedisClientError;
+use crate::address::Address;
+use crate::dial::{Dialer, Driver, Endpoint, Established};
+use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
 use crate::meter;
-use crate::words::SettingNameStyle;
+use crate::sentinel::Sentinels;
 
 /// Commands with less time left are not sent: their timeout would close a shared connection.
 const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
@@ -52,66 +50,8 @@ async fn await_reply<T>(deadline: Instant, request: impl Future<Output = RedisRe
         .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
-/// What a server refused a command with.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerError {
-    /// The first word of its answer, e.g. `NOSCRIPT`.
-    pub code: String,
-    /// The whole answer.
-    pub message: String,
-    /// How settings are called in what to do about it.
-    pub name_style: SettingNameStyle,
-}
-
-impl ServerError {
-    /// Adds the key; the server's own words do not name it.
-    pub fn with_key(self, key: &str) -> Self {
-        ServerError { message: format!("{} (key {key})", self.message), ..self }
-    }
-
-    /// As an error, with what to do about it.
-    pub fn into_error(self) -> RedisClientError {
-        RedisClientError::Rejected(self.told())
-    }
-
-    /// The server's words, with what to do about it where they do not say so.
-    #[must_use]
-    pub fn told(&self) -> String {
-        with_remedy(&self.code, &self.message, self.name_style)
-    }
-}
-
-/// What a server answered to one of several commands.
+/// The reply to one command of a pipeline.
 pub type Reply = Result<Value, ServerError>;
-
-/// What became of a request that failed.
-#[derive(Clone, Debug)]
-pub enum CommandError {
-    /// It never left: no connection, and none could be made in time.
-    NotSent(RedisClientError),
-    /// The server answered with an error. The scripts write nothing before one.
-    Rejected(ServerError),
-    /// It left, or may have left, and no answer came.
-    Unknown(RedisClientError),
-}
-
-impl CommandError {
-    /// Adds the key to what the server refused; its own words do not name it.
-    pub fn with_key(self, key: &str) -> Self {
-        match self {
-            CommandError::Rejected(server_error) => CommandError::Rejected(server_error.with_key(key)),
-            other => other,
-        }
-    }
-
-    /// The error without what is known about the request.
-    pub fn into_error(self) -> RedisClientError {
-        match self {
-            CommandError::NotSent(error) | CommandError::Unknown(error) => error,
-            CommandError::Rejected(server_error) => server_error.into_error(),
-        }
-    }
-}
 
 /// The deadlines for sending a request and for receiving its reply.
 #[derive(Clone, Copy)]
@@ -155,7 +95,7 @@ impl From<Instant> for Deadlines<'_> {
 
 impl fmt::Debug for Deadlines<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Patience").field("deadline", &self.deadline).finish_non_exhaustive()
+        formatter.debug_struct("Deadlines").field("deadline", &self.deadline).finish_non_exhaustive()
     }
 }
 
@@ -222,7 +162,7 @@ struct Active {
 
 impl fmt::Debug for Connection {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Link").field("target", &self.target).finish_non_exhaustive()
+        formatter.debug_struct("Connection").field("target", &self.target).finish_non_exhaustive()
     }
 }
 
@@ -310,21 +250,18 @@ impl Connection {
         self: &Arc<Self>,
         deadlines: Deadlines<'_>,
     ) -> Result<(Active, MultiplexedConnection), CommandError> {
-        let too_late =
-            || CommandError::NotSent(self.unavailable("no connection before the time to send was over"));
+        let too_late = || CommandError::NotSent(self.unavailable(Cause::SendDeadline));
         let send_deadline = deadlines.send_deadline().ok_or_else(too_late)?;
         let active = match timeout_at(send_deadline, self.active()).await {
             Ok(active) => active.map_err(CommandError::NotSent)?,
             Err(_) => {
-                return Err(CommandError::NotSent(
-                    self.no_connection("no connection within the command timeout"),
-                ));
+                return Err(CommandError::NotSent(self.timed_out(Cause::CommandTimeout)));
             }
         };
         deadlines.send_deadline().ok_or_else(too_late)?;
         let remaining = deadlines.deadline.saturating_duration_since(Instant::now());
         if remaining < MIN_SEND_BUDGET {
-            return Err(CommandError::NotSent(self.unavailable("no connection within the command timeout")));
+            return Err(CommandError::NotSent(self.unavailable(Cause::CommandTimeout)));
         }
         let mut connection = active.connection.clone();
         connection.set_response_timeout(DISABLED_TIMEOUT);
@@ -336,20 +273,20 @@ impl Connection {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        if server_code(&error).is_some() {
+        if ServerError::is_reply(&error) {
             return Err(CommandError::Rejected(self.server_error(active, &error)));
         }
         self.disconnect(active);
-        Err(CommandError::Unknown(self.unavailable(&error.to_string())))
+        Err(CommandError::Unknown(self.unavailable(Cause::Request(error))))
     }
 
     fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
+        let error = ServerError::from_redis(error, self.name_style());
         // The master was demoted. Reconnecting may reach the new one.
-        if is_read_only(error) {
+        if error.is_read_only() {
             self.disconnect(active);
         }
-        let code = server_code(error).unwrap_or_else(|| "ERR".to_owned());
-        ServerError { code, message: server_text(error), name_style: self.name_style() }
+        error
     }
 
     /// Returns the open connection, connecting first if necessary.
@@ -380,12 +317,17 @@ impl Connection {
     }
 
     async fn connect_once(&self) -> Result<Active, RedisClientError> {
-        let mut named = None;
-        let result = match timeout(self.dialer.connect_timeout, self.dial(&mut named)).await {
+        let mut resolved = None;
+        let result = match timeout(self.dialer.connect_timeout, self.dial(&mut resolved)).await {
             Ok(result) => result,
-            Err(_) => Err(self.no_connection("no connection within the connect timeout")),
+            Err(_) => Err(self.timed_out(Cause::ConnectTimeout)),
         };
-        let result = result.map_err(|error| perhaps_mapped(error, named));
+        let result = result.map_err(|error| match (error, resolved) {
+            (RedisClientError::Unavailable(detail), Some(master)) => {
+                detail.hint(Hint::MapAddress(master.to_string()), self.name_style()).unavailable()
+            }
+            (error, _) => error,
+        });
         meter::record_connect(result.is_ok());
         let mut inner = self.inner();
         match result {
@@ -411,11 +353,14 @@ impl Connection {
         }
     }
 
-    /// Stores the resolved master in `named`, so that it is known even if the attempt times out.
-    async fn dial(&self, named: &mut Option<Address>) -> Result<(Established, Endpoint), RedisClientError> {
+    /// Stores the resolved master in `resolved`, so that it is known even if the attempt times out.
+    async fn dial(
+        &self,
+        resolved: &mut Option<Address>,
+    ) -> Result<(Established, Endpoint), RedisClientError> {
         let endpoint = match &self.target {
             Target::Server(endpoint) => endpoint.clone(),
-            Target::Master(sentinels) => Endpoint::Tcp(named.insert(sentinels.master().await?).clone()),
+            Target::Master(sentinels) => Endpoint::Tcp(resolved.insert(sentinels.master().await?).clone()),
         };
         Ok((self.dialer.dial(&endpoint).await?, endpoint))
     }
@@ -433,27 +378,14 @@ impl Connection {
         }
     }
 
-    /// With TLS a server that waits for something else looks like one that is not there.
-    fn no_connection(&self, what: &str) -> RedisClientError {
-        if self.dialer.tls.is_some() {
-            return self.unavailable(&format!("{what}: is it there, and does it speak TLS on this port?"));
-        }
-        self.unavailable(what)
+    /// A TLS handshake with a plaintext server also ends in a timeout.
+    fn timed_out(&self, cause: Cause) -> RedisClientError {
+        let hint = self.dialer.tls.is_some().then_some(Hint::PORT_MAY_LACK_TLS);
+        ErrorDetail::at(&self.target, cause).hint(hint, self.name_style()).unavailable()
     }
 
-    fn unavailable(&self, what: &str) -> RedisClientError {
-        RedisClientError::Unavailable(format!("{what} ({})", self.target))
-    }
-}
-
-/// Adds to the failure to reach a master that sentinels name how its address can be another one from here.
-fn perhaps_mapped(error: RedisClientError, named: Option<Address>) -> RedisClientError {
-    match (error, named) {
-        (RedisClientError::Unavailable(reason), Some(master)) => RedisClientError::Unavailable(format!(
-            "{reason}: the sentinels name {master} as master; if it is reached under another address from here, say so in \
-             redis.node-mappings"
-        )),
-        (error, _) => error,
+    fn unavailable(&self, cause: Cause) -> RedisClientError {
+        ErrorDetail::at(&self.target, cause).unavailable()
     }
 }
 
@@ -462,5 +394,5 @@ fn runtime_stopped(connection: &Weak<Connection>) -> Result<Active, RedisClientE
     if let Some(connection) = connection.upgrade() {
         connection.inner().state = State::Unconnected;
     }
-    Err(RedisClientError::Unavailable("the store is being closed".to_owned()))
+    Err(ErrorDetail::new(Cause::ShuttingDown).unavailable())
 }

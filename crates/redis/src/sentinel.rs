@@ -11,10 +11,10 @@ use tokio::time::Instant;
 
 use super::address::{Address, NodeMappings};
 use super::dial::Endpoint;
-use super::link::{CommandError, Connection, ServerError};
+use super::link::Connection;
 use super::servers::Node;
 use super::values::text;
-use crate::error::RedisClientError;
+use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, Setting};
 
 /// How often to poll for a failover. A replaced master accepts writes until it learns of it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);
@@ -86,7 +86,7 @@ impl Sentinels {
                     }
                 }
                 Vote::Unknown => unknown += 1,
-                Vote::Failed(error) => last_error = worse(last_error, error),
+                Vote::Failed(error) => last_error = most_actionable(last_error, error),
             }
         }
         // On a tie, the address reported first wins.
@@ -98,16 +98,13 @@ impl Sentinels {
                 Ok(address)
             }
             (None, _) if unknown > 0 => {
-                let what = format!(
-                    "no sentinel that answers knows a master {:?}: see redis.sentinel-master",
-                    self.master
-                );
+                let detail = ErrorDetail::new(Cause::UnknownMaster(self.master.clone()));
                 let name_style =
                     self.connections.first().map(|connection| connection.name_style()).unwrap_or_default();
-                Err(RedisClientError::Misconfigured(name_style.tell(&what)))
+                Err(detail.hint(Hint::Check(&[Setting::SentinelMaster]), name_style).misconfigured())
             }
             (None, Some(error)) => Err(error),
-            (None, None) => Err(RedisClientError::Unavailable("no sentinel has answered".to_owned())),
+            (None, None) => Err(ErrorDetail::new(Cause::NoSentinel).unavailable()),
         }
     }
 
@@ -139,12 +136,16 @@ impl Sentinels {
                     Some([host, port]) => port.parse().ok().map(|port| Address::new(host, port)),
                     _ => None,
                 };
-                address.map_or_else(|| Vote::Failed(not_understood()), Vote::Master)
+                address.map_or_else(|| Vote::Failed(invalid_reply()), Vote::Master)
             }
-            Ok(_) => Vote::Failed(not_understood()),
-            Err(CommandError::Rejected(ServerError { code, message: vote, name_style })) if code == "ERR" => {
-                let what = name_style.tell("redis.mode is sentinel, redis.urls must name sentinels");
-                Vote::Failed(RedisClientError::Misconfigured(format!("{vote}: {what}")))
+            Ok(_) => Vote::Failed(invalid_reply()),
+            Err(CommandError::Rejected(error)) if error.code == "ERR" => {
+                let detail = ErrorDetail::at(connection.target(), Cause::Reply(error));
+                Vote::Failed(
+                    detail
+                        .hint(Hint::Check(&[Setting::Mode, Setting::Urls]), connection.name_style())
+                        .misconfigured(),
+                )
             }
             Err(failure) => Vote::Failed(failure.into_error()),
         }
@@ -167,14 +168,11 @@ impl Sentinels {
     }
 }
 
-fn not_understood() -> RedisClientError {
-    RedisClientError::Unexpected("a sentinel's answer was not understood".to_owned())
+fn invalid_reply() -> RedisClientError {
+    RedisClientError::Unexpected("invalid master address from a sentinel".to_owned())
 }
 
 /// Prefers a configuration error, because it needs the operator's attention.
-fn worse(last_master: Option<RedisClientError>, other: RedisClientError) -> Option<RedisClientError> {
-    match last_master {
-        Some(last_master @ RedisClientError::Misconfigured(_)) => Some(last_master),
-        _ => Some(other),
-    }
+fn most_actionable(previous: Option<RedisClientError>, latest: RedisClientError) -> Option<RedisClientError> {
+    previous.filter(|error| matches!(error, RedisClientError::Misconfigured(_))).or(Some(latest))
 }

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::cluster::Cluster;
 use super::dial::{Dialer, Endpoint};
 use super::home::{self, LocalRuntime};
-use super::link::{CommandError, Connection, Deadlines, Reply, Target};
-use crate::error::RedisClientError;
+use super::link::{Connection, Deadlines, Reply, Target};
+use crate::error::{CommandError, RedisClientError};
 
 /// Minimum pool size for [`ConnectionRole::Durable`].
 const DURABLE_CONNECTIONS: usize = 8;
@@ -291,8 +291,7 @@ impl RedisClient {
 
 /// Returns exactly `count` results, treating missing replies as unknown outcomes.
 pub(crate) fn pad_replies(replies: Vec<Reply>, count: usize) -> Vec<Result<Value, CommandError>> {
-    let missing =
-        || Err(CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned())));
+    let missing = || Err(CommandError::missing_reply());
     let replies = replies.into_iter().map(|reply| reply.map_err(CommandError::Rejected));
     replies.chain(std::iter::repeat_with(missing)).take(count).collect()
 }
@@ -301,9 +300,7 @@ fn single_reply(replies: Vec<Reply>) -> Result<Value, CommandError> {
     match replies.into_iter().next() {
         Some(Ok(value)) => Ok(value),
         Some(Err(server_error)) => Err(CommandError::Rejected(server_error)),
-        None => {
-            Err(CommandError::Unknown(RedisClientError::Unexpected("fewer answers than commands".to_owned())))
-        }
+        None => Err(CommandError::missing_reply()),
     }
 }
 

@@ -5,12 +5,11 @@ use std::fmt;
 use std::time::Duration;
 
 use ::redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
-use thiserror::Error;
 
 use super::address::{Address, NodeMappings};
 use super::dial::Endpoint;
 use super::tls::{Tls, TlsSettings};
-use super::words::SettingNameStyle;
+use crate::error::{InvalidValue, Setting, SettingNameStyle, SettingsError};
 
 /// The kind of Redis deployment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,17 +91,18 @@ impl ConnectionSettings {
     }
 
     /// Validates the settings, parses the URLs and loads the TLS files.
-    pub fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
+    pub(crate) fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
+        let invalid_urls = |problem| self.invalid(Setting::Urls, problem);
         let addresses: Vec<(bool, ConnectionInfo)> =
-            self.urls.iter().map(|url| parse_url(url)).collect::<Result<_, _>>()?;
-        let Some((is_tls, first)) = addresses.first() else { return Err(SettingsError::NoUrl) };
+            self.urls.iter().map(|url| parse_url(url)).collect::<Result<_, _>>().map_err(invalid_urls)?;
+        let Some((is_tls, first)) = addresses.first() else { return Err(invalid_urls(InvalidValue::NoUrl)) };
         if self.mode == RedisMode::Standalone && addresses.len() > 1 {
-            return Err(SettingsError::MultipleUrls(addresses.len()));
+            return Err(invalid_urls(InvalidValue::MultipleUrls(addresses.len())));
         }
         if addresses.iter().any(|(other, _)| other != is_tls) {
-            return Err(SettingsError::MixedTls);
+            return Err(invalid_urls(InvalidValue::MixedTls));
         }
-        let tls = is_tls.then(|| Tls::new(&self.tls)).transpose()?;
+        let tls = is_tls.then(|| Tls::new(&self.tls, self.name_style)).transpose()?;
         // A sentinel's credentials do not apply to the data servers.
         let from_url = match self.mode {
             RedisMode::Sentinel { .. } => RedisConnectionInfo::default(),
@@ -110,17 +110,25 @@ impl ConnectionSettings {
         };
         let login = self.login(from_url)?;
         if self.connect_timeout.as_millis() == 0 {
-            return Err(SettingsError::TooShort("redis.connect-timeout"));
+            return Err(self.invalid(Setting::ConnectTimeout, InvalidValue::TooShort));
         }
         if self.connections == 0 {
-            return Err(SettingsError::NoConnections);
+            return Err(self.invalid(Setting::Other("connections"), InvalidValue::Zero));
         }
-        let mappings = NodeMappings::parse(&self.node_mappings).map_err(SettingsError::Mapping)?;
+        let mappings = NodeMappings::parse(&self.node_mappings)
+            .map_err(|address| self.invalid(Setting::NodeMappings, InvalidValue::Address(address)))?;
         let servers = addresses
             .into_iter()
             .map(|(_, info)| Ok((endpoint(&info)?, info.redis_settings().clone())))
-            .collect::<Result<_, SettingsError>>()?;
+            .collect::<Result<_, InvalidValue>>()
+            .map_err(invalid_urls)?;
         Ok(ResolvedSettings { servers, login, tls, mappings })
+    }
+
+    /// Creates the error for an invalid setting, in this configuration's name style.
+    #[must_use]
+    pub fn invalid(&self, setting: Setting, problem: InvalidValue) -> SettingsError {
+        SettingsError::Invalid { setting, problem, name_style: self.name_style }
     }
 
     fn login(&self, from_url: RedisConnectionInfo) -> Result<RedisConnectionInfo, SettingsError> {
@@ -135,13 +143,17 @@ impl ConnectionSettings {
             login = login.set_db(database);
         }
         if login.db() < 0 {
-            return Err(SettingsError::Database(login.db()));
+            return Err(self.invalid(Setting::Database, InvalidValue::NegativeDatabase(login.db())));
         }
         if self.mode == RedisMode::Cluster && login.db() != 0 {
-            return Err(SettingsError::ClusterDatabase(login.db()));
+            return Err(self.invalid(Setting::Database, InvalidValue::ClusterDatabase(login.db())));
         }
         if login.username().is_some() && login.password().is_none() {
-            return Err(SettingsError::PasswordMissing);
+            return Err(SettingsError::Requires {
+                setting: Setting::Username,
+                required: Setting::Password,
+                name_style: self.name_style,
+            });
         }
         Ok(login)
     }
@@ -149,7 +161,7 @@ impl ConnectionSettings {
 
 /// Validated and parsed [`ConnectionSettings`].
 #[derive(Debug)]
-pub struct ResolvedSettings {
+pub(crate) struct ResolvedSettings {
     /// The endpoint and credentials of each URL.
     pub servers: Vec<(Endpoint, RedisConnectionInfo)>,
     /// The credentials for the data servers.
@@ -159,24 +171,21 @@ pub struct ResolvedSettings {
 }
 
 /// Parses a URL. The flag is `true` for a TLS scheme.
-fn parse_url(url: &str) -> Result<(bool, ConnectionInfo), SettingsError> {
+fn parse_url(url: &str) -> Result<(bool, ConnectionInfo), InvalidValue> {
     let plain = ["rediss://", "valkeys://"].iter().find_map(|scheme| url.strip_prefix(scheme));
     let (is_tls, url) = match plain {
         Some(rest) => (true, format!("redis://{rest}")),
         None => (false, url.to_owned()),
     };
-    let info = url.as_str().into_connection_info().map_err(|error| {
-        // redis-rs shows its own name for what kind of error it is.
-        SettingsError::Url(error.to_string().replace(&format!(" - {:?}", error.kind()), ""))
-    })?;
+    let info = url.as_str().into_connection_info().map_err(InvalidValue::Url)?;
     Ok((is_tls, info))
 }
 
-fn endpoint(info: &ConnectionInfo) -> Result<Endpoint, SettingsError> {
+fn endpoint(info: &ConnectionInfo) -> Result<Endpoint, InvalidValue> {
     match info.addr() {
         ConnectionAddr::Tcp(host, port) => Ok(Endpoint::Tcp(Address::new(host, *port))),
         ConnectionAddr::Unix(path) => Ok(Endpoint::Unix(path.clone())),
-        other => Err(SettingsError::Url(format!("unsupported address {other}"))),
+        other => Err(InvalidValue::UnsupportedAddress(other.to_string())),
     }
 }
 
@@ -184,7 +193,7 @@ fn endpoint(info: &ConnectionInfo) -> Result<Endpoint, SettingsError> {
 impl fmt::Debug for ConnectionSettings {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
-            .debug_struct("LinkSettings")
+            .debug_struct("ConnectionSettings")
             .field("mode", &self.mode)
             .field("username", &self.username)
             .field("database", &self.database)
@@ -193,47 +202,6 @@ impl fmt::Debug for ConnectionSettings {
             .field("connections", &self.connections)
             .finish_non_exhaustive()
     }
-}
-
-/// Why nothing can be reached this way. None of the texts shows a password.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum SettingsError {
-    /// The URL could not be read.
-    #[error("redis.urls: not a redis URL ({0}); write redis://[user:password@]host[:port][/database]")]
-    Url(String),
-    /// No URL at all.
-    #[error("redis.urls: names no server")]
-    NoUrl,
-    /// Several URLs for one server.
-    #[error("redis.urls: {0} URLs, but redis.mode standalone takes exactly one")]
-    MultipleUrls(usize),
-    /// Some URLs ask for TLS, some do not.
-    #[error("redis.urls: either all or none begin with rediss://")]
-    MixedTls,
-    /// TLS cannot be set up: the key, and what is wrong with it.
-    #[error("{0}: {1}")]
-    Tls(&'static str, String),
-    /// A cluster's servers have one database.
-    #[error("redis.database: {0} cannot be chosen in a cluster; it has database 0 only")]
-    ClusterDatabase(i64),
-    /// An entry of the mappings is no address.
-    #[error("redis.node-mappings: {0:?} is not host:port")]
-    Mapping(String),
-    /// A negative database number.
-    #[error("redis.database: {0} is not a database number; use 0 or more")]
-    Database(i64),
-    /// A user name alone cannot log in.
-    #[error("redis.username: a user name needs redis.password")]
-    PasswordMissing,
-    /// A duration below one millisecond.
-    #[error("{0}: must be at least 1ms")]
-    TooShort(&'static str),
-    /// No connections at all.
-    #[error("at least one connection to redis is needed")]
-    NoConnections,
-    /// The system gave no thread.
-    #[error("no thread for the connections to redis: {0}")]
-    Thread(String),
 }
 
 #[cfg(test)]
@@ -263,14 +231,18 @@ mod tests {
     fn errors_name_the_invalid_setting() {
         let broken = |change: fn(&mut ConnectionSettings)| {
             let mut settings = ConnectionSettings::new("redis://127.0.0.1");
+            settings.name_style = SettingNameStyle::ConfigKeys;
             change(&mut settings);
             settings.resolve().unwrap_err().to_string()
         };
         for url in ["", "localhost", "http://localhost", "redis://", "redis://host:notaport", "redis://h/x"] {
             let error = ConnectionSettings::new(url).resolve().unwrap_err();
-            assert!(matches!(error, SettingsError::Url(_)), "{url}: {error}");
+            assert!(
+                matches!(error, SettingsError::Invalid { problem: InvalidValue::Url(_), .. }),
+                "{url}: {error}"
+            );
         }
-        for (change, key) in [
+        for (mut settings, key) in [
             (ConnectionSettings { urls: vec![], ..ConnectionSettings::new("") }, "redis.urls"),
             (
                 ConnectionSettings {
@@ -310,7 +282,8 @@ mod tests {
                 "redis.tls.ca-file: /nowhere",
             ),
         ] {
-            let error = change.resolve().unwrap_err().to_string();
+            settings.name_style = SettingNameStyle::ConfigKeys;
+            let error = settings.resolve().unwrap_err().to_string();
             assert!(error.contains(key), "{key}: {error}");
         }
         assert!(broken(|settings| settings.database = Some(-1)).contains("redis.database"));

@@ -1,32 +1,36 @@
-//! TLS to Redis (protocol 12, `redis.tls`).
+//! TLS configuration and handshake errors.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, io};
 
-use ::redis::RedisError;
-use rustls_pki_types::pem::PemObject;
+use redis::RedisError;
+use rustls_pki_types::pem::{self, PemObject};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::{ClientConfig, Error, RootCertStore};
+use tokio_rustls::rustls::client::WantsClientCert;
+use tokio_rustls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore};
 
-use super::dial::Endpoint;
-use super::settings::SettingsError;
-use crate::error::RedisClientError;
+use crate::address::Address;
+use crate::error::{
+    Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNameStyle, SettingsError,
+    TlsError,
+};
 
-/// How servers are known, and what we show them. All files are PEM.
+const CHECK_CLIENT_CERTIFICATE: Hint = Hint::Check(&[Setting::CertificateFile, Setting::KeyFile]);
+
+/// TLS settings. All files are in PEM format.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsSettings {
-    /// Certificates of the authorities that are trusted. Without it: those of the operating system.
+    /// Trusted CA certificates. Defaults to those of the operating system.
     pub ca_file: Option<PathBuf>,
-    /// Our own certificate with its chain, for servers that ask for one (`tls-auth-clients`).
+    /// The client certificate chain, for servers with `tls-auth-clients`.
     pub certificate_file: Option<PathBuf>,
-    /// The key of that certificate.
+    /// The private key of the client certificate.
     pub key_file: Option<PathBuf>,
-    /// The name that servers' certificates must have. Without it: the host each is reached under.
+    /// The name to verify in server certificates. Defaults to each server's host.
     pub server_name: Option<String>,
 }
 
@@ -35,6 +39,7 @@ pub struct TlsSettings {
 pub struct Tls {
     connector: TlsConnector,
     server_name: Option<ServerName<'static>>,
+    name_style: SettingNameStyle,
 }
 
 impl fmt::Debug for Tls {
@@ -44,204 +49,175 @@ impl fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the files.
-    pub fn new(settings: &TlsSettings) -> Result<Self, SettingsError> {
-        let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| SettingsError::Tls("redis.tls", error.to_string()))?
-            .with_root_certificates(roots(settings.ca_file.as_deref())?);
+    /// Loads the configured files.
+    pub(crate) fn new(settings: &TlsSettings, name_style: SettingNameStyle) -> Result<Self, SettingsError> {
+        let invalid = |setting, problem| SettingsError::Invalid { setting, problem, name_style };
+        let requires = |setting, required| SettingsError::Requires { setting, required, name_style };
+        let trust = settings.ca_file.as_deref().map_or(Trust::System, Trust::File);
+        let builder = config_builder(trust).map_err(|error| invalid(Setting::CaFile, error.into()))?;
         let config = match (&settings.certificate_file, &settings.key_file) {
             (None, None) => builder.with_no_client_auth(),
-            (Some(certificate), Some(key)) => {
-                let chain = certificates("redis.tls.certificate-file", certificate)?;
-                let key = PrivateKeyDer::from_pem_file(key).map_err(|error| {
-                    SettingsError::Tls("redis.tls.key-file", format!("{}: {error}", key.display()))
-                })?;
+            (Some(chain_file), Some(key_file)) => {
+                let invalid_chain = |error: TlsError| invalid(Setting::CertificateFile, error.into());
+                let chain = load_certificates(chain_file).map_err(invalid_chain)?;
+                let key = PrivateKeyDer::from_pem_file(key_file)
+                    .map_err(|error| invalid(Setting::KeyFile, pem_error(key_file, error).into()))?;
                 builder
                     .with_client_auth_cert(chain, key)
-                    .map_err(|error| SettingsError::Tls("redis.tls.certificate-file", error.to_string()))?
+                    .map_err(|error| invalid_chain(certificate_error(chain_file, error)))?
             }
-            (Some(_), None) => {
-                return Err(SettingsError::Tls(
-                    "redis.tls.certificate-file",
-                    "needs redis.tls.key-file".into(),
-                ));
-            }
-            (None, Some(_)) => {
-                return Err(SettingsError::Tls(
-                    "redis.tls.key-file",
-                    "needs redis.tls.certificate-file".into(),
-                ));
-            }
+            (Some(_), None) => return Err(requires(Setting::CertificateFile, Setting::KeyFile)),
+            (None, Some(_)) => return Err(requires(Setting::KeyFile, Setting::CertificateFile)),
         };
-        let server_name =
-            settings.server_name.clone().map(ServerName::try_from).transpose().map_err(|_| {
-                SettingsError::Tls("redis.tls.server-name", "is neither a host name nor an IP address".into())
-            })?;
-        Ok(Tls { connector: TlsConnector::from(Arc::new(config)), server_name })
+        let server_name = settings.server_name.clone().map(ServerName::try_from).transpose();
+        let server_name = server_name.map_err(|_| invalid(Setting::ServerName, InvalidValue::ServerName))?;
+        Ok(Tls { connector: TlsConnector::from(Arc::new(config)), server_name, name_style })
     }
 
-    /// Shakes hands over `socket`. A certificate that is not accepted, on either side, is a fault of the
-    /// configuration; what else goes wrong may pass.
-    pub async fn wrap(
+    /// Performs the handshake.
+    pub(crate) async fn wrap(
         &self,
-        host: &str,
+        address: &Address,
         socket: TcpStream,
-        endpoint: &Endpoint,
     ) -> Result<TlsStream<TcpStream>, RedisClientError> {
         let name = match &self.server_name {
             Some(name) => name.clone(),
-            None => ServerName::try_from(host.to_owned()).map_err(|_| {
-                RedisClientError::Misconfigured(format!(
-                    "TLS to {endpoint}: {host:?} is no name that a certificate can have"
-                ))
-            })?,
+            None => ServerName::try_from(address.host.clone())
+                .map_err(|_| ErrorDetail::at(address, Cause::InvalidServerName).misconfigured())?,
         };
-        self.connector.connect(name, socket).await.map_err(|error| failed(&error, endpoint))
+        self.connector
+            .connect(name, socket)
+            .await
+            .map_err(|error| handshake_error(error, address, self.name_style))
+    }
+
+    /// Detects an alert after the handshake, which is how TLS 1.3 rejects a client certificate.
+    pub(crate) fn late_alert(
+        &self,
+        error: &RedisError,
+        server: impl fmt::Display,
+    ) -> Option<RedisClientError> {
+        // redis-rs keeps only the text of the rustls error.
+        let text = error.to_string();
+        let (_, alert) = text.split_once("received fatal alert: ")?;
+        let alert = alert.chars().take_while(char::is_ascii_alphanumeric).collect();
+        let detail = ErrorDetail::at(server, Cause::TlsAlert(alert));
+        Some(detail.hint(CHECK_CLIENT_CERTIFICATE, self.name_style).misconfigured())
     }
 }
 
-/// Whose certificates are trusted.
+/// Classifies TLS protocol errors as permanent and I/O errors as transient.
+fn handshake_error(error: io::Error, address: &Address, style: SettingNameStyle) -> RedisClientError {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let error = Arc::new(error);
+    let detail = ErrorDetail::at(address, Cause::TlsHandshake(Arc::clone(&error)));
+    let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+        let closed = matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe);
+        return detail.hint(closed.then_some(Hint::PORT_MAY_LACK_TLS), style).unavailable();
+    };
+    let detail = match tls_error {
+        rustls::Error::AlertReceived(_) => detail.hint(CHECK_CLIENT_CERTIFICATE, style),
+        // rustls has no variant for this webpki error.
+        rustls::Error::InvalidCertificate(reason) if format!("{reason:?}").contains("CaUsedAsEndEntity") => {
+            ErrorDetail::at(address, Cause::CaAsServerCertificate)
+                .hint(Hint::Text("give the server a certificate signed by that CA"), style)
+                .hint(Hint::Check(&[Setting::CaFile]), style)
+        }
+        rustls::Error::InvalidCertificate(_) => {
+            detail.hint(Hint::Check(&[Setting::CaFile, Setting::ServerName]), style)
+        }
+        _ => detail.hint(Hint::PORT_MAY_LACK_TLS, style),
+    };
+    detail.misconfigured()
+}
+
+/// The source of trusted CA certificates.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
-    /// Nobody's: no connection over TLS is meant to come about.
+    /// Trust nothing, for clients that never use TLS.
     None,
-    /// What the authorities of the operating system have signed.
+    /// The operating system's trust store.
     System,
-    /// What the authorities of this PEM file have signed.
+    /// A PEM file.
     File(&'a Path),
 }
 
-/// How other servers than Redis are spoken to over TLS.
+/// Builds a rustls configuration without a client certificate, for HTTP clients.
 ///
 /// # Errors
-/// What is wrong with the certificates.
-pub fn client_config(trust: Trust<'_>) -> Result<ClientConfig, String> {
-    let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
-    let roots = match trust {
-        Trust::None => Ok(RootCertStore::empty()),
-        Trust::System => roots(None),
-        Trust::File(path) => roots(Some(path)),
-    };
-    let roots = roots.map_err(|error| match error {
-        SettingsError::Tls(_, reason) => reason,
-        other => other.to_string(),
-    })?;
-    let builder = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
-    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+/// Fails if the trusted certificates cannot be loaded.
+pub fn client_config(trust: Trust<'_>) -> Result<ClientConfig, TlsError> {
+    Ok(config_builder(trust)?.with_no_client_auth())
 }
 
-/// What is said of a server that does not go along with a handshake.
-const NO_TLS: &str = "does it speak TLS on this port? Without TLS the URL begins with redis://";
-
-/// What rustls calls the certificate of an authority that a server shows as its own.
-const NO_SERVERS: &str = "CaUsedAsEndEntity";
-
-/// What a failed handshake means.
-fn failed(error: &io::Error, endpoint: &Endpoint) -> RedisClientError {
-    match cause(error) {
-        Some(cause) => refused(cause, endpoint),
-        None => {
-            let hung_up = matches!(
-                error.kind(),
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe
-            );
-            let hint = if hung_up { format!(": {NO_TLS}") } else { String::new() };
-            RedisClientError::Unavailable(format!("cannot connect: TLS: {error} ({endpoint}){hint}"))
-        }
-    }
-}
-
-/// What TLS has to do with an error on a connection that was made: a server of TLS 1.3 refuses our certificate only when it
-/// is first read from. `None`: nothing.
-pub(crate) fn behind(error: &RedisError, endpoint: &Endpoint) -> Option<RedisClientError> {
-    // redis-rs passes the driver's error on as a copy of its text, which is rustls' own.
-    let text = error.to_string();
-    let (_, alert) = text.split_once("received fatal alert: ")?;
-    let alert = alert.split(|character: char| !character.is_alphanumeric()).next().unwrap_or_default();
-    Some(alerted(alert, endpoint))
-}
-
-fn alerted(alert: &str, endpoint: &Endpoint) -> RedisClientError {
-    RedisClientError::Misconfigured(format!(
-        "TLS to {endpoint}: the server refuses ({alert}): see redis.tls.certificate-file and redis.tls.key-file"
-    ))
-}
-
-fn cause(error: &io::Error) -> Option<&Error> {
-    error.get_ref().and_then(|cause| cause.downcast_ref::<Error>())
-}
-
-fn refused(cause: &Error, endpoint: &Endpoint) -> RedisClientError {
-    RedisClientError::Misconfigured(match cause {
-        Error::AlertReceived(alert) => return alerted(&format!("{alert:?}"), endpoint),
-        Error::InvalidCertificate(reason) if format!("{reason:?}").contains(NO_SERVERS) => format!(
-            "TLS to {endpoint}: its certificate is that of an authority (CA:TRUE) and no server's: give the server one that the authority \
-             has signed, and name the authority in redis.tls.ca-file"
-        ),
-        Error::InvalidCertificate(reason) => format!(
-            "TLS to {endpoint}: its certificate is not accepted ({reason}): see redis.tls.ca-file and redis.tls.server-name"
-        ),
-        reason => format!("TLS to {endpoint}: {reason}: {NO_TLS}"),
-    })
-}
-
-fn roots(ca_file: Option<&Path>) -> Result<RootCertStore, SettingsError> {
+fn config_builder(trust: Trust<'_>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
     let mut roots = RootCertStore::empty();
-    match ca_file {
-        Some(path) => {
-            for certificate in certificates("redis.tls.ca-file", path)? {
-                roots.add(certificate).map_err(|error| {
-                    SettingsError::Tls("redis.tls.ca-file", format!("{}: {error}", path.display()))
-                })?;
+    match trust {
+        Trust::None => {}
+        Trust::System => {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            if roots.is_empty() {
+                return Err(TlsError::NoSystemRoots);
             }
         }
-        None => {
-            let found = rustls_native_certs::load_native_certs();
-            let (added, _) = roots.add_parsable_certificates(found.certs);
-            if added == 0 {
-                return Err(SettingsError::Tls(
-                    "redis.tls.ca-file",
-                    "is not set, and the operating system has no trusted certificates".into(),
-                ));
+        Trust::File(path) => {
+            for certificate in load_certificates(path)? {
+                roots.add(certificate).map_err(|error| certificate_error(path, error))?;
             }
         }
     }
-    Ok(roots)
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| TlsError::Provider(Arc::new(error)))?;
+    Ok(builder.with_root_certificates(roots))
 }
 
-fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer<'static>>, SettingsError> {
-    let problem = |error: String| SettingsError::Tls(key, format!("{}: {error}", path.display()));
-    let certificates = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-        .map_err(|error| problem(error.to_string()))?;
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let certificates: Vec<_> = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| pem_error(path, error))?;
     if certificates.is_empty() {
-        return Err(problem("holds no certificate".to_owned()));
+        return Err(TlsError::NoCertificate { path: path.to_owned() });
     }
     Ok(certificates)
 }
 
+fn pem_error(path: &Path, error: pem::Error) -> TlsError {
+    TlsError::Pem { path: path.to_owned(), error: Arc::new(error) }
+}
+
+fn certificate_error(path: &Path, error: rustls::Error) -> TlsError {
+    TlsError::Certificate { path: path.to_owned(), error: Arc::new(error) }
+}
+
 #[cfg(test)]
 mod tests {
-    use tokio_rustls::rustls::{CertificateError, OtherError};
+    use rustls::{CertificateError, OtherError};
 
     use super::*;
 
-    /// As rustls wraps what its verifier finds.
+    /// Stands in for the webpki error of the same name.
     #[derive(Debug, thiserror::Error)]
     #[error("unspecified")]
     struct CaUsedAsEndEntity;
 
     #[test]
-    fn an_authoritys_certificate_is_told_as_that() {
-        let endpoint = Endpoint::Unix("/run/redis".into());
-        let reason = CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity)));
-        let message = refused(&Error::InvalidCertificate(reason), &endpoint).to_string();
+    fn explains_ca_certificate_used_by_server() {
+        let describe = |reason| {
+            let error = io::Error::other(rustls::Error::InvalidCertificate(reason));
+            handshake_error(error, &Address::new("a", 1), SettingNameStyle::ConfigKeys).to_string()
+        };
+        let message = describe(CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity))));
         assert!(message.contains("CA:TRUE") && !message.contains("CaUsedAsEndEntity"), "{message}");
-        let message = refused(&Error::InvalidCertificate(CertificateError::Expired), &endpoint).to_string();
-        assert!(message.contains("is not accepted"), "{message}");
+        let message = describe(CertificateError::Expired);
+        assert!(message.contains("invalid peer certificate"), "{message}");
+    }
+
+    #[test]
+    fn reports_path_that_resembles_a_setting_name_unchanged() {
+        let settings =
+            TlsSettings { ca_file: Some("/etc/redis.tls/ca.pem".into()), ..TlsSettings::default() };
+        let message = Tls::new(&settings, SettingNameStyle::CliFlags).unwrap_err().to_string();
+        assert!(message.starts_with("--redis-ca-file: /etc/redis.tls/ca.pem: "), "{message}");
     }
 }

@@ -75,8 +75,8 @@ async fn reports_banner_of_other_service() {
     ] {
         let error = connect_error("redis", address).await;
         let RedisClientError::Misconfigured(reason) = &error else { panic!("{banner}: {error:?}") };
-        for part in [&address.to_string(), banner, "not in the language of Redis", "redis.urls"] {
-            assert!(reason.contains(part), "{part}: {reason}");
+        for part in [&address.to_string(), banner, "does not speak the Redis protocol", "redis.urls"] {
+            assert!(reason.to_string().contains(part), "{part}: {reason}");
         }
     }
     // An echo server and a POP3 server both send valid RESP.
@@ -96,20 +96,21 @@ async fn reports_banner_of_other_service() {
         let error = connect_error("redis", address).await;
         let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
         assert!(
-            reason.contains("not in the language of Redis") && reason.contains(&address.to_string()),
+            reason.to_string().contains("does not speak the Redis protocol")
+                && reason.to_string().contains(&address.to_string()),
             "{reason}"
         );
     }
     // Unprintable bytes are not included in the message.
     let error = connect_error("redis", service(b"\x01\x02\x1b", b"")).await;
-    assert!(error.to_string().contains("bytes that are no text"), "{error}");
+    assert!(error.to_string().contains("binary data"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_or_silent_server_is_not_reported_as_other_service() {
     let full = service(b"-ERR max number of clients reached\r\n", b"");
     let error = connect_error("redis", full).await.to_string();
-    assert!(error.contains("max number of clients") && !error.contains("language"), "{error}");
+    assert!(error.contains("max number of clients") && !error.contains("Redis protocol"), "{error}");
     let silent = listen(drop);
     let error = connect_error("redis", silent).await;
     assert!(matches!(error, RedisClientError::Unavailable(_)), "{error:?}");
@@ -121,7 +122,10 @@ async fn reports_tls_mismatch() {
     // A TLS server replies to plaintext with an alert.
     let error = connect_error("redis", service(b"", b"\x15\x03\x01\x00\x02\x02\x46")).await;
     let RedisClientError::Misconfigured(reason) = &error else { panic!("{error:?}") };
-    assert!(reason.contains("wants TLS") && reason.contains("rediss://"), "{reason}");
+    assert!(
+        reason.to_string().contains("requires TLS") && reason.to_string().contains("rediss://"),
+        "{reason}"
+    );
 
     // Over TLS, the hint must question the port instead of suggesting TLS.
     let plain = service(b"-ERR unknown command\r\n", b"");
@@ -134,13 +138,13 @@ async fn reports_tls_mismatch() {
     let deployment = Deployment::new(&settings).unwrap();
     let soon = Instant::now() + Duration::from_millis(300);
     let error = deployment.client.connect(soon).await.unwrap_err().to_string();
-    assert!(error.contains("does it speak TLS"), "{error}");
+    assert!(error.contains("accepts TLS on this port"), "{error}");
     let hangs_up = listen(|mut client| {
         let _ = client.read(&mut [0; 1]);
     });
     for address in [plain, hangs_up] {
         let error = connect_error("rediss", address).await.to_string();
-        assert!(error.contains("does it speak TLS"), "{error}");
+        assert!(error.contains("accepts TLS on this port"), "{error}");
         assert!(!error.contains("rediss://"), "{error}");
     }
 }

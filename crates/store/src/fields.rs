@@ -3,6 +3,7 @@
 use rsc_core::write::Field;
 use rsc_core::{RawFields, StoreVersion, Tombstone, Write};
 use rsc_protocol::Timestamp;
+use rsc_redis::{KeyHint, WrongTypeError};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error as ValueError;
@@ -112,13 +113,26 @@ fn parse_timestamp(text: &str) -> Option<Timestamp> {
     Timestamp::deserialize(IntoDeserializer::<ValueError>::into_deserializer(text)).ok()
 }
 
-/// A key that a deletion would remove holds something of somebody else's.
-pub(crate) fn foreign_value(key: &str, found: &str, is_for: &str) -> StoreError {
-    let quoted = rsc_protocol::shell_quote(key);
-    StoreError::WrongType(format!(
-        "key {key} holds a {found}, not a {is_for}, and would go with the group: nothing was deleted; find out who put it there, \
-         then move it away (RENAME {quoted} …) or DEL {quoted}"
-    ))
+/// The error for a deletion that found another type of value in the history or tombstone key.
+pub(crate) fn blocked_deletion(key: &str, found: &str, purpose: &str) -> StoreError {
+    let expected = if purpose == "history" { "a history" } else { "a tombstone" };
+    let hint = KeyHint::RenameThen("retry; nothing was deleted");
+    WrongTypeError { key: key.to_owned(), found: Some(found.to_owned()), expected, hint }.into()
+}
+
+pub(crate) fn wrong_mutex_type(key: &str, found: &str) -> StoreError {
+    WrongTypeError {
+        key: key.to_owned(),
+        found: Some(found.to_owned()),
+        expected: "a mutex",
+        hint: KeyHint::Delete,
+    }
+    .into()
+}
+
+pub(crate) fn wrong_index_type(key: &str) -> StoreError {
+    let hint = KeyHint::RenameThen("run rsc repair index");
+    WrongTypeError { key: key.to_owned(), found: None, expected: "a set", hint }.into()
 }
 
 #[cfg(test)]

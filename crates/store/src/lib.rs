@@ -33,9 +33,10 @@ pub use audit::AuditTrail;
 pub use drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use group_store::GroupStore;
 pub use memory::MemoryStore;
-pub use redis::{NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};
+pub use redis::{AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};
 pub use rsc_redis::{
-    ConnectionSettings, RedisMode, SettingsError, TlsSettings, use_thread_local_connections,
+    ConnectionSettings, ErrorDetail, RedisMode, ServerError, SettingsError, TlsSettings,
+    use_thread_local_connections,
 };
 pub use stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,

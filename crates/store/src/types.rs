@@ -206,18 +206,18 @@ pub struct ReplicaShortfall {
 }
 
 /// Problems that make a reachable store unusable.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct AccessCheck {
     /// ACL permissions that the user needs but lacks.
     pub missing_permissions: Vec<MissingPermissions>,
     /// The reason why a master rejects all writes.
-    pub write_error: Option<String>,
+    pub write_error: Option<StoreError>,
     /// Whether every master rejects writes. Otherwise groups on the other masters still work.
     pub all_masters_affected: bool,
 }
 
 /// Required commands that the Redis user may not run. The message includes the ACL rules to add.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub struct MissingPermissions {
     /// The key or key pattern that was checked.
     pub key: String,
@@ -254,7 +254,7 @@ impl fmt::Display for MissingPermissions {
 }
 
 /// A failure to provision shards.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, Error)]
 pub enum ProvisionError {
     /// A shard key is not a stream.
     #[error("key {key} holds a {found}, not a stream: rename or remove it, or choose another stream prefix")]

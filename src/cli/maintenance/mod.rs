@@ -16,7 +16,7 @@ use clap::{Args, ValueEnum};
 use rsc_core::Settings;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
-use rsc_store::{RedisAdmin, RedisStore, StoreError};
+use rsc_store::{RedisAdmin, RedisStore};
 use thiserror::Error;
 
 use crate::config::{Config, LoadedConfig, StoreType};
@@ -99,10 +99,7 @@ fn run(
 ) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let redis = RedisContext::new(loaded.config)?;
-    runtime.block_on(tool(&redis)).map_err(|error| match error.downcast_ref::<StoreError>() {
-        None | Some(StoreError::Misconfigured(_)) => error,
-        Some(failure) => anyhow::anyhow!("{failure}"),
-    })
+    runtime.block_on(tool(&redis))
 }
 
 /// Escapes control characters, so that key names and server messages cannot break the output.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use redis::Value;
-use rsc_store::{NodeRole, RedisNode, StoreError};
+use rsc_store::{ErrorDetail, NodeRole, RedisNode, StoreError};
 
 use super::RedisContext;
 
@@ -23,6 +23,13 @@ impl ScanOptions {
         ScanOptions { count: 1_000, pause: Duration::from_millis(10), time_limit: Duration::from_secs(600) };
     pub(super) const INTERACTIVE: ScanOptions =
         ScanOptions { time_limit: Duration::from_secs(60), ..ScanOptions::DEFAULT };
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the scan of {address} did not end within {limit}; raise the time limit or the scan count")]
+struct ScanTimeout {
+    address: String,
+    limit: humantime::Duration,
 }
 
 /// Finds the `<prefix>:{...}:*` keys on all masters, skipping names that are not UTF-8.
@@ -82,11 +89,8 @@ async fn scan(
         }
         cursor = next;
         if Instant::now() >= end {
-            return Err(StoreError::Unavailable(format!(
-                "the scan of {} did not end within {}: give it more time or a larger count",
-                node.address,
-                humantime::format_duration(options.time_limit)
-            )));
+            let timeout = ScanTimeout { address: node.address.clone(), limit: options.time_limit.into() };
+            return Err(ErrorDetail::other(timeout).unavailable());
         }
         tokio::time::sleep(options.pause).await;
     }

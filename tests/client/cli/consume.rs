@@ -231,9 +231,9 @@ async fn exits_2_on_invalid_arguments() {
         (&["--ack-mode", "xackdel"][..], "XACKDEL was asked for, and the server has no such command"),
         (&["--concurrency", "0"], "error: --concurrency: must be between 1 and 1000"),
         (&["--redis-mode", "cluster"], "--redis-mode is cluster, but"),
-        (&["--redis-mode", "cluster"], "use --redis-mode standalone"),
-        (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
-        (&["--redis-username", "u"], "--redis-username: a user name needs --redis-password"),
+        (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
+        (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),
+        (&["--redis-username", "u"], "--redis-username: requires --redis-password"),
         (&["--redis-mode", "sentinel"], "--sentinel-master"),
         (&["--block", "soon"], "--block"),
         (&["--log-filter", "=="], "--log-filter"),
@@ -395,9 +395,9 @@ async fn dead_letter_error_names_key() {
     command.stdout(Stdio::null()).stderr(std::fs::File::create(&stderr).unwrap());
     let _running = ChildGuard::new(command.spawn().unwrap());
     wait_until("the error is logged", async || {
-        std::fs::read_to_string(&stderr).unwrap_or_default().contains(
-            "the key orders-dead is for dead letters and holds something else than a stream: move that away",
-        )
+        std::fs::read_to_string(&stderr)
+            .unwrap_or_default()
+            .contains("key orders-dead is not a stream for dead letters (WRONGTYPE); move it")
     })
     .await;
 }

@@ -279,7 +279,7 @@ async fn exits_2_on_invalid_arguments() {
         (&["--max-len", "0"][..], "must be at least 1"),
         (&["--max-len", "9223372036854775808"], "must be at most 9223372036854775807"),
         (&["--redis-url", "http://x"], "--redis-url: not a redis URL"),
-        (&["--redis-mode", "cluster"], "use --redis-mode standalone"),
+        (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
     ] {
         let (code, stderr) = fixture.run(&[wrong, &["--count", "1"]].concat(), b"");

@@ -324,7 +324,7 @@ async fn rejects_invalid_settings() {
                 mode: RedisMode::Cluster,
                 ..ConnectionSettings::new(redis.url())
             }),
-            "LinkSettings::mode is cluster, but",
+            "ConnectionSettings::mode is cluster, but",
         ),
     ] {
         let error = start_error(builder).await;
@@ -333,7 +333,7 @@ async fn rejects_invalid_settings() {
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-command"]).await;
     let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());
     let error = start_error(builder().redis(url("wrong"))).await;
-    assert!(error.contains("refuses the login") && !error.contains("wrong-"), "{error}");
+    assert!(error.contains("login failed") && !error.contains("wrong-"), "{error}");
     let error = start_error(builder().redis(url("pw")).ack_mode(AckMode::XackDel)).await;
     assert!(
         error.starts_with("XACKDEL was asked for, and whether the server has it is not known: "),

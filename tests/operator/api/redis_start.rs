@@ -64,10 +64,7 @@ async fn misconfiguration_fails_startup() {
     }
     let tls = url.replace("redis://", "rediss://");
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
-    assert!(
-        output.contains("without TLS") && output.contains("redis.urls has to begin with redis://"),
-        "{output}"
-    );
+    assert!(output.contains("without TLS") && output.contains("use redis:// in redis.urls"), "{output}");
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__TLS__CA_FILE", "/nowhere/ca.pem")]);
     assert!(output.contains("redis.tls.ca-file") && output.contains("/nowhere/ca.pem"), "{output}");
 
@@ -117,7 +114,7 @@ async fn reports_missing_redis_commands() {
         let redis = RedisServer::start_with(&["--rename-command", name, ""]);
         let output = startup_error(&["--redis-url", &redis.url()], &[]);
         assert!(
-            output.contains(&format!("has no command {name}:")) && output.contains("rename-command"),
+            output.contains(&format!("has no command {name};")) && output.contains("rename-command"),
             "{output}"
         );
     }
@@ -126,7 +123,7 @@ async fn reports_missing_redis_commands() {
     command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-command"]).await;
     let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
     let output = startup_error(&["--redis-url", &redis.url()], &variables);
-    assert!(output.contains("has no command EVALSHA:"), "{output}");
+    assert!(output.contains("has no command EVALSHA;"), "{output}");
     // At runtime, after Redis restarts without the command.
     let mut redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
@@ -136,7 +133,7 @@ async fn reports_missing_redis_commands() {
     redis.start_again_with(&["--rename-command", "XACK", ""]);
     wait_until("health reports the command", async || {
         let health = api.get("/coord/v1/monitoring/health").await.json();
-        health["reason"].as_str().is_some_and(|reason| reason.contains("has no command XACK:"))
+        health["reason"].as_str().is_some_and(|reason| reason.contains("has no command XACK;"))
     })
     .await;
     wait_until("the metric reports degraded health", async || api.metric("rsc_degraded").await == 1.0).await;
@@ -217,9 +214,7 @@ async fn degrades_and_recovers_from_runtime_errors() {
     command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
     wait_until("health reports OOM", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
-        health["reason"]
-            .as_str()
-            .is_some_and(|reason| reason.contains("OOM") && reason.contains("give it more"))
+        health["reason"].as_str().is_some_and(|reason| reason.contains("OOM") && reason.contains("raise it"))
     })
     .await;
     command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
@@ -389,7 +384,7 @@ async fn health_reports_wrong_server_on_redis_port() {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"]
             .as_str()
-            .is_some_and(|reason| reason.contains("is a node of a Redis Cluster: set redis.mode"))
+            .is_some_and(|reason| reason.contains("a cluster server") && reason.contains("set redis.mode"))
     })
     .await;
     api.get("/livez").await.success();
@@ -410,7 +405,7 @@ async fn non_redis_server_fails_startup() {
         }
     });
     let output = startup_error(&["--redis-url", &format!("redis://{address}")], &[]);
-    for part in [&address.to_string(), "not in the language of Redis", "redis.urls"] {
+    for part in [&address.to_string(), "does not speak the Redis protocol", "redis.urls"] {
         assert!(output.contains(part), "{output}");
     }
     assert!(!output.contains("parse") && !output.contains("Parse"), "{output}");
@@ -427,7 +422,7 @@ async fn warns_about_writable_replica() {
     .await;
     for (redis, is_replica) in [(&replica, true), (&master, false)] {
         let daemon = Daemon::redis(redis).fast().start();
-        assert_eq!(daemon.log().contains("a replica that takes writes"), is_replica, "{}", daemon.log());
+        assert_eq!(daemon.log().contains("a writable replica"), is_replica, "{}", daemon.log());
     }
     let report = crate::support::Tool::on(&replica).doctor().await;
     report.expect("role", "error", "replica-read-only no");

@@ -93,7 +93,7 @@ async fn reports_redis_out_of_memory() {
     fail_heartbeats_for_one_lease(&api, &group).await;
     let health = api.get(HEALTH).await.success();
     let reason = health["reason"].as_str().unwrap();
-    assert!(reason.contains("maxmemory") && reason.contains("give it more"), "{health}");
+    assert!(reason.contains("maxmemory") && reason.contains("raise it"), "{health}");
     assert_eq!(health["store"]["noWrites"], reason, "{health}");
     expect_cause_reported(&cli, reason).await;
     let changes: [&[&str]; 6] = [

@@ -73,7 +73,7 @@ async fn connection_failure_is_the_only_finding() {
     redis.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]).await;
     assert!(only(&redis.url(), "NOAUTH").await.message.contains("redis.password"));
     redis.pause();
-    only(&redis.url(), "did not answer").await;
+    only(&redis.url(), "is unavailable").await;
     redis.resume();
     redis.kill();
     only(&redis.url(), "Connection refused").await;
@@ -129,7 +129,7 @@ async fn reports_replication_problems() {
     let report = default_tool(&replica).doctor().await;
     report.expect("role", "error", "is a replica");
     report.expect("writes", "error", "READONLY");
-    report.expect("acl", "unknown", "writes are refused");
+    report.expect("acl", "unknown", "writes are rejected");
 
     let report = default_tool(&master).doctor().await;
     assert_eq!(report.problems(), [""; 0], "{report:#?}");
@@ -319,8 +319,8 @@ async fn reports_missing_permissions() {
     for (keys, revoked, named) in [
         (all, "+hset +xadd +xinfo|stream", ": HSET, XADD"),
         (all, "+evalsha +script|load", ": EVALSHA, SCRIPT|LOAD"),
-        (all, "+set", ": SET; what else is missing can be tried only"),
-        (all, "+eval", ": EVAL; what else is missing can be tried only"),
+        (all, "+set", ": SET; grant these to check the remaining"),
+        (all, "+eval", ": EVAL; grant these to check the remaining"),
         (all, "+del +pexpire", ": PEXPIRE, DEL"),
         ("~orders:*", "", ": EVALSHA, EVAL"),
     ] {

@@ -48,7 +48,7 @@ async fn reports_index_of_wrong_type() {
     for (command, code) in [(&["repair", "index"][..], 1), (&["backup", "-"], 0)] {
         let run = Tool::on(&redis).run(command).await;
         assert_eq!(run.code, code, "{run:?}");
-        for part in ["WRONGTYPE", &index, "something else than a set", "move it away", "rsc repair index"] {
+        for part in ["WRONGTYPE", &index, "is not a set", "RENAME", "rsc repair index"] {
             assert!(run.stderr.contains(part), "{part}: {run:?}");
         }
     }

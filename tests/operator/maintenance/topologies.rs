@@ -174,7 +174,7 @@ async fn distinguishes_unassigned_slots_from_unreachable_node() {
     let finding = report.expect("connection", "error", "no node that serves slots");
     let hint = finding.hint.as_ref().unwrap();
     assert!(hint.contains("--cluster create") && !hint.contains("start the server"), "{finding:?}");
-    assert!(!finding.message.contains("did not answer"), "{finding:?}");
+    assert!(!finding.message.contains("is unavailable"), "{finding:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

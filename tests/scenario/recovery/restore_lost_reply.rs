@@ -94,7 +94,7 @@ async fn recognizes_applied_restore_after_later_commits() {
     let (run, correction_start) = tokio::join!(fixture.restore_through(&lost_reply), meanwhile);
     let (outcome, message) = outcome(&run);
     assert_eq!((run.code, outcome.as_str()), (0, "restored"), "{run:?}");
-    assert!(message.contains("its answer was lost"), "{run:?}");
+    assert!(message.contains("the reply was lost"), "{run:?}");
     assert_eq!(fixture.correction_start().await, correction_start, "no second correction starts");
     assert_eq!(fixture.restores().await, 1);
     assert!(fixture.redis.snapshot(&fixture.group).await.unwrap()["members"]["c"].is_object());

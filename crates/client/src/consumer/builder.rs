@@ -499,9 +499,13 @@ fn dead_letter_to_stream(key: String) -> Handler {
 fn dead_letter_error(failure: CommandError, key: &str) -> RedisClientError {
     match failure {
         CommandError::Rejected(server_error) if server_error.code == "WRONGTYPE" => {
-            RedisClientError::WrongType(format!(
-                "the key {key} is for dead letters and holds something else than a stream: move that away, or choose another key"
-            ))
+            rsc_redis::WrongTypeError {
+                key: key.to_owned(),
+                found: None,
+                expected: "a stream for dead letters",
+                hint: rsc_redis::KeyHint::Rename,
+            }
+            .into()
         }
         failure => failure.with_key(key).into_error(),
     }

@@ -143,8 +143,8 @@ async fn lag(session: &ShardSession) -> Result<Option<u64>, String> {
     let replies = replies.map_err(|failure| told(&failure))?;
     let mut replies = replies.into_iter();
     let (Some(groups), Some(last)) = (replies.next(), replies.next()) else { return Ok(None) };
-    let groups = groups.map_err(|server_error| server_error.told())?;
-    let last = last.map_err(|server_error| server_error.told())?;
+    let groups = groups.map_err(|server_error| server_error.to_string())?;
+    let last = last.map_err(|server_error| server_error.to_string())?;
     parse_lag(groups, last, core.group.consumer_group()).map_err(|error| error.to_string())
 }
 

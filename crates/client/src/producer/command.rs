@@ -159,5 +159,5 @@ pub(super) fn rejected(stream_key: &str, server_error: ServerError) -> PublishEr
     if server_error.code == "OOM" || server_error.message.contains("OOM command not allowed") {
         return PublishError::OutOfMemory { stream_key, message: server_error.message };
     }
-    PublishError::Rejected { stream_key, message: server_error.told(), code: server_error.code }
+    PublishError::Rejected { stream_key, message: server_error.to_string(), code: server_error.code }
 }

@@ -207,7 +207,8 @@ fn classify(shared: &Shared, shard: u32, stream_key: &str, reply: Result<Value, 
             let error = rejected(&stream_key, server_error);
             if transient { Attempt::Transient(error) } else { Attempt::Final(Err(error)) }
         }
-        Err(CommandError::NotSent(RedisClientError::Misconfigured(message))) => {
+        Err(CommandError::NotSent(RedisClientError::Misconfigured(detail))) => {
+            let message = detail.to_string();
             let code = "MISCONFIGURED".to_owned();
             Attempt::Final(Err(PublishError::Rejected { stream_key, code, message }))
         }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use ::redis::{Cmd, Value};
 
 use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot};
-use crate::link::{CommandError, Deadlines, ServerError};
+use crate::error::{CommandError, ServerError};
+use crate::link::Deadlines;
 use crate::servers::{ConnectionRole, pad_replies};
 
 impl Cluster {

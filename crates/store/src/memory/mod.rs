@@ -21,8 +21,8 @@ pub use self::clock::{Clock, ManualClock};
 pub use self::keyspace::{Content, Keyspace};
 use crate::drain::{DrainStatus, ShardDeletion};
 use crate::fields::{
-    HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, foreign_value, initial_version,
-    parse_tombstone, partial_create, tombstone_fields,
+    HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, blocked_deletion, initial_version,
+    parse_tombstone, partial_create, tombstone_fields, wrong_index_type, wrong_mutex_type,
 };
 use crate::group_store::GroupStore;
 use crate::meter::{self, Operation};
@@ -143,12 +143,12 @@ impl MemoryStore {
         if !self.holds(&keyspace, &mutex, token)? {
             return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
         }
-        for (key, kind, is_for) in [
+        for (key, kind, purpose) in [
             (self.keys.history(group), "stream", "history"),
             (self.keys.tombstone(group), "hash", "tombstone"),
         ] {
             if let Some(found) = keyspace.content(&key).map(Content::kind).filter(|found| *found != kind) {
-                return Err(foreign_value(&key, found, is_for));
+                return Err(blocked_deletion(&key, found, purpose));
             }
         }
         keyspace.remove(&mutex);
@@ -251,7 +251,7 @@ impl MemoryStore {
         let (mut keyspace, _) = self.locked();
         match keyspace.set_mut(&key) {
             Some(index) => Ok(work(index)),
-            None => Err(StoreError::WrongType(format!("WRONGTYPE the index holds another type (key {key})"))),
+            None => Err(wrong_index_type(&key)),
         }
     }
 
@@ -283,10 +283,7 @@ fn mutex_holder(keyspace: &Keyspace, mutex: &str) -> Result<Option<String>, Stor
     match keyspace.content(mutex) {
         None => Ok(None),
         Some(Content::Text(token)) => Ok(Some(String::from_utf8_lossy(token).into_owned())),
-        Some(other) => Err(StoreError::WrongType(format!(
-            "key {mutex} holds a {}, not a mutex: remove it",
-            other.kind()
-        ))),
+        Some(other) => Err(wrong_mutex_type(mutex, other.kind())),
     }
 }
 

@@ -1,16 +1,15 @@
-//! Commands that a server does not have: renamed, disabled, or not there yet. Unsupported commands are to fail fast (founding design), not at the
-//! first request that needs them.
+//! Detects required commands that are renamed, disabled or unsupported.
 
 use std::sync::atomic::Ordering;
 
 use ::redis::{Cmd, Value};
-use rsc_redis::{CommandError, ConnectionRole};
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail};
 use tokio::time::Instant;
 
 use super::RedisStore;
 use crate::types::StoreError;
 
-/// What the coordinator cannot work without (docs/operations.md), scripts' own calls among it.
+/// The commands that the coordinator requires, including those called from its scripts.
 pub const REQUIRED_COMMANDS: [&str; 27] = [
     "EVALSHA",
     "EVAL",
@@ -42,12 +41,10 @@ pub const REQUIRED_COMMANDS: [&str; 27] = [
 ];
 
 impl RedisStore {
-    /// Says which of [`NEEDED_COMMANDS`] the masters lack by these names, and what to do; `None`: none of them, or the user may not ask
-    /// (`COMMAND INFO` is no right that the coordinator needs).
+    /// Returns the error for a master that lacks any of [`REQUIRED_COMMANDS`].
     ///
-    /// # Errors
-    /// When a master does not answer.
-    pub(super) async fn missing_commands(&self) -> Result<Option<String>, StoreError> {
+    /// Finds nothing if `COMMAND INFO`, an optional permission, is denied.
+    pub(super) async fn missing_commands(&self) -> Result<Option<StoreError>, StoreError> {
         let command = command_info(&REQUIRED_COMMANDS);
         if self.command_info_denied.load(Ordering::Relaxed) {
             return Ok(None);
@@ -57,7 +54,7 @@ impl RedisStore {
             let reply = match self.client.command(ConnectionRole::Default, &key, &command, deadline).await {
                 Ok(reply) => reply,
                 Err(CommandError::Rejected(_)) => {
-                    // Not again with each look: servers keep a log of what they refuse.
+                    // Do not retry, because every denial is added to `ACL LOG`.
                     self.command_info_denied.store(true, Ordering::Relaxed);
                     return Ok(None);
                 }
@@ -65,21 +62,20 @@ impl RedisStore {
             };
             let Some(missing) = parse_missing(reply, &REQUIRED_COMMANDS) else { return Ok(None) };
             if !missing.is_empty() {
-                return Ok(Some(sentence(&missing.join(", "))));
+                return Ok(Some(MissingCommands(missing.into_iter().map(str::to_owned).collect()).into()));
             }
         }
         Ok(None)
     }
 }
 
-/// Asks a server about these commands.
 pub(super) fn command_info(commands: &[&str]) -> Cmd {
     let mut command = ::redis::cmd("COMMAND");
     command.arg("INFO").arg(commands);
     command
 }
 
-/// Which of them it does not have by these names; `None` where it does not answer for each.
+/// Returns the commands that a `COMMAND INFO` reply does not describe, or `None` if it is malformed.
 pub(super) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Vec<&'c str>> {
     let rows = reply.into_sequence().unwrap_or_default();
     if rows.len() != commands.len() {
@@ -89,23 +85,29 @@ pub(super) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Ve
     Some(commands.iter().zip(&rows).filter(|(_, row)| !has(row)).map(|(name, _)| *name).collect())
 }
 
-/// What is wrong where these commands are missing.
-fn sentence(commands: &str) -> String {
-    format!(
-        "the server has no command {commands}: it is renamed or disabled there (rename-command in redis.conf), or the server is older than \
-         6.2; the coordinator needs it under its own name"
-    )
+/// Required commands that a server does not support.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the server has no command {}; check rename-command in redis.conf, and use Redis 6.2 or newer",
+    .0.join(", ")
+)]
+pub(super) struct MissingCommands(Vec<String>);
+
+impl From<MissingCommands> for StoreError {
+    fn from(missing: MissingCommands) -> Self {
+        ErrorDetail::other(missing).misconfigured()
+    }
 }
 
-/// The same for a refusal of one that nobody could be asked about beforehand.
-pub(super) fn unknown_command(message: &str) -> Option<String> {
+/// Extracts the command name from Redis's `unknown command` reply.
+pub(super) fn unknown_command(message: &str) -> Option<MissingCommands> {
     let (_, rest) = message.split_once("unknown command")?;
     let name: String = rest
         .chars()
         .skip_while(|character| !character.is_alphanumeric())
         .take_while(|character| character.is_alphanumeric())
         .collect();
-    (!name.is_empty()).then(|| sentence(&name.to_uppercase()))
+    (!name.is_empty()).then(|| MissingCommands(vec![name.to_uppercase()]))
 }
 
 #[cfg(test)]
@@ -113,14 +115,13 @@ mod tests {
     use super::unknown_command;
 
     #[test]
-    fn a_command_that_is_unknown_is_named() {
+    fn extracts_name_of_unknown_command() {
         for message in [
             "ERR unknown command 'EVALSHA', with args beginning with: 'x'",
             "ERR unknown command `evalsha`, with args",
         ] {
-            let found = unknown_command(message).unwrap();
-            assert!(found.starts_with("the server has no command EVALSHA:"), "{found}");
+            assert_eq!(unknown_command(message).unwrap().0, ["EVALSHA"]);
         }
-        assert_eq!(unknown_command("ERR wrong number of arguments for 'get' command"), None);
+        assert!(unknown_command("ERR wrong number of arguments for 'get' command").is_none());
     }
 }

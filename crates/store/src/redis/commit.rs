@@ -11,7 +11,6 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::scripts::SCRIPTS;
-use super::start_check::is_about_rights;
 use super::{RedisStore, reply, script_call, version_args};
 use crate::fields::HashUpdate;
 use crate::meter::{self, Operation};
@@ -122,12 +121,7 @@ pub(super) async fn commit_replicated(
         .record(started.elapsed().as_secs_f64());
     let (reply, confirmed) = match reply {
         Ok((value, confirmed)) => (Ok(value), confirmed),
-        Err(CommandError::Rejected(server_error)) if is_about_rights(&server_error) => {
-            let keys: Vec<&str> = call.keys.iter().map(String::as_str).collect();
-            let named = store.name_missing_rights(server_error, &SCRIPTS.commit, &keys).await;
-            (Err(CommandError::Rejected(named.with_key(&call.keys[0]))), 0)
-        }
-        Err(failure) => (Err(failure.with_key(&call.keys[0])), 0),
+        Err(error) => (Err(store.diagnose(error, &call.keys()).await), 0),
     };
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);
     meter::record_write(Operation::of(&write.kind), &outcome);
@@ -155,12 +149,15 @@ async fn send_and_wait(
         store.client.pipeline(ConnectionRole::Durable, key, &[script, wait], deadline).await?.into_iter();
     let value = match replies.next() {
         Some(reply) => reply.map_err(CommandError::Rejected)?,
-        None => return Err(CommandError::Unknown(super::reply::unexpected("fewer answers than commands"))),
+        None => return Err(CommandError::missing_reply()),
     };
     let confirmed = match replies.next() {
         Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
         Some(Err(server_error)) => {
-            tracing::warn!(said = server_error.message, "WAIT was rejected; redis.wait-replicas requires it");
+            tracing::warn!(
+                error = server_error.message,
+                "WAIT was rejected; redis.wait-replicas requires it"
+            );
             0
         }
         _ => 0,

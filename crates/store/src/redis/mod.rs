@@ -38,11 +38,14 @@ use tracing::Instrument;
 
 pub use self::commands::REQUIRED_COMMANDS;
 use self::reply::{ScriptReply, WriteReply};
+pub use self::rights::AclProbe;
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
 pub use self::tools::{NodeRole, RedisAdmin, RedisNode};
 use crate::drain::{DrainStatus, ShardDeletion};
-use crate::fields::{HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields};
+use crate::fields::{
+    HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
+};
 use crate::group_store::GroupStore;
 use crate::meter::{self, Operation};
 use crate::types::{
@@ -74,7 +77,7 @@ impl RedisStore {
     /// # Errors
     /// Fails if the settings are invalid.
     pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
-        let Deployment { client, io_runtime: home, suppress_warnings, sentinels, .. } =
+        let Deployment { client, io_runtime, suppress_warnings, sentinels, .. } =
             Deployment::new(&settings.validated_connection()?)?;
         Ok(RedisStore {
             keys: settings.keys.clone(),
@@ -87,7 +90,7 @@ impl RedisStore {
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
-            _io_runtime: home,
+            _io_runtime: io_runtime,
         })
     }
 
@@ -101,7 +104,7 @@ impl RedisStore {
         self.run_on(ConnectionRole::Default, script, keys, arguments).await
     }
 
-    /// Runs a script on the connection with the given role.
+    /// Runs a script on the connection with the given role, and diagnoses ACL errors.
     async fn run_on<A: ToRedisArgs + Sync>(
         &self,
         role: ConnectionRole,
@@ -109,8 +112,11 @@ impl RedisStore {
         keys: &[&str],
         arguments: &[A],
     ) -> Result<Value, CommandError> {
-        let span = meter::span(script.name, keys.first().copied().unwrap_or_default());
-        self.run_script(role, script, keys, arguments).instrument(span).await
+        let key = keys.first().copied().unwrap_or_default();
+        match self.run_script(role, script, keys, arguments).instrument(meter::span(script.name, key)).await {
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(Box::pin(self.diagnose(error, keys)).await),
+        }
     }
 
     async fn run_script<A: ToRedisArgs + Sync>(
@@ -132,13 +138,7 @@ impl RedisStore {
             reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
         }
         meter::record_latency(script.name, started.elapsed());
-        match reply {
-            Err(CommandError::Rejected(server_error)) if start_check::is_about_rights(&server_error) => {
-                let named = Box::pin(self.name_missing_rights(server_error, script, keys)).await;
-                Err(CommandError::Rejected(named.with_key(key)))
-            }
-            reply => reply.map_err(|failure| failure.with_key(key)),
-        }
+        reply
     }
 
     /// Runs a plain command. `name` labels its metric and span.
@@ -193,7 +193,7 @@ impl RedisStore {
         let reply = self
             .run_command(name, &key, ::redis::cmd(command).arg(&key).arg(self.keys.metadata(group)))
             .await;
-        reply.map_err(|error| no_index(error, &key))
+        reply.map_err(|error| index_error(error, &key))
     }
 
     async fn run_mutex_script(
@@ -217,12 +217,9 @@ impl RedisStore {
 }
 
 /// Converts a `WRONGTYPE` reply for the index into an error with repair instructions.
-fn no_index(error: StoreError, key: &str) -> StoreError {
+fn index_error(error: StoreError, key: &str) -> StoreError {
     match error {
-        StoreError::Rejected(message) if message.starts_with("WRONGTYPE") => StoreError::WrongType(format!(
-            "{message}: the index of groups holds something else than a set: move it away (RENAME {} …), then rsc repair index",
-            rsc_protocol::shell_quote(key)
-        )),
+        StoreError::Rejected(error) if error.code == "WRONGTYPE" => wrong_index_type(key),
         error => error,
     }
 }
@@ -389,7 +386,7 @@ impl GroupStore for RedisStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         let key = self.keys.groups();
         let members = self.run_command("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
-        let members = members.map_err(|error| no_index(error, &key))?;
+        let members = members.map_err(|error| index_error(error, &key))?;
         let members =
             members.into_sequence().map_err(|_| reply::unexpected("expected an array from SMEMBERS"))?;
         members.into_iter().map(reply::text).collect()
@@ -468,11 +465,11 @@ impl GroupStore for RedisStore {
     }
 
     async fn preflight(&self) -> Result<(), StoreError> {
-        start_check::check(self).await
+        start_check::preflight(self).await
     }
 
     async fn check_access(&self, groups: &[GroupKey], provisioning: bool) -> Result<AccessCheck, StoreError> {
-        rights::check_access(self, groups, provisioning).await
+        start_check::check_access(self, groups, provisioning).await
     }
 
     fn kind(&self) -> &'static str {

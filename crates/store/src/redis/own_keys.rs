@@ -14,7 +14,6 @@ use tokio::time::Instant;
 use super::RedisStore;
 use super::reply::unexpected;
 use super::scripts::SCRIPTS;
-use super::start_check::is_about_rights;
 use crate::types::{MissingPermissions, StoreError};
 
 /// Keys checked per round trip.
@@ -144,7 +143,7 @@ impl RedisStore {
                     Ok(Value::Nil) => self.denied_before_redis_7(usage).await?,
                     Ok(positions) => parse_denied(usage, positions)?,
                     // Scripts are denied altogether, which the ACL probe reports.
-                    Err(server_error) if is_about_rights(&server_error) => return Ok(missing),
+                    Err(server_error) if server_error.is_permission_denied() => return Ok(missing),
                     Err(server_error) => return Err(server_error.with_key(&usage.key).into_error()),
                 };
                 if !commands.is_empty() {
@@ -192,7 +191,10 @@ impl RedisStore {
         Ok(replies)
     }
 
-    async fn send_probes(&self, commands: &[(String, Cmd)]) -> Result<Vec<rsc_redis::Reply>, StoreError> {
+    pub(super) async fn send_probes(
+        &self,
+        commands: &[(String, Cmd)],
+    ) -> Result<Vec<rsc_redis::Reply>, StoreError> {
         if commands.is_empty() {
             return Ok(Vec::new());
         }
@@ -205,7 +207,7 @@ impl RedisStore {
     async fn denied_before_redis_7(&self, usage: &KeyUsage) -> Result<Vec<String>, StoreError> {
         let kind = ::redis::cmd("TYPE").arg(&usage.key).to_owned();
         match self.send_probes(&[(usage.key.clone(), kind)]).await?.pop() {
-            Some(Err(server_error)) if is_about_rights(&server_error) => {
+            Some(Err(server_error)) if server_error.is_permission_denied() => {
                 Ok(usage.calls.iter().map(|(name, _)| (*name).to_owned()).collect())
             }
             Some(Err(server_error)) => Err(server_error.with_key(&usage.key).into_error()),

@@ -6,7 +6,7 @@ use rsc_core::recent::Changes;
 use rsc_protocol::Timestamp;
 pub(super) use rsc_redis::{text, unexpected};
 
-use crate::fields::{foreign_value, parse_tombstone};
+use crate::fields::{blocked_deletion, parse_tombstone, wrong_mutex_type};
 use crate::types::{Conflict, LockResult, ReadResult, StoreError};
 
 /// The reply of the commit, create and delete scripts.
@@ -37,11 +37,7 @@ impl ScriptReply {
         let mut reply = ScriptReply { items: items.into_iter() };
         let kind = reply.text()?;
         if kind == "mutex_type" {
-            let found = reply.text()?;
-            return Err(StoreError::WrongType(format!(
-                "key {mutex} holds a {found}, not a mutex: find out who put it there, then DEL {}",
-                rsc_protocol::shell_quote(mutex)
-            )));
+            return Err(wrong_mutex_type(mutex, &reply.text()?));
         }
         Ok((kind, reply))
     }
@@ -145,8 +141,8 @@ pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, Store
             other => return Err(unexpected(&format!("unknown conflict {other:?}"))),
         })),
         "foreign" => {
-            let (key, found, is_for) = (reply.text()?, reply.text()?, reply.text()?);
-            Err(foreign_value(&key, &found, &is_for))
+            let (key, found, purpose) = (reply.text()?, reply.text()?, reply.text()?);
+            Err(blocked_deletion(&key, &found, &purpose))
         }
         other => Err(unexpected(&format!("unknown script status {other:?}"))),
     }

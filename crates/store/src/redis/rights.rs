@@ -1,120 +1,153 @@
-//! What the user may not do, looked for while everything runs: rights can be taken away at any time, and on the keys of shards
-//! most of them are needed too rarely for a refusal to show it.
+//! Finds missing ACL permissions by running harmless commands.
+//!
+//! `ACL DRYRUN` would be simpler, but needs Redis 7 and an administrative permission.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use ::redis::Cmd;
-use rsc_protocol::GroupKey;
+use ::redis::{Cmd, Value};
 use rsc_protocol::keys::shard_key;
-use rsc_redis::{ConnectionRole, ServerError};
-use tokio::time::Instant;
+use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
 
-use super::RedisStore;
-use super::start_check::{is_about_rights, why_no_writes};
-use crate::types::{AccessCheck, MissingPermissions, StoreError};
+use crate::redis::RedisStore;
+use crate::redis::scripts::SCRIPTS;
+use crate::types::{MissingPermissions, StoreError};
 
-/// As [`GroupStore::hindrances`](crate::GroupStore::hindrances). One key of each stream stands for all.
-pub(super) async fn check_access(
-    store: &RedisStore,
-    groups: &[GroupKey],
-    provisioning: bool,
-) -> Result<AccessCheck, StoreError> {
-    let (mut missing, mut write_error) = (Vec::new(), store.missing_commands().await?);
-    if write_error.is_some() {
-        return Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected: true });
+/// Number of key names tried to find one in the slots of each master.
+const MAX_PROBE_KEYS: u32 = 1_000;
+
+/// The result of trying the coordinator's commands on a scratch key.
+#[derive(Clone, Debug)]
+pub struct AclProbe {
+    /// The name and error of each command that failed.
+    pub failures: Vec<(String, ServerError)>,
+}
+
+impl AclProbe {
+    pub(crate) fn parse(reply: Value) -> Result<Self, StoreError> {
+        let pairs = reply.into_map_iter().map_err(|_| unexpected("expected pairs from the ACL probe"))?;
+        let failure = |(command, error)| {
+            Ok((text(command)?, ServerError::parse(text(error)?, SettingNameStyle::ConfigKeys)))
+        };
+        Ok(AclProbe { failures: pairs.map(failure).collect::<Result<_, StoreError>>()? })
     }
-    let mut all_masters_affected = true;
-    for key in store.probe_keys() {
-        let (commands, trouble) = store.rights(&key).await?;
-        all_masters_affected &= !trouble.is_empty();
-        if !trouble.is_empty() {
-            write_error.get_or_insert(why_no_writes(trouble).into_error().to_string());
-        }
-        if !commands.is_empty() {
-            let keys = format!("{}:*", store.keys.prefix());
-            missing.push(MissingPermissions {
-                key: keys.clone(),
-                pattern: keys,
-                stream_prefix: None,
-                commands,
-                key_denied: false,
-            });
-            break;
-        }
+
+    /// The result if the script itself was denied. A denied key blocks both script commands.
+    fn script_denied(error: &ServerError) -> Self {
+        let message = error.message.to_uppercase();
+        let both = ["EVALSHA", "EVAL"];
+        let named = both.into_iter().find(|command| message.contains(&format!("'{command}'")));
+        let denied = both.into_iter().filter(|command| named.is_none_or(|named| named == *command));
+        AclProbe { failures: denied.map(|command| (command.to_owned(), error.clone())).collect() }
     }
-    if missing.is_empty() {
-        // What is missing on all keys is missing on these.
-        missing.extend(store.missing_metadata_permissions(groups).await?);
+
+    /// Returns the denied commands as permissions missing on all keys under `key_prefix`.
+    pub(super) fn missing_permissions(&self, key_prefix: &str) -> Option<MissingPermissions> {
+        let denied = self.failures.iter().filter(|(_, error)| error.is_permission_denied());
+        let commands: Vec<String> = denied.map(|(command, _)| command.clone()).collect();
+        let pattern = format!("{key_prefix}:*");
+        (!commands.is_empty()).then(|| MissingPermissions {
+            key: pattern.clone(),
+            pattern,
+            stream_prefix: None,
+            commands,
+            key_denied: false,
+        })
     }
-    let streams: BTreeSet<&str> = groups.iter().map(GroupKey::stream_prefix).collect();
-    missing.extend(on_shards(store, &streams, provisioning).await?);
-    Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected })
+
+    /// Returns the error of the first write, unless it is about permissions.
+    pub(super) fn write_error(&self) -> Option<StoreError> {
+        let (_, error) = self.failures.iter().find(|(command, _)| command == "SET")?;
+        (!error.is_permission_denied()).then(|| error.clone().into_error())
+    }
 }
 
 impl RedisStore {
-    /// What the user may not do on the shards of these streams; the first of each stands for all. Changes nothing. With `provisions`
-    /// it has to create them, too.
+    /// Returns one scratch key for each master.
+    pub(super) fn probe_keys(&self) -> Vec<String> {
+        self.client
+            .one_key_per_master((0..MAX_PROBE_KEYS).map(|number| self.probe_key(&format!("probe:{number}"))))
+    }
+
+    fn probe_key(&self, hash_tag: &str) -> String {
+        format!("{}:{{{hash_tag}}}:rights", self.keys.prefix())
+    }
+
+    pub(super) async fn probe_acl(&self, key: &str) -> Result<AclProbe, StoreError> {
+        match self.run_script::<&str>(ConnectionRole::Default, &SCRIPTS.acl_probe, &[key], &[]).await {
+            Ok(reply) => AclProbe::parse(reply),
+            Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
+                Ok(AclProbe::script_denied(&error))
+            }
+            Err(error) => Err(error.with_key(key).into_error()),
+        }
+    }
+
+    /// Adds the key to a script's error, and the missing permissions if it is an ACL error.
+    ///
+    /// Redis 6.2 and 7.0 do not say which of a script's commands was denied.
+    pub(crate) async fn diagnose(&self, error: CommandError, keys: &[&str]) -> CommandError {
+        let key = keys.first().copied().unwrap_or_default();
+        let mut error = match error.with_key(key) {
+            CommandError::Rejected(error) if error.is_permission_denied() => error,
+            other => return other,
+        };
+        // Use the same hash tag to probe the same server.
+        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
+        let probe = self.probe_acl(&self.probe_key(tag)).await;
+        let missing = match probe.ok().and_then(|probe| probe.missing_permissions(self.keys.prefix())) {
+            None => self.missing_key_permissions(keys).await.unwrap_or_default().into_iter().next(),
+            missing => missing,
+        };
+        if let Some(missing) = missing {
+            error.diagnosis = Some(Arc::new(missing));
+        }
+        CommandError::Rejected(error)
+    }
+
+    /// Returns the permissions missing on shard 0 of each stream, which represents all its shards.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if Redis is unavailable.
     pub async fn missing_shard_permissions(
         &self,
         stream_prefixes: &BTreeSet<&str>,
         provisioning: bool,
     ) -> Result<Vec<MissingPermissions>, StoreError> {
-        on_shards(self, stream_prefixes, provisioning).await
-    }
-}
-
-async fn on_shards(
-    store: &RedisStore,
-    stream_prefixes: &BTreeSet<&str>,
-    provisioning: bool,
-) -> Result<Vec<MissingPermissions>, StoreError> {
-    let probes: Vec<(&str, &'static str, (String, Cmd))> = stream_prefixes
-        .iter()
-        .flat_map(|prefix| {
+        let (mut labels, mut commands) = (Vec::new(), Vec::new());
+        for prefix in stream_prefixes {
             let key = shard_key(prefix, 0);
-            shard_probes(&key, provisioning)
-                .into_iter()
-                .map(move |(name, command)| (*prefix, name, (key.clone(), command)))
-        })
-        .collect();
-    let commands: Vec<(String, Cmd)> = probes.iter().map(|(_, _, command)| command.clone()).collect();
-    let deadline = Instant::now() + store.command_timeout;
-    let replies = store.client.multi_key_pipeline(ConnectionRole::Monitoring, &commands, deadline).await;
-    let replies = replies.map_err(rsc_redis::CommandError::into_error)?;
-    let mut missing: Vec<MissingPermissions> = Vec::new();
-    for ((prefix, name, (key, _)), reply) in probes.into_iter().zip(replies) {
-        let Err(server_error) = reply else { continue };
-        if !is_about_rights(&server_error) {
-            continue;
+            for (name, command) in shard_probes(&key, provisioning) {
+                labels.push((*prefix, name));
+                commands.push((key.clone(), command));
+            }
         }
-        if missing.last().is_none_or(|last| last.key != key) {
-            let pattern = format!("{prefix}:*");
-            missing.push(MissingPermissions {
-                key,
-                pattern,
+        let mut missing = BTreeMap::new();
+        for ((prefix, name), reply) in labels.into_iter().zip(self.send_probes(&commands).await?) {
+            let Some(error) = reply.err().filter(ServerError::is_permission_denied) else { continue };
+            let entry = missing.entry(prefix).or_insert_with(|| MissingPermissions {
+                key: shard_key(prefix, 0),
+                pattern: format!("{prefix}:*"),
                 stream_prefix: Some(prefix.to_owned()),
                 commands: Vec::new(),
                 key_denied: true,
             });
+            entry.commands.push(name.to_owned());
+            // Redis says "no permissions to access" for keys and "to run" for commands.
+            entry.key_denied &= error.message.contains("access");
         }
-        if let Some(last) = missing.last_mut() {
-            last.commands.push(name.to_owned());
-            last.key_denied &= is_about_the_key(&server_error);
-        }
+        Ok(missing.into_values().collect())
     }
-    Ok(missing)
 }
 
-/// Calls of what the coordinator needs on a shard's key that change nothing, whether there is a stream or not: a right is asked
-/// for before anything else. `UNLINK` has none, and needs one only for `retire: DELETE`.
+/// Returns a no-op form of each command that the coordinator runs on shards.
+///
+/// `UNLINK` has no such form. It is only needed for `retire: DELETE`.
 fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
     let call = |name: &'static str, before: &[&str], after: &[&str]| {
-        let mut words = name.split('|');
-        let mut command = ::redis::cmd(words.next().unwrap_or_default());
-        command.arg(words.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
+        let mut parts = name.split('|');
+        let mut command = ::redis::cmd(parts.next().unwrap_or_default());
+        command.arg(parts.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
         (name, command)
     };
     let mut calls = vec![
@@ -128,13 +161,8 @@ fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
         call("XACK", &[], &["", "0-0"]),
     ];
     if provisioning {
-        // Without MKSTREAM, and with an id that is none.
+        // The invalid ID and the lack of `MKSTREAM` make this a no-op.
         calls.push(call("XGROUP|CREATE", &[], &["", "x"]));
     }
     calls
-}
-
-/// Whether it is the key that the user may not touch, and not the command that it may not run.
-fn is_about_the_key(server_error: &ServerError) -> bool {
-    server_error.message.contains("access")
 }

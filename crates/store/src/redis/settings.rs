@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rsc_protocol::keys::Keys;
-use rsc_redis::{ConnectionSettings, SettingNameStyle, SettingsError};
+use rsc_redis::{ConnectionSettings, InvalidValue, Setting, SettingNameStyle, SettingsError};
 
 use super::scripts::SCRIPTS;
 
@@ -57,7 +57,7 @@ impl RedisSettings {
             [("coordination.mutex-ttl", self.mutex_ttl), ("redis.command-timeout", self.command_timeout)]
         {
             if duration.as_millis() == 0 {
-                return Err(SettingsError::TooShort(name));
+                return Err(self.connection.invalid(Setting::Other(name), InvalidValue::TooShort));
             }
         }
         let scripts = SCRIPTS.all().iter().map(|script| script.source).collect();

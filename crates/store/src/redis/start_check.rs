@@ -1,198 +1,117 @@
-//! What can be said at the start about the servers: are they there, of the configured kind, and may we do what we have to?
+//! Checks that the servers are usable, at startup and periodically afterwards.
 
 use std::sync::atomic::Ordering;
 
-use ::redis::Value;
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
-use rsc_redis::{CommandError, ConnectionRole, RedisClient, ServerError, SettingNameStyle};
+use rsc_protocol::GroupKey;
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
 use tokio::time::Instant;
 
 use super::RedisStore;
 use super::commands::unknown_command;
-use super::reply::{text, unexpected};
-use super::scripts::{SCRIPTS, Script};
-use crate::types::StoreError;
+use crate::types::{AccessCheck, StoreError};
 
-/// How many names are tried for a probe key in every master's slots.
-const MOST_PROBES: u32 = 1_000;
+#[derive(Debug, thiserror::Error)]
+#[error("the redis user may not run WAIT, which redis.wait-replicas requires: {0}")]
+struct WaitDenied(ServerError);
 
-/// Connects to every master and looks whether the user may run what the coordinator's own keys need. What the shards' keys
-/// need is only known with a stream.
+/// Connects to every master and checks its commands and permissions.
 ///
-/// Leaves nothing behind: the key it probes with is gone at the end of the script, or after a second for a user who may not
-/// delete.
-pub(super) async fn check(store: &RedisStore) -> Result<(), StoreError> {
+/// Shard permissions depend on stream names, so only [`check_access`] covers them.
+pub(super) async fn preflight(store: &RedisStore) -> Result<(), StoreError> {
     store.suppress_warnings.store(true, Ordering::Relaxed);
-    let result = look(store).await;
+    let result = run_preflight(store).await;
     store.suppress_warnings.store(false, Ordering::Relaxed);
-    // Whoever comes first after the start is not to be refused for what was so before it.
+    // The first real request must not fail with an error cached during startup.
     store.client.reset_backoff();
     result
 }
 
-async fn look(store: &RedisStore) -> Result<(), StoreError> {
+async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
     let deadline = Instant::now() + store.connect_timeout + store.command_timeout;
     store.client.connect(deadline).await?;
-    if let Some(missing) = store.missing_commands().await? {
-        return Err(StoreError::Misconfigured(missing));
+    if let Some(error) = store.missing_commands().await? {
+        return Err(error);
     }
     for key in store.probe_keys() {
-        let (missing, write_error) = store.rights(&key).await.map_err(|error| match &error {
-            StoreError::Rejected(message) => {
-                unknown_command(message).map_or(error, StoreError::Misconfigured)
-            }
-            _ => error,
+        let probe = store.probe_acl(&key).await.map_err(|error| {
+            let missing = error.server_error().and_then(|error| unknown_command(&error.message));
+            missing.map_or(error, StoreError::from)
         })?;
-        if !missing.is_empty() {
-            return Err(StoreError::Misconfigured(format!(
-                "the user may not run {} on keys {}:*: give it these rights (docs/operations.md has the list)",
-                missing.join(", "),
-                store.keys.prefix()
-            )));
+        if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
+            return Err(ErrorDetail::other(missing).misconfigured());
         }
-        if !write_error.is_empty() {
-            return Err(why_no_writes(write_error).into_error());
+        if let Some(error) = probe.write_error() {
+            return Err(error);
         }
-        store.may_wait(&key, deadline).await?;
+        check_wait_permission(store, &key, deadline).await?;
     }
-    if let Some(missing) = store.missing_metadata_permissions(&[]).await?.first() {
-        return Err(StoreError::Misconfigured(missing.to_string()));
+    if let Some(missing) = store.missing_metadata_permissions(&[]).await?.into_iter().next() {
+        return Err(ErrorDetail::other(missing).misconfigured());
     }
-    store.warn_of_a_replica(deadline).await;
+    warn_if_replica(store, deadline).await;
     Ok(())
 }
 
-/// What a server refuses everybody's writes with. Redis 6.2 and 7.0 put words of their own before what a script's command was
-/// refused with.
-pub(super) fn why_no_writes(message: String) -> ServerError {
-    let is_code =
-        |word: &&str| word.len() > 2 && word.chars().all(|character| character.is_ascii_uppercase());
-    let code = message.split([' ', '-']).take(4).find(is_code).unwrap_or_default().to_owned();
-    ServerError { code, message, name_style: SettingNameStyle::ConfigKeys }
+/// Finds revoked permissions, many of which are used too rarely for a failed command to show them.
+pub(super) async fn check_access(
+    store: &RedisStore,
+    groups: &[GroupKey],
+    provisioning: bool,
+) -> Result<AccessCheck, StoreError> {
+    let mut check = AccessCheck {
+        missing_permissions: Vec::new(),
+        write_error: store.missing_commands().await?,
+        all_masters_affected: true,
+    };
+    if check.write_error.is_some() {
+        return Ok(check);
+    }
+    for key in store.probe_keys() {
+        let probe = store.probe_acl(&key).await?;
+        let write_error = probe.write_error();
+        check.all_masters_affected &= write_error.is_some();
+        check.write_error = check.write_error.or(write_error);
+        if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
+            check.missing_permissions.push(missing);
+            break;
+        }
+    }
+    // Commands denied on the whole prefix would only be reported again for each key.
+    if check.missing_permissions.is_empty() {
+        check.missing_permissions = store.missing_metadata_permissions(groups).await?;
+    }
+    let streams = groups.iter().map(GroupKey::stream_prefix).collect();
+    check.missing_permissions.extend(store.missing_shard_permissions(&streams, provisioning).await?);
+    Ok(check)
 }
 
-/// Whether a server refuses for want of a right. Inside scripts it says so in words only, Redis 6.2 and 7.0 without naming the
-/// command; `rights.lua` looks for the same words.
-pub(super) fn is_about_rights(server_error: &ServerError) -> bool {
-    server_error.code == "NOPERM"
-        || ["can't run this command", "ACL failure in script"]
-            .iter()
-            .any(|words| server_error.message.contains(words))
+async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant) -> Result<(), StoreError> {
+    if store.wait_replicas == 0 {
+        return Ok(());
+    }
+    match store
+        .client
+        .command(ConnectionRole::Durable, key, ::redis::cmd("WAIT").arg(0).arg(1), deadline)
+        .await
+    {
+        Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
+            Err(ErrorDetail::other(WaitDenied(error)).misconfigured())
+        }
+        reply => reply.map(|_| ()).map_err(CommandError::into_error),
+    }
 }
 
-/// Of the two commands that run scripts those that this refusal is about: both, where it is the key.
-fn script_commands(message: &str) -> Vec<String> {
-    let names = ["EVALSHA", "EVAL"];
-    let is_named = |name: &&str| message.to_lowercase().contains(&format!("'{}'", name.to_lowercase()));
-    let named: Vec<String> = names.iter().copied().filter(is_named).map(str::to_owned).collect();
-    if named.is_empty() { names.map(str::to_owned).to_vec() } else { named }
-}
-
-impl RedisStore {
-    /// Adds to a refusal of a script which commands the user may not run, as far as the coordinator's own keys tell.
-    pub(super) async fn name_missing_rights(
-        &self,
-        server_error: ServerError,
-        script: &Script,
-        keys: &[&str],
-    ) -> ServerError {
-        let code = "NOPERM".to_owned();
-        if [SCRIPTS.acl_probe.name, SCRIPTS.acl_check.name].contains(&script.name) {
-            return ServerError { code, ..server_error };
-        }
-        let key = keys.first().copied().unwrap_or_default();
-        // In the same slot, so that the same server is asked.
-        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
-        let probe = format!("{}:{{{tag}}}:rights", self.keys.prefix());
-        match self.rights(&probe).await {
-            Ok((missing, _)) if !missing.is_empty() => ServerError {
-                code,
-                message: format!("{}: the user may not run {}", server_error.message, missing.join(", ")),
-                name_style: server_error.name_style,
-            },
-            _ => match self
-                .missing_key_permissions(keys)
-                .await
-                .ok()
-                .and_then(|missing| missing.into_iter().next())
-            {
-                Some(missing) => ServerError {
-                    code,
-                    message: format!("{}: {missing}", server_error.message),
-                    ..server_error
-                },
-                None => ServerError { code, ..server_error },
-            },
-        }
+/// A writable replica passes all other checks. Best effort, because `ROLE` may be denied.
+async fn warn_if_replica(store: &RedisStore, deadline: Instant) {
+    if store.uses_sentinel || matches!(store.client, RedisClient::Cluster(_)) {
+        return;
     }
-
-    /// A key of nobody in some slot of every master.
-    pub(super) fn probe_keys(&self) -> Vec<String> {
-        let prefix = self.keys.prefix();
-        self.client
-            .one_key_per_master((0..MOST_PROBES).map(|number| format!("{prefix}:{{probe:{number}}}:rights")))
-    }
-
-    /// A replica that takes writes passes every other look.
-    async fn warn_of_a_replica(&self, deadline: Instant) {
-        let is_one = matches!(self.client, RedisClient::Single(_)) && !self.uses_sentinel;
-        if !is_one {
-            return;
-        }
-        // Who may not ask goes without.
-        let role = self.client.command(ConnectionRole::Default, "", &::redis::cmd("ROLE"), deadline).await;
-        let role = role.ok().and_then(|role| role.into_sequence().ok()?.into_iter().next());
-        if role.is_some_and(|role| text(role).is_ok_and(|role| role == "slave")) {
-            tracing::warn!(
-                "the server is a replica that takes writes (replica-read-only no): its next synchronisation with its master \
-                 throws away what is recorded here; let redis.urls lead to the master"
-            );
-        }
-    }
-
-    /// Whether the user may wait for replicas, if that is configured.
-    async fn may_wait(&self, key: &str, deadline: Instant) -> Result<(), StoreError> {
-        if self.wait_replicas == 0 {
-            return Ok(());
-        }
-        let wait = ::redis::cmd("WAIT").arg(0).arg(1).to_owned();
-        match self.client.command(ConnectionRole::Durable, key, &wait, deadline).await {
-            Err(CommandError::Rejected(ServerError { code, .. })) if code == "NOPERM" => {
-                Err(StoreError::Misconfigured(
-                    "the user may not run WAIT, which redis.wait-replicas needs: give it this right"
-                        .to_owned(),
-                ))
-            }
-            reply => reply.map(|_| ()).map_err(CommandError::into_error),
-        }
-    }
-
-    /// The commands that the user may not run on `key`, which belongs to nobody; and what keeps the server from writing,
-    /// empty when nothing does.
-    ///
-    /// Boxed: a refusal of any script asks for it, this one's aside.
-    pub(super) fn rights<'a>(
-        &'a self,
-        key: &'a str,
-    ) -> BoxFuture<'a, Result<(Vec<String>, String), StoreError>> {
-        self.ask_for_rights(key).boxed()
-    }
-
-    async fn ask_for_rights(&self, key: &str) -> Result<(Vec<String>, String), StoreError> {
-        match self.run_on::<&str>(ConnectionRole::Default, &SCRIPTS.acl_probe, &[key], &[]).await {
-            Ok(reply) => {
-                let parts = reply.into_sequence().map_err(|_| unexpected("rights are no list"))?;
-                let [missing, write_error]: [Value; 2] =
-                    parts.try_into().map_err(|_| unexpected("rights have not two parts"))?;
-                let missing =
-                    missing.into_sequence().map_err(|_| unexpected("missing rights are no list"))?;
-                Ok((missing.into_iter().map(text).collect::<Result<_, _>>()?, text(write_error)?))
-            }
-            Err(CommandError::Rejected(ServerError { code, message, .. })) if code == "NOPERM" => {
-                Ok((script_commands(&message), String::new()))
-            }
-            Err(failure) => Err(failure.into_error()),
-        }
+    let reply = store.client.command(ConnectionRole::Default, "", &::redis::cmd("ROLE"), deadline).await;
+    let role = reply.ok().and_then(|reply| text(reply.into_sequence().ok()?.into_iter().next()?).ok());
+    if role.as_deref() == Some("slave") {
+        tracing::warn!(
+            hint = "its next sync discards all writes; point redis.urls to the master",
+            "redis is a writable replica (replica-read-only no)"
+        );
     }
 }

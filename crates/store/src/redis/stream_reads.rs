@@ -10,7 +10,7 @@ use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole, Reply};
+use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
 
 use super::RedisStore;
@@ -168,11 +168,11 @@ impl StreamReads for RedisStore {
 }
 
 impl RedisStore {
-    /// Reads a history or audit stream, newest first. `what` describes the key in errors.
+    /// Reads a history or audit stream, newest first. `expected` describes the key in errors.
     pub(super) async fn entries(
         &self,
         key: &str,
-        what: &str,
+        expected: &'static str,
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError> {
@@ -182,9 +182,13 @@ impl RedisStore {
         let range = MessageRange { lowest: EntryId::MIN, highest, newest_first: true, limit };
         let page = self.page(key, &range).await?;
         if let Some(kind) = page.key_type.as_deref().filter(|kind| *kind != "stream") {
-            let quoted = rsc_protocol::shell_quote(key);
-            let what = format!("{key} holds a {kind}, not {what}: move it away (RENAME {quoted} …)");
-            return Err(StoreError::WrongType(what));
+            return Err(WrongTypeError {
+                key: key.to_owned(),
+                found: Some(kind.to_owned()),
+                expected,
+                hint: KeyHint::Rename,
+            }
+            .into());
         }
         Ok(HistoryPage { entries: entry_texts(page.messages), more: page.more })
     }
@@ -215,7 +219,7 @@ impl RedisStore {
             let type_of = ::redis::cmd("TYPE").arg(key).to_owned();
             let commands = [(key.to_owned(), type_of), (key.to_owned(), range_command(key, &range, count))];
             let mut replies = self.monitoring_pipeline("records", &commands).await?.into_iter();
-            let mut next = || replies.next().ok_or_else(|| unexpected("fewer answers than commands"));
+            let mut next = || replies.next().ok_or_else(|| unexpected("fewer replies than commands"));
             let kind = text(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
             if kind != "stream" {
                 page.key_type = (kind != "none").then_some(kind);

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use rsc_redis::{
-    Address, CommandError, Connection, ConnectionRole, Deployment, Endpoint, RedisClient, SettingsError,
-    Target, parse_slotless_nodes, parse_slotless_shards,
+    Address, CommandError, Connection, ConnectionRole, Deployment, Endpoint, ErrorDetail, InvalidValue,
+    RedisClient, SettingsError, Target, parse_slotless_nodes, parse_slotless_shards,
 };
 use tokio::time::Instant;
 
 use super::commands::{command_info, parse_missing};
 use super::reply::{text, unexpected};
+use super::rights::AclProbe;
+use super::scripts::SCRIPTS;
 use super::settings::RedisSettings;
 use crate::types::StoreError;
 
@@ -104,7 +106,7 @@ impl RedisAdmin {
         let address = endpoint.to_string();
         let role = match self.send(&address, &::redis::cmd("ROLE")).await {
             Ok(reply) => parse_role(reply)?,
-            Err(error) if is_forbidden(&error) => self.role_by_info(&address).await?,
+            Err(error) if error.is_permission_denied() => self.role_by_info(&address).await?,
             Err(error) => return Err(error),
         };
         Ok(vec![RedisNode { address, role }])
@@ -129,6 +131,17 @@ impl RedisAdmin {
     ) -> Result<Vec<&'c str>, StoreError> {
         let reply = self.send_to_node(node, &command_info(commands)).await?;
         parse_missing(reply, commands).ok_or_else(|| unexpected("incomplete COMMAND INFO reply"))
+    }
+
+    /// Tries the coordinator's commands on the scratch key `key`, which `node` must own.
+    ///
+    /// # Errors
+    /// Fails if the node is unavailable or rejects `EVAL`.
+    pub async fn probe_acl(&self, node: &RedisNode, key: &str) -> Result<AclProbe, StoreError> {
+        AclProbe::parse(
+            self.send_to_node(node, ::redis::cmd("EVAL").arg(SCRIPTS.acl_probe.source).arg(1).arg(key))
+                .await?,
+        )
     }
 
     /// Lists the replicas and failed masters known to the first node that replies. Best effort.
@@ -157,7 +170,7 @@ impl RedisAdmin {
                 let is_replica = text(reply)?.lines().any(|line| line.trim_end() == "role:slave");
                 Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
             }
-            Err(error) if is_forbidden(&error) => Ok(NodeRole::Master),
+            Err(error) if error.is_permission_denied() => Ok(NodeRole::Master),
             Err(error) => Err(error),
         }
     }
@@ -197,7 +210,7 @@ impl RedisAdmin {
             self.deployment.endpoints.iter().find(|endpoint| endpoint.to_string() == address).cloned();
         let endpoint = configured
             .or_else(|| Address::parse(address).map(Endpoint::Tcp))
-            .ok_or_else(|| StoreError::Unavailable(format!("{address} is no address")))?;
+            .ok_or_else(|| ErrorDetail::other(InvalidValue::Address(address.to_owned())).unavailable())?;
         let connection = Arc::new(Connection::new(
             Arc::clone(&self.deployment.inspection_dialer),
             Target::Server(endpoint),
@@ -205,10 +218,6 @@ impl RedisAdmin {
         connections.insert(address.to_owned(), Arc::clone(&connection));
         Ok(connection)
     }
-}
-
-fn is_forbidden(error: &StoreError) -> bool {
-    matches!(error, StoreError::Rejected(text) if text.starts_with("NOPERM"))
 }
 
 fn parse_role(reply: Value) -> Result<NodeRole, StoreError> {

@@ -1,28 +1,23 @@
--- Tries every command that the coordinator's own keys need, and names those that the user may not run.
--- KEYS: 1 a key of nobody; it is there for a second at most, and only inside this script unless DEL is not allowed
--- { names, what SET is refused with for another reason, or '' }
-local missing = {}
+-- Tries each command that the coordinator runs on its own keys.
+-- KEYS: 1 a scratch key, which is deleted, or expires after a second if DEL is denied
+-- Returns { command, error, command, error, ... } for the commands that failed.
+local failures = {}
 
 local function try(name, ...)
-  local answer = redis.pcall(name, ...)
-  local refused = type(answer) == 'table' and answer.err
-  if not refused then
-    return ''
+  local reply = redis.pcall(name, ...)
+  if is_error(reply) and not string.find(reply.err, 'WRONGTYPE', 1, true) then
+    failures[#failures + 1] = name
+    failures[#failures + 1] = reply.err
+    return false
   end
-  for _, words in ipairs({ 'NOPERM', "can't run this command", 'ACL failure in script' }) do
-    if string.find(refused, words, 1, true) then
-      missing[#missing + 1] = name
-      return nil
-    end
-  end
-  return refused
+  return true
 end
 
 local key = KEYS[1]
--- The first write: a server that takes none refuses it, and later ones of the same script no longer.
-local trouble = try('SET', key, '', 'PX', '1000')
-if trouble == '' then
-  -- On a text these two are refused for the type, and leave nothing behind.
+-- Redis only checks for conditions such as OOM on a script's first write.
+local created = try('SET', key, '', 'PX', '1000')
+if created then
+  -- On a string these pass the ACL check and then fail with WRONGTYPE, so they write nothing.
   try('HSET', key, 'field', 'value')
   try('SADD', key, 'member')
 end
@@ -41,4 +36,4 @@ try('SISMEMBER', key, 'member')
 try('SREM', key, 'member')
 try('XREVRANGE', key, '+', '-', 'COUNT', '1')
 try('XADD', key, 'NOMKSTREAM', '*', 'field', 'value')
-return { missing, trouble or '' }
+return failures

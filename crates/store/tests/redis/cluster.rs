@@ -146,7 +146,7 @@ async fn follows_slot_migration() {
     moving.move_key(&key(&group));
     let rejected = hasty_store.lock_and_load(&group, &token(), None, None).await;
     assert!(
-        matches!(&rejected, Err(StoreError::Rejected(text)) if text.starts_with("TRYAGAIN") && text.contains("being moved")),
+        matches!(&rejected, Err(StoreError::Rejected(text)) if text.to_string().starts_with("TRYAGAIN") && text.to_string().contains("being moved")),
         "{rejected:?}"
     );
     moving.finish();
@@ -264,8 +264,8 @@ async fn maps_announced_addresses_or_reports_them() {
         settings.connection.connect_timeout = Duration::from_secs(2);
         let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
         let StoreError::Misconfigured(text) = &error else { panic!("{error:?}") };
-        assert!(text.contains("redis.node-mappings"), "{text}");
-        let named = cluster.mappings().into_keys().any(|address| text.contains(&address));
+        assert!(text.to_string().contains("redis.node-mappings"), "{text}");
+        let named = cluster.mappings().into_keys().any(|address| text.to_string().contains(&address));
         assert!(named, "{text} names none of {:?}", cluster.mappings());
 
         settings.connection.node_mappings = cluster.mappings();

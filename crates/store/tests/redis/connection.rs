@@ -48,7 +48,7 @@ async fn connects_once_redis_becomes_available() {
     let store = store(server.url());
     let error = store.ping().await.unwrap_err();
     let port = server.port().to_string();
-    assert!(matches!(&error, StoreError::Unavailable(text) if text.contains(&port)), "{error}");
+    assert!(matches!(&error, StoreError::Unavailable(text) if text.to_string().contains(&port)), "{error}");
     server.start_again();
     wait_for_reconnect(&store).await;
     create_group(&store, &group("orders")).await;
@@ -88,7 +88,10 @@ async fn retries_authentication() {
     let store = RedisStore::new(&settings).unwrap();
     for _ in 0..2 {
         let error = store.ping().await.unwrap_err();
-        assert!(matches!(&error, StoreError::Misconfigured(text) if !text.contains("geheim")), "{error:?}");
+        assert!(
+            matches!(&error, StoreError::Misconfigured(text) if !text.to_string().contains("geheim")),
+            "{error:?}"
+        );
     }
     server.exec(&["ACL", "SETUSER", "rsc", "on", ">geheim", "~*", "&*", "+@all"]);
     wait_for_reconnect(&store).await;
@@ -101,7 +104,10 @@ async fn retries_authentication() {
 async fn reports_missing_password() {
     let server = RedisServer::start_with(&["--requirepass", "geheim"]);
     let error = store(server.url()).ping().await.unwrap_err();
-    assert!(matches!(&error, StoreError::Misconfigured(text) if text.contains("NOAUTH")), "{error:?}");
+    assert!(
+        matches!(&error, StoreError::Misconfigured(text) if text.to_string().contains("NOAUTH")),
+        "{error:?}"
+    );
     let with_password = format!("redis://:geheim@127.0.0.1:{}/5", server.port());
     let store = store(with_password);
     store.index_add(&group("orders")).await.unwrap();

@@ -334,7 +334,10 @@ async fn fails_on_replica_or_unavailable_server() {
     shard.server.exec(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();
     // A replica may lag, so it cannot confirm that a shard is drained.
-    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("READONLY")), "{error:?}");
+    assert!(
+        matches!(&error, StoreError::Rejected(text) if text.to_string().contains("READONLY")),
+        "{error:?}"
+    );
     shard.server.kill();
     let error = shard.store.check_drained("orders", &shards, &[]).await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error:?}");

@@ -238,9 +238,15 @@ async fn deletes_nothing_when_writes_are_rejected() {
         .delete_shard("orders", 0, &billing(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
         .await
         .unwrap_err();
-    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("NOREPLICAS")), "{error:?}");
+    assert!(
+        matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS")),
+        "{error:?}"
+    );
     let error = store.check_drained("orders", &ShardSet::from([0]), &billing()).await.unwrap_err();
-    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("NOREPLICAS")), "{error:?}");
+    assert!(
+        matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS")),
+        "{error:?}"
+    );
     server.exec(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
     // Deleting needs no memory.
     server.exec(&["CONFIG", "SET", "maxmemory", "1"]);

@@ -16,7 +16,9 @@ use rsc_store::{Conflict, GroupStore, LockResult, MutexToken, RedisStore, StoreE
 #[track_caller]
 fn assert_rejected(outcome: &WriteOutcome, code: &str) {
     match outcome {
-        WriteOutcome::NotApplied(StoreError::Rejected(text)) => assert!(text.contains(code), "{text}"),
+        WriteOutcome::NotApplied(StoreError::Rejected(text)) => {
+            assert!(text.to_string().contains(code), "{text}")
+        }
         other => panic!("expected {code}, got {other:?}"),
     }
 }
@@ -57,7 +59,10 @@ async fn reconnects_after_readonly_error() {
     server.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     for connections in 1..4 {
         let error = store.lock_and_load(&group("orders"), &token(), None, None).await.unwrap_err();
-        assert!(matches!(&error, StoreError::Rejected(text) if text.contains("READONLY")), "{error:?}");
+        assert!(
+            matches!(&error, StoreError::Rejected(text) if text.to_string().contains("READONLY")),
+            "{error:?}"
+        );
         assert_eq!(proxy.accepted_connections(), connections);
     }
 }
@@ -79,7 +84,7 @@ async fn out_of_memory_blocks_locking_but_allows_deletion() {
     server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     let error =
         store.lock_and_load(&crate::support::group("parcels"), &token(), None, None).await.unwrap_err();
-    assert!(matches!(&error, StoreError::Rejected(text) if text.contains("OOM")), "{error:?}");
+    assert!(matches!(&error, StoreError::Rejected(text) if text.to_string().contains("OOM")), "{error:?}");
     let other = crate::support::group("other");
     assert_rejected(&store.create(&other, &token(), None, &largest_write(1)).await, "OOM");
     assert!(!server.exists("redis-stream:coord:{other:billing}:mutex"));
@@ -130,13 +135,16 @@ async fn unreachable_server_yields_not_applied() {
     for outcome in every_write(&store, &group("orders"), &token(), &StoreVersion::default()).await {
         match outcome {
             WriteOutcome::NotApplied(StoreError::Unavailable(text)) => {
-                assert!(text.contains("127.0.0.1"), "{text}")
+                assert!(text.to_string().contains("127.0.0.1"), "{text}")
             }
             other => panic!("{other:?}"),
         }
     }
     let error = store.ping().await.unwrap_err();
-    assert!(matches!(&error, StoreError::Unavailable(text) if text.contains("refused")), "{error}");
+    assert!(
+        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("refused")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -295,7 +303,7 @@ async fn reports_non_redis_server() {
     let store = store(format!("redis://127.0.0.1:{port}"));
     let error = store.ping().await.unwrap_err();
     let StoreError::Misconfigured(message) = error else { panic!("{error:?}") };
-    assert!(message.contains("not in the language of Redis"), "{message}");
+    assert!(message.to_string().contains("does not speak the Redis protocol"), "{message}");
     for outcome in every_write(&store, &group("orders"), &token(), &StoreVersion::default()).await {
         assert!(matches!(outcome, WriteOutcome::NotApplied(_) | WriteOutcome::Unknown(_)), "{outcome:?}");
     }

@@ -37,7 +37,10 @@ async fn commit_is_atomic_with_missing_permission() {
         let commit = store.commit(&group, &holder, &version, &write);
         match without_permission(&server, command, commit).await {
             WriteOutcome::NotApplied(StoreError::Rejected(text)) => {
-                assert!(text.starts_with("NOPERM") || text.starts_with("ERR"), "{command}: {text}");
+                assert!(
+                    text.to_string().starts_with("NOPERM") || text.to_string().starts_with("ERR"),
+                    "{command}: {text}"
+                );
                 assert_eq!(stored_fields(&server), before, "{command}");
             }
             WriteOutcome::Applied(after) => {
@@ -115,14 +118,14 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
             let Err(StoreError::Rejected(text)) = without_permission(&server, command, checking).await else {
                 panic!("{command}: drain check succeeded");
             };
-            assert!(text.contains("orders:0"), "{command}: {text}");
+            assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         }
         let deleting =
             store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::from_millis(i64::MAX / 2));
         let Err(StoreError::Rejected(text)) = without_permission(&server, command, deleting).await else {
             panic!("{command}: deleted");
         };
-        assert!(text.contains("orders:0"), "{command}: {text}");
+        assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         assert!(server.exists("orders:0"), "{command}");
         assert_eq!(
             store
@@ -194,10 +197,9 @@ async fn documented_permissions_are_sufficient() {
         .unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
-    assert_eq!(
-        store.check_access(std::slice::from_ref(&group), true).await.unwrap(),
-        rsc_store::AccessCheck::default()
-    );
+    let access = store.check_access(std::slice::from_ref(&group), true).await.unwrap();
+    assert!(access.missing_permissions.is_empty(), "{access:?}");
+    assert!(access.write_error.is_none() && !access.all_masters_affected, "{access:?}");
     let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
     expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
     let (holder, _) = lock_and_load(&store, &group, None).await;

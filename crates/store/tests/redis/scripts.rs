@@ -203,7 +203,10 @@ async fn provisioning_reports_wrong_key_type() {
     let store = store(server.url());
     server.exec(&["RPUSH", "orders:301", "x"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap_err();
-    assert_eq!(error, ProvisionError::WrongType { key: "orders:301".into(), found: "list".into() });
+    assert!(
+        matches!(&error, ProvisionError::WrongType { key, found } if key == "orders:301" && found == "list"),
+        "{error:?}"
+    );
     assert!(error.to_string().contains("orders:301"), "{error}");
     server.exec(&["DEL", "orders:301"]);
     store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap();
@@ -233,7 +236,7 @@ async fn provisioning_reports_redis_errors() {
     server.exec(&["ACL", "SETUSER", "default", "-xgroup"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();
     let ProvisionError::Store(StoreError::Rejected(text)) = &error else { panic!("{error:?}") };
-    assert!(text.starts_with("NOPERM") && text.contains("orders:0"), "{text}");
+    assert!(text.to_string().starts_with("NOPERM") && text.to_string().contains("orders:0"), "{text}");
     server.kill();
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();
     assert!(matches!(error, ProvisionError::Store(StoreError::Unavailable(_))), "{error:?}");

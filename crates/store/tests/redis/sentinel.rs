@@ -45,15 +45,15 @@ async fn unreachable_master_suggests_node_mappings() {
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     let address = redis.server_urls()[0].trim_start_matches("redis://").to_owned();
     assert!(
-        matches!(&error, StoreError::Unavailable(text) if text.contains("redis.node-mappings")
-            && text.contains(&format!("the sentinels name {address} as master"))),
+        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("redis.node-mappings")
+            && text.to_string().contains(&format!("the sentinels name {address} as master"))),
         "{error:?}"
     );
     // The hint does not apply when no sentinel replies.
     redis.sentinels().for_each(|sentinel| redis.sentinel(sentinel).kill());
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     assert!(
-        matches!(&error, StoreError::Unavailable(text) if !text.contains("redis.node-mappings")),
+        matches!(&error, StoreError::Unavailable(text) if !text.to_string().contains("redis.node-mappings")),
         "{error:?}"
     );
 }
@@ -126,8 +126,8 @@ async fn distinguishes_misconfiguration_from_outage() {
     };
     let assert_misconfigured = |result: Result<(), StoreError>, parts: &[&str]| match result {
         Err(StoreError::Misconfigured(text)) => {
-            assert!(parts.iter().all(|word| text.contains(word)), "{text}");
-            assert!(!text.contains("geheim") && !text.contains("falsch"), "{text}");
+            assert!(parts.iter().all(|word| text.to_string().contains(word)), "{text}");
+            assert!(!text.to_string().contains("geheim") && !text.to_string().contains("falsch"), "{text}");
         }
         other => panic!("{parts:?}: {other:?}"),
     };

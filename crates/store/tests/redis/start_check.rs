@@ -10,7 +10,7 @@ use tempfile::TempDir;
 async fn assert_misconfigured(settings: &RedisSettings, parts: &[&str]) {
     match RedisStore::new(settings).unwrap().preflight().await {
         Err(StoreError::Misconfigured(text)) => {
-            assert!(parts.iter().all(|word| text.contains(word)), "{parts:?}: {text}");
+            assert!(parts.iter().all(|word| text.to_string().contains(word)), "{parts:?}: {text}");
         }
         other => panic!("{parts:?}: {other:?}"),
     }
@@ -27,8 +27,7 @@ async fn reports_mode_mismatch() {
     };
     let cluster = |url| as_mode(RedisMode::Cluster, url);
     store(plain.url()).preflight().await.unwrap();
-    assert_misconfigured(&settings(node.url()), &["redis.mode is standalone", "a node of a Redis Cluster"])
-        .await;
+    assert_misconfigured(&settings(node.url()), &["redis.mode is standalone", "a cluster server"]).await;
     assert_misconfigured(&cluster(plain.url()), &["redis.mode is cluster", "a standalone server"]).await;
     let sentinel = RedisMode::Sentinel { master: "m".into() };
     assert_misconfigured(
@@ -39,13 +38,13 @@ async fn reports_mode_mismatch() {
     // A node without slots is a transient error.
     let error = RedisStore::new(&cluster(node.url())).unwrap().preflight().await.unwrap_err();
     assert!(
-        matches!(&error, StoreError::Rejected(text) if text.starts_with("CLUSTERDOWN") && text.contains("no node that serves slots")),
+        matches!(&error, StoreError::Rejected(text) if text.to_string().starts_with("CLUSTERDOWN") && text.to_string().contains("no node that serves slots")),
         "{error:?}"
     );
     // So is a replica.
     plain.exec(&["REPLICAOF", "127.0.0.1", "1"]);
     assert!(
-        matches!(store(plain.url()).preflight().await, Err(StoreError::Rejected(text)) if text.contains("READONLY"))
+        matches!(store(plain.url()).preflight().await, Err(StoreError::Rejected(text)) if text.to_string().contains("READONLY"))
     );
 }
 
@@ -179,17 +178,20 @@ async fn connects_over_tls_and_explains_failures() {
     let untrusted = Certificates::new();
     let mut other_authority = good.clone();
     other_authority.connection.tls.ca_file = Some(untrusted.path("ca.pem").into());
-    assert_misconfigured(&other_authority, &["TLS to 127.0.0.1", "certificate", "redis.tls.ca-file"]).await;
+    assert_misconfigured(&other_authority, &["TLS", "127.0.0.1", "certificate", "redis.tls.ca-file"]).await;
     let mut other_name = good.clone();
     other_name.connection.tls.server_name = Some("redis.example.org".into());
     assert_misconfigured(&other_name, &["certificate", "redis.tls.server-name"]).await;
     // A TLS mismatch gives no useful protocol error, so the store has to diagnose it.
     let mut mistaken = trusting(server.url().replace("redis://", "rediss://"));
     mistaken.connection.connect_timeout = std::time::Duration::from_millis(500);
-    assert_misconfigured(&mistaken, &["is a Redis without TLS", "redis://"]).await;
+    assert_misconfigured(&mistaken, &["runs without TLS", "redis://"]).await;
     let plain = settings(tls_url(&server).replace("rediss://", "redis://"));
     let error = RedisStore::new(&plain).unwrap().preflight().await.unwrap_err();
-    assert!(matches!(&error, StoreError::Unavailable(text) if text.contains("rediss://")), "{error:?}");
+    assert!(
+        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("rediss://")),
+        "{error:?}"
+    );
 
     let named = certificates.server("other", "no");
     let mut settings = trusting(tls_url(&named));

@@ -99,7 +99,10 @@ async fn reports_wrong_type_and_denied_commands() {
         store.existing_streams("orders", 0..3).await.unwrap_err(),
     ];
     for error in errors {
-        assert!(matches!(&error, StoreError::Rejected(text) if text.contains("orders:0")), "{error:?}");
+        assert!(
+            matches!(&error, StoreError::Rejected(text) if text.to_string().contains("orders:0")),
+            "{error:?}"
+        );
     }
 }
 

@@ -194,7 +194,7 @@ pub(crate) async fn a_damaged_or_foreign_tombstone_stops_nobody(fixture: &Backen
 fn assert_wrong_type(outcome: &WriteOutcome, key: &str, expected: &str) {
     let WriteOutcome::NotApplied(StoreError::WrongType(message)) = outcome else { panic!("{outcome:?}") };
     for part in [key, expected, "nothing was deleted", "RENAME"] {
-        assert!(message.contains(part), "{part}: {message}");
+        assert!(message.to_string().contains(part), "{part}: {message}");
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) async fn a_history_is_paged_downwards(fixture: &Backend) {
     // Redis reports the wrong type; the memory store returns an empty page.
     match fixture.store.history(&group, None, 7).await {
         Ok(page) => assert!(page.entries.is_empty()),
-        Err(StoreError::WrongType(message)) => assert!(message.contains("history"), "{message}"),
+        Err(StoreError::WrongType(message)) => assert!(message.to_string().contains("history"), "{message}"),
         Err(error) => panic!("{error:?}"),
     }
 }

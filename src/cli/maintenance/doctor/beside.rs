@@ -30,7 +30,7 @@ pub(super) async fn check(
     for key in keys {
         let is_history = key.ends_with("}:history");
         match budget.run(key_type(redis, &key)).await {
-            Err(reason) => failed.entry(reason).or_default().push(key),
+            Err(error) => failed.entry(error.to_string()).or_default().push(key),
             Ok(kind) if kind == "none" || kind == if is_history { "stream" } else { "hash" } => {}
             Ok(kind) if is_history => {
                 let hint = format!(

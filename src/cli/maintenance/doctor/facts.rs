@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use redis::Value;
-use rsc_store::{RedisNode, StoreError};
+use rsc_store::{ErrorDetail, RedisNode, StoreError};
 
 use crate::cli::maintenance::RedisContext;
 
@@ -68,16 +68,8 @@ impl ServerInfo {
 /// Returns the message of an error reply. Propagates all other errors.
 pub(super) fn rejection_reason(error: StoreError) -> Result<String, StoreError> {
     match error {
-        StoreError::Rejected(text) => Ok(text),
+        StoreError::Rejected(error) => Ok(error.to_string()),
         other => Err(other),
-    }
-}
-
-/// The words of whatever went wrong: what could not be asked is unknown, with the reason, and the rest is asked all the same.
-pub(super) fn words(error: StoreError) -> String {
-    match error {
-        StoreError::Rejected(text) | StoreError::WrongType(text) => text,
-        other => other.to_string(),
     }
 }
 
@@ -93,15 +85,15 @@ impl FailureBudget {
     }
 
     /// Runs `query` unless the budget is exhausted.
-    pub(super) async fn run<T>(&mut self, query: impl Future<Output = Result<T, StoreError>>) -> Queried<T> {
+    pub(super) async fn run<T>(
+        &mut self,
+        query: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
         if self.remaining.is_zero() {
-            return Err("not asked: too many questions before were not answered".to_owned());
+            return Err(ErrorDetail::other("skipped after too many timeouts").unavailable());
         }
         let started = Instant::now();
-        query.await.map_err(|error| {
-            self.remaining = self.remaining.saturating_sub(started.elapsed());
-            words(error)
-        })
+        query.await.inspect_err(|_| self.remaining = self.remaining.saturating_sub(started.elapsed()))
     }
 }
 

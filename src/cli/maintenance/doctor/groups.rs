@@ -8,7 +8,7 @@ use rsc_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
 use rsc_store::{GroupStore, StoreError};
 
-use super::facts::{FailureBudget, Queried, text};
+use super::facts::{FailureBudget, text};
 use super::report::Report;
 use super::{beside, count};
 use crate::cli::maintenance::look_up::{KeyState, StoredGroup, lookup};
@@ -137,8 +137,8 @@ impl KeyReader<'_> {
         }
         match self.budget.run(lookup(self.redis, key)).await {
             Ok(state) => Some(state),
-            Err(reason) => {
-                self.failed.insert(key.to_owned(), reason);
+            Err(error) => {
+                self.failed.insert(key.to_owned(), error.to_string());
                 None
             }
         }
@@ -160,7 +160,7 @@ async fn read_index(
     redis: &RedisContext,
     budget: &mut FailureBudget,
     report: &mut Report,
-) -> Queried<BTreeSet<String>> {
+) -> Result<BTreeSet<String>, StoreError> {
     let key = redis.keys.groups();
     if ttl_ms(redis, &key).await.is_ok_and(|left| left >= 0) {
         report.error(
@@ -172,8 +172,8 @@ async fn read_index(
     }
     match budget.run(redis.store.index()).await {
         Ok(entries) => Ok(entries.into_iter().collect()),
-        Err(words) => {
-            if words.starts_with("WRONGTYPE") {
+        Err(error) => {
+            if matches!(error, StoreError::WrongType(_)) {
                 report.error(
                     "index.type",
                     key,
@@ -181,9 +181,9 @@ async fn read_index(
                     "rename the key, then rsc repair index",
                 );
             } else {
-                report.unknown("index", key, words.clone());
+                report.unknown("index", key, error.to_string());
             }
-            Err(words)
+            Err(error)
         }
     }
 }
@@ -207,7 +207,7 @@ async fn compare_index(
     tokio::time::sleep(RECHECK_DELAY).await;
     let now_indexed = match reader.budget.run(reader.redis.store.index()).await {
         Ok(entries) => entries,
-        Err(reason) => return report.unknown("index", reader.redis.keys.groups(), reason),
+        Err(error) => return report.unknown("index", reader.redis.keys.groups(), error.to_string()),
     };
     let now_indexed: BTreeSet<String> = now_indexed.into_iter().collect();
     for key in unindexed.into_iter().filter(|key| !now_indexed.contains(*key)) {

@@ -19,12 +19,13 @@ use std::process::ExitCode;
 
 use clap::Args;
 use rsc_protocol::pluralize;
+use rsc_redis::Hint;
 use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
 use crate::cli::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
-use facts::{FailureBudget, ServerInfo, words};
+use facts::{FailureBudget, ServerInfo};
 use report::Report;
 
 /// Arguments of `rsc doctor`.
@@ -134,7 +135,7 @@ fn report_if_aborted(
     report: &mut Report,
 ) {
     if let Err(error) = checked {
-        report.unknown(id, urls(redis), format!("check aborted: {}", words(error)));
+        report.unknown(id, urls(redis), format!("check aborted: {error}"));
     }
 }
 
@@ -210,7 +211,7 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
         return;
     }
     let hint = match error {
-        StoreError::Rejected(text) => match text.split(' ').next().unwrap_or_default() {
+        StoreError::Rejected(error) => match error.code.as_str() {
             "NOPERM" => "grant the permissions listed in docs/operations.md",
             "CLUSTERDOWN" => {
                 "point redis.urls to the right cluster, or assign slots with redis-cli --cluster create or --cluster fix"
@@ -218,7 +219,7 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
             "LOADING" => "wait until the server has loaded its data",
             _ => "check the server's log",
         },
-        StoreError::Misconfigured(text) if text.contains("redis.password") => {
+        StoreError::Misconfigured(detail) if detail.hints.contains(&Hint::CREDENTIALS) => {
             "correct redis.username and redis.password; ACL LIST shows the server's users"
         }
         StoreError::Misconfigured(_) => "correct the setting named in the message",

@@ -29,10 +29,10 @@ pub(super) async fn check(
     let mut failed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for key in &mutexes {
         match budget.run(key_type(redis, key)).await {
-            Err(reason) => failed.entry(reason).or_default().push(key.clone()),
+            Err(error) => failed.entry(error.to_string()).or_default().push(key.clone()),
             Ok(kind) if kind == "none" => {}
             Ok(kind) if kind == "string" => match budget.run(ttl_ms(redis, key)).await {
-                Err(reason) => failed.entry(reason).or_default().push(key.clone()),
+                Err(error) => failed.entry(error.to_string()).or_default().push(key.clone()),
                 Ok(-1) => report.error(
                     "mutex.ttl",
                     key,

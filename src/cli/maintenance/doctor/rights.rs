@@ -1,127 +1,99 @@
-//! What the user may do on the coordinator's own keys; `shards` looks at the others. `ACL DRYRUN` would tell, but needs rights of
-//! its own and Redis 7; so every command is tried, on a key that belongs to nobody (`P:{doctor}:probe`) and ends within a second. It
-//! is the only thing that the doctor writes.
+//! Checks the user's ACL permissions on the coordinator's own keys. `shards` covers shard keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redis::{Cmd, Value};
+use redis::Cmd;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{GroupKey, shell_quote};
-use rsc_store::{GroupStore, MissingPermissions, NodeRole, RedisNode, StoreError};
+use rsc_store::{GroupStore, NodeRole, RedisNode, ServerError, StoreError};
 
-use super::facts::{ServerInfo, text};
+use super::facts::ServerInfo;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
-const PROBE: &str = include_str!("../scripts/probe.lua");
-/// Commands without which things work, and less is shown.
-const OPTIONAL: [&str; 1] = ["CLIENT|SETNAME"];
+/// Number of key names tried to find one in the slots of a given master.
+const MAX_PROBE_KEYS: u32 = 1_000;
+/// Number of groups whose keys are checked individually.
+const MAX_GROUPS: usize = 1_000;
 
-/// Codes with which a server refuses writes of anybody, whatever their rights.
-const NO_WRITES: [&str; 7] =
-    ["OOM", "READONLY", "MISCONF", "NOREPLICAS", "CLUSTERDOWN", "MASTERDOWN", "BUSY"];
-
-/// A command that was refused, and the server's words.
-type Refused = (String, String);
-
-/// The code with which the server refuses everybody's writes, if these words have one. Redis 6.2 and 7.0 put words of
-/// their own before what a script's command was refused with.
-pub(super) fn refuses_writes(words: &str) -> bool {
-    words.split([' ', '-']).take(4).any(|word| NO_WRITES.contains(&word))
-}
-
-/// Whether these words refuse for want of a right. Inside scripts servers say so without a code of its own.
-pub(super) fn is_about_rights(words: &str) -> bool {
-    ["NOPERM", "can't run this command", "ACL failure in script"].iter().any(|part| words.contains(part))
-}
-
-/// Names of probe keys that are tried until one of them lies on a given master of a cluster.
-const MOST_KEYS: u32 = 1_000;
-
-/// Groups whose keys are asked about.
-const MOST_GROUPS: usize = 1_000;
-
-/// Tries every command that the coordinator uses on its own keys, on every master.
+/// Probes every master with a scratch key, then checks the keys that are in use.
 pub(super) async fn check(
     redis: &RedisContext,
     servers: &[ServerInfo],
     report: &mut Report,
 ) -> Result<(), StoreError> {
-    let user = redis.config.redis.user().unwrap_or("default").to_owned();
+    let user = redis.config.redis.user().unwrap_or("default");
     let has_master = servers.iter().any(|server| server.node.role == NodeRole::Master);
     let mark = report.mark();
     let mut optional = BTreeSet::new();
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master || !has_master) {
-        let Some(key) = key_on(redis, &server.node).await? else {
-            report.unknown("acl", server.address(), "no key was found that lies on this master");
+        let Some(key) = find_probe_key(redis, &server.node).await? else {
+            report.unknown("acl", server.address(), "no probe key maps to this master");
             continue;
         };
-        optional.extend(examine_one(redis, server, &key, &user, report).await?);
+        let failures = probe(redis, &server.node, &key).await?;
+        report_failures(redis, server.address(), &key, user, &failures, report);
+        let set_name = redis::cmd("CLIENT").arg("SETNAME").arg("rsc:doctor").to_owned();
+        if redis
+            .admin
+            .send_to_node(&server.node, &set_name)
+            .await
+            .is_err_and(|error| error.is_permission_denied())
+        {
+            optional.insert("CLIENT|SETNAME");
+        }
+    }
+    if report.is_clean_since(mark)
+        && let Some(group) = check_group_keys(redis, user, report).await?.first()
+    {
+        let key = shard_key(group.stream_prefix(), 0);
+        let usage = redis.admin.send_by_key(&key, redis::cmd("MEMORY").arg("USAGE").arg(&key)).await;
+        if usage.is_err_and(|error| error.is_permission_denied()) {
+            optional.insert("MEMORY|USAGE");
+        }
     }
     if report.is_clean_since(mark) {
-        let groups = on_real_keys(redis, &user, report).await?;
-        optional.extend(on_a_shard(redis, groups.first()).await);
-    }
-    if report.is_clean_since(mark) {
-        report.ok("acl", format!("user {user}"), format!("may do everything on {}:*", redis.keys.prefix()));
+        report.ok(
+            "acl",
+            format!("user {user}"),
+            format!("has all required permissions on {}:*", redis.keys.prefix()),
+        );
     }
     if !optional.is_empty() {
-        let names = optional.into_iter().collect::<Vec<_>>().join(", ");
-        report.info("acl.optional", format!("user {user}"), format!("may not, and need not: {names}"));
+        let names = Vec::from_iter(optional).join(", ");
+        report.info("acl.optional", format!("user {user}"), format!("optional commands denied: {names}"));
     }
     Ok(())
 }
 
-/// The keys that are really used have names of their own, and what the user may do can depend on them.
-/// Returns the groups whose keys were asked about.
-async fn on_real_keys(
+/// Checks real keys, which ACL patterns may treat differently. Returns the groups checked.
+async fn check_group_keys(
     redis: &RedisContext,
     user: &str,
     report: &mut Report,
 ) -> Result<Vec<GroupKey>, StoreError> {
-    // Who may not read the index is told so by what follows.
+    // If reading the index is denied, the permission check below reports it.
     let indexed = redis.store.index().await.unwrap_or_default();
     let first = |key: &String| redis.keys.candidate_groups(key).into_iter().next();
-    let groups: Vec<GroupKey> = indexed.iter().filter_map(first).take(MOST_GROUPS).collect();
-    let lacking = redis.store.missing_metadata_permissions(&groups).await?;
+    let groups: Vec<GroupKey> = indexed.iter().filter_map(first).take(MAX_GROUPS).collect();
     let mut by_commands: BTreeMap<Vec<String>, Vec<String>> = BTreeMap::new();
-    for MissingPermissions { key: on, commands, .. } in lacking {
-        by_commands.entry(commands).or_default().push(on);
+    for missing in redis.store.missing_metadata_permissions(&groups).await? {
+        by_commands.entry(missing.commands).or_default().push(missing.key);
     }
     for (commands, keys) in by_commands {
-        let names: Vec<&str> = commands.iter().map(String::as_str).collect();
-        report.error(
-            "acl",
-            format!("user {user}"),
-            format!("is refused on {}: {}", abbreviate_list(&keys), names.join(", ")),
-            format!(
-                "ACL SETUSER {} {}; all rights are listed in docs/operations.md",
-                shell_quote(user),
-                grants(redis, &names)
-            ),
-        );
+        let message = format!("commands denied on {}: {}", abbreviate_list(&keys), commands.join(", "));
+        report.error("acl", format!("user {user}"), message, grant_hint(redis, user, &commands));
     }
     Ok(groups)
 }
 
-/// The optional command that is run on shards alone, if it is refused there. What is needed there is told by `shard.rights`.
-async fn on_a_shard(redis: &RedisContext, group: Option<&GroupKey>) -> Option<String> {
-    let key = shard_key(group?.stream_prefix(), 0);
-    let mut call = redis::cmd("MEMORY");
-    call.arg("USAGE").arg(&key);
-    match redis.admin.send_by_key(&key, &call).await {
-        Err(StoreError::Rejected(words)) if is_about_rights(&words) => Some("MEMORY|USAGE".to_owned()),
-        _ => None,
-    }
-}
-
-/// Of the doctor's own keys one that lies on this server.
-async fn key_on(redis: &RedisContext, node: &RedisNode) -> Result<Option<String>, StoreError> {
-    for number in 0..MOST_KEYS {
+/// Finds a scratch key that `node` owns.
+async fn find_probe_key(redis: &RedisContext, node: &RedisNode) -> Result<Option<String>, StoreError> {
+    for number in 0..MAX_PROBE_KEYS {
         let tag = if number == 0 { "doctor".to_owned() } else { format!("doctor:{number}") };
         let key = format!("{}:{{{tag}}}:probe", redis.keys.prefix());
-        match redis.admin.send_to_node(node, &nobodys_script(&key)).await {
-            Err(StoreError::Rejected(words)) if ["MOVED", "ASK"].contains(&first_word(&words)) => {}
+        match redis.admin.send_to_node(node, &nonexistent_script(&key)).await {
+            Err(StoreError::Rejected(error)) if matches!(error.code.as_str(), "MOVED" | "ASK") => {}
             Ok(_) | Err(StoreError::Rejected(_)) => return Ok(Some(key)),
             Err(error) => return Err(error),
         }
@@ -129,160 +101,78 @@ async fn key_on(redis: &RedisContext, node: &RedisNode) -> Result<Option<String>
     Ok(None)
 }
 
-/// A call of a script that no server has.
-fn nobodys_script(key: &str) -> Cmd {
-    let mut call = redis::cmd("EVALSHA");
-    call.arg("0".repeat(40)).arg(1).arg(key);
-    call
+fn nonexistent_script(key: &str) -> Cmd {
+    redis::cmd("EVALSHA").arg("0".repeat(40)).arg(1).arg(key).to_owned()
 }
 
-fn first_word(words: &str) -> &str {
-    words.split(' ').next().unwrap_or_default()
-}
-
-/// What this server refuses. Returns the optional commands among it.
-async fn examine_one(
+/// Runs the commands that scripts cannot call and then the store's probe. Returns the failures.
+async fn probe(
     redis: &RedisContext,
-    server: &ServerInfo,
+    node: &RedisNode,
     key: &str,
-    user: &str,
-    report: &mut Report,
-) -> Result<Vec<String>, StoreError> {
-    let node = &server.node;
-    let subject = format!("user {user} on {}", server.address());
-    let mut refused = direct(redis, node, key).await?;
-    let mut tried = true;
-    match redis.admin.send_to_node(node, redis::cmd("EVAL").arg(PROBE).arg(1).arg(key)).await {
-        Ok(reply) => refused.extend(rows(reply)?),
-        Err(StoreError::Rejected(words)) => {
-            tried = false;
-            refused.push(("EVAL".to_owned(), words));
-        }
-        Err(error) => return Err(error),
-    }
-    if let Some((_, words)) = refused.iter().find(|(_, words)| refuses_writes(words)) {
-        report.error(
-            "writes",
-            server.address(),
-            format!("the server refuses writes: {words}"),
-            "see role, memory, persistence and replicas above; until then heartbeats are refused",
-        );
-        report.unknown("acl", subject, "rights cannot be tried while writes are refused");
-        return Ok(Vec::new());
-    }
-    // Of a command that is not there no right can be given: the line about commands says what to do.
-    let (absent, refused): (Vec<Refused>, Vec<Refused>) =
-        refused.into_iter().partition(|(_, words)| is_unknown(words));
-    if absent.iter().any(|(command, _)| command == "EVAL") {
-        report.unknown(
-            "acl",
-            &subject,
-            "rights cannot be tried without EVAL, which this server does not have",
-        );
-    }
-    tried &= !refused.iter().any(|(command, _)| command == "SET");
-    let (optional, needed): (Vec<Refused>, Vec<Refused>) =
-        refused.into_iter().partition(|(command, _)| OPTIONAL.contains(&command.as_str()));
-    if let Some((_, words)) = needed.first() {
-        let names: Vec<&str> = needed.iter().map(|(command, _)| command.as_str()).collect();
-        let rest = if tried { "" } else { "; what else is missing can be tried only when this is there" };
-        report.error(
-            "acl",
-            subject,
-            format!("is refused on keys like {key}: {}{rest} (the server says: {words})", names.join(", ")),
-            format!(
-                "ACL SETUSER {} {}; all rights are listed in docs/operations.md",
-                shell_quote(user),
-                grants(redis, &names)
-            ),
-        );
-    }
-    Ok(optional.into_iter().map(|(command, _)| command).collect())
-}
-
-/// Whether a server refuses because it has no such command, renamed or disabled; scripts are told so in words of their own.
-fn is_unknown(words: &str) -> bool {
-    let words = words.to_lowercase();
-    words.contains("unknown command") || words.contains("unknown redis command")
-}
-
-/// What would have to be granted.
-fn grants(redis: &RedisContext, commands: &[&str]) -> String {
-    let commands: Vec<String> =
-        commands.iter().map(|command| shell_quote(&format!("+{}", command.to_lowercase()))).collect();
-    format!("{} {}", commands.join(" "), shell_quote(&format!("~{}:*", redis.keys.prefix())))
-}
-
-/// What cannot be tried from a script.
-async fn direct(redis: &RedisContext, node: &RedisNode, key: &str) -> Result<Vec<Refused>, StoreError> {
-    let mut load = redis::cmd("SCRIPT");
-    load.arg("LOAD").arg("return 0");
-    let mut name = redis::cmd("CLIENT");
-    name.arg("SETNAME").arg("rsc:doctor");
-    let mut commands: Vec<(&str, Cmd, &str)> = vec![
-        ("TIME", redis::cmd("TIME"), ""),
-        ("EVALSHA", nobodys_script(key), "NOSCRIPT"),
-        ("SCRIPT|LOAD", load, ""),
-        ("CLIENT|SETNAME", name, ""),
+) -> Result<Vec<(String, ServerError)>, StoreError> {
+    let mut commands = vec![
+        ("EVALSHA", nonexistent_script(key)),
+        ("SCRIPT|LOAD", redis::cmd("SCRIPT").arg("LOAD").arg("return 0").to_owned()),
     ];
     if redis.config.redis.wait_replicas > 0 {
-        let mut wait = redis::cmd("WAIT");
-        wait.arg(0).arg(1);
-        commands.push(("WAIT", wait, ""));
+        commands.push(("WAIT", redis::cmd("WAIT").arg(0).arg(1).to_owned()));
     }
-    let mut refused = Vec::new();
-    for (command, call, expected) in commands {
-        match redis.admin.send_to_node(node, &call).await {
-            Ok(_) => {}
-            Err(StoreError::Rejected(words)) if first_word(&words) == expected => {}
-            Err(StoreError::Rejected(words)) => refused.push((command.to_owned(), words)),
+    let mut failures = Vec::new();
+    for (name, command) in commands {
+        match redis.admin.send_to_node(node, &command).await {
+            Err(StoreError::Rejected(error)) if error.code != "NOSCRIPT" => {
+                failures.push((name.to_owned(), error))
+            }
+            Ok(_) | Err(StoreError::Rejected(_)) => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(refused)
+    match redis.admin.probe_acl(node, key).await {
+        Ok(probe) => failures.extend(probe.failures),
+        Err(StoreError::Rejected(error)) => failures.push(("EVAL".to_owned(), error)),
+        Err(error) => return Err(error),
+    }
+    Ok(failures)
 }
 
-fn rows(reply: Value) -> Result<Vec<Refused>, StoreError> {
-    let unexpected = || StoreError::Unexpected("the probing script answers no rows".to_owned());
-    let row = |row: Value| {
-        let [command, words]: [Value; 2] = row.into_sequence().ok()?.try_into().ok()?;
-        Some((text(&command)?, text(&words)?))
-    };
-    let rows = reply.into_sequence().map_err(|_| unexpected())?;
-    rows.into_iter().map(row).collect::<Option<_>>().ok_or_else(unexpected)
+fn report_failures(
+    redis: &RedisContext,
+    address: &str,
+    key: &str,
+    user: &str,
+    failures: &[(String, ServerError)],
+    report: &mut Report,
+) {
+    let subject = format!("user {user} on {address}");
+    if let Some((_, error)) = failures.iter().find(|(_, error)| error.blocks_all_writes()) {
+        report.error(
+            "writes",
+            address,
+            format!("the server rejects writes, so heartbeats fail: {}", error.message),
+            "see the `role`, `memory`, `persistence` and `replicas` checks",
+        );
+        report.unknown("acl", subject, "permissions cannot be checked while writes are rejected");
+        return;
+    }
+    // Unsupported commands cannot be granted. The `commands` check reports them.
+    let (unsupported, denied): (Vec<_>, Vec<_>) =
+        failures.iter().partition(|(_, error)| error.is_unknown_command());
+    if unsupported.iter().any(|(command, _)| command == "EVAL") {
+        report.unknown("acl", &subject, "permissions cannot be checked without the EVAL command");
+    }
+    let Some((_, error)) = denied.first() else { return };
+    let commands: Vec<String> = denied.iter().map(|(command, _)| command.clone()).collect();
+    let is_partial = failures.iter().any(|(command, _)| command == "EVAL" || command == "SET");
+    let note = if is_partial { "; grant these to check the remaining commands" } else { "" };
+    let message =
+        format!("commands denied on keys like {key}: {}{note} ({})", commands.join(", "), error.message);
+    report.error("acl", subject, message, grant_hint(redis, user, &commands));
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_command_that_is_not_there_is_no_missing_right() {
-        for words in [
-            "ERR unknown command 'EVALSHA', with args beginning with: '00'",
-            "ERR Unknown Redis command called from script script: 1f, on @user_script:8.",
-        ] {
-            assert!(is_unknown(words), "{words}");
-        }
-        assert!(!is_unknown("NOPERM User u has no permissions to run the 'evalsha' command"));
-    }
-
-    #[test]
-    fn a_server_that_refuses_everybody_is_told_from_one_that_refuses_this_user() {
-        for words in [
-            "OOM command not allowed when used memory > 'maxmemory'.",
-            "@user_script: 8: -OOM command not allowed when used memory > 'maxmemory'.",
-            "NOREPLICAS Not enough good replicas to write.",
-            "-READONLY You can't write against a read only replica.",
-        ] {
-            assert!(refuses_writes(words) && !is_about_rights(words), "{words}");
-        }
-        for words in [
-            "ERR The user executing the script can't run this command or subcommand",
-            "ERR ACL failure in script: User anna has no permissions to run the 'set' command",
-            "NOPERM this user has no permissions to run the 'eval' command",
-        ] {
-            assert!(!refuses_writes(words) && is_about_rights(words), "{words}");
-        }
-    }
+fn grant_hint(redis: &RedisContext, user: &str, commands: &[String]) -> String {
+    let rules = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
+    let rules: Vec<String> =
+        rules.chain([format!("~{}:*", redis.keys.prefix())]).map(|rule| shell_quote(&rule)).collect();
+    format!("ACL SETUSER {} {}; see docs/operations.md", shell_quote(user), rules.join(" "))
 }

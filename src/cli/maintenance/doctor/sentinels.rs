@@ -2,7 +2,6 @@
 
 use rsc_store::StoreError;
 
-use super::facts::words;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -21,7 +20,7 @@ pub(super) async fn check(redis: &RedisContext, report: &mut Report) {
     // Unreachable replicas can only be discovered with this command.
     for (address, reply) in redis.admin.query_sentinels("REPLICAS").await {
         if let Err(StoreError::Rejected(reason)) = reply
-            && reason.starts_with("NOPERM")
+            && reason.is_permission_denied()
         {
             let what = format!("SENTINEL REPLICAS: {reason}; unreachable servers may be missed");
             report.unknown(ID, address, what);
@@ -34,19 +33,19 @@ pub(super) async fn check(redis: &RedisContext, report: &mut Report) {
 
 fn report_quorum_error(address: &str, error: StoreError, report: &mut Report) {
     match error {
-        StoreError::Rejected(reason) if reason.starts_with("NOQUORUM") => report.error(
+        StoreError::Rejected(reason) if reason.code == "NOQUORUM" => report.error(
             ID,
             address,
             format!("failover is not possible: {reason}"),
             "start the missing sentinels, or remove decommissioned ones with SENTINEL RESET",
         ),
-        StoreError::Rejected(reason) if reason.starts_with("NOPERM") => {
+        StoreError::Rejected(reason) if reason.is_permission_denied() => {
             report.unknown(ID, address, format!("SENTINEL CKQUORUM: {reason}"));
         }
         error => report.error(
             ID,
             address,
-            format!("is in redis.urls but unusable: {}", words(error)),
+            format!("is in redis.urls but unusable: {error}"),
             "start it, or correct redis.urls: a failover needs a majority of the sentinels",
         ),
     }

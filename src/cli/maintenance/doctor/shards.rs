@@ -11,7 +11,6 @@ use super::count;
 use super::facts::FailureBudget;
 use super::groups::Inventory;
 use super::report::Report;
-use super::rights::is_about_rights;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
 /// The search for unrecorded shards stops after this many consecutive missing streams.
@@ -32,36 +31,37 @@ pub(super) async fn check(
     let mut unknown = UncheckedStreams::default();
     for (prefix, groups) in &streams {
         check_shard_counts(prefix, groups, report);
-        let mut errors = BTreeSet::new();
+        let mut errors = Vec::new();
         // The search may reach a dead server that owns no recorded shard. Continue if it fails.
         let extra = budget.run(find_extra_shards(redis, prefix, groups)).await.unwrap_or_else(|error| {
-            errors.insert(error);
+            errors.push(error);
             ShardSet::new()
         });
-        if !errors.iter().any(|error| is_about_rights(error)) {
+        if !errors.iter().any(StoreError::is_permission_denied) {
             match budget.run(inspect_stream(redis, prefix, groups, &extra)).await {
                 Ok(stream) => {
                     shards += stream.shards.len();
                     stream.report_to(report);
                 }
-                Err(error) => _ = errors.insert(error),
+                Err(error) => errors.push(error),
             }
         }
         errors.extend(probe_write(redis, prefix, groups, budget).await);
         let denied = match budget.run(denied_commands(redis, prefix)).await {
             Ok(denied) => denied,
             Err(error) => {
-                errors.insert(error);
+                errors.push(error);
                 Vec::new()
             }
         };
         if !denied.is_empty() {
             // The list of denied commands supersedes the individual errors.
-            errors.retain(|error| !is_about_rights(error));
+            errors.retain(|error| !error.is_permission_denied());
             report_denied_commands(redis, prefix, &denied, report);
         }
+        errors.dedup_by_key(|error| error.to_string());
         for error in errors {
-            if is_about_rights(&error) {
+            if error.is_permission_denied() {
                 report_denied(prefix, &error, report);
             } else {
                 unknown.insert(prefix, error);
@@ -103,14 +103,12 @@ fn check_shard_counts(prefix: &str, groups: &[&Group], report: &mut Report) {
 
 /// Streams that could not be checked, grouped by cause so that an outage produces one finding.
 #[derive(Default)]
-struct UncheckedStreams(BTreeMap<String, (String, BTreeSet<String>)>);
+struct UncheckedStreams(BTreeMap<String, (StoreError, BTreeSet<String>)>);
 
 impl UncheckedStreams {
-    fn insert(&mut self, prefix: &str, error: String) {
+    fn insert(&mut self, prefix: &str, error: StoreError) {
         // Server errors include the key, so group them by code.
-        let first = error.split(' ').next().unwrap_or_default();
-        let is_code = !first.is_empty() && first.bytes().all(|byte| byte.is_ascii_uppercase());
-        let cause = if is_code { first.to_owned() } else { error.clone() };
+        let cause = error.server_error().map_or_else(|| error.to_string(), |error| error.code.clone());
         self.0.entry(cause).or_insert_with(|| (error, BTreeSet::new())).1.insert(prefix.to_owned());
     }
 
@@ -149,7 +147,7 @@ fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String
     );
 }
 
-fn report_denied(prefix: &str, error: &str, report: &mut Report) {
+fn report_denied(prefix: &str, error: &StoreError, report: &mut Report) {
     report.error(
         "shard.rights",
         prefix,
@@ -164,16 +162,16 @@ async fn probe_write(
     prefix: &str,
     groups: &[&Group],
     budget: &mut FailureBudget,
-) -> Option<String> {
+) -> Option<StoreError> {
     if groups.iter().all(|group| group.shard_count == 0) {
         return None;
     }
     let key = shard_key(prefix, 0);
     let mut call = redis::cmd("XACK");
     call.arg(&key).arg("").arg("0-0");
-    let refused = budget.run(redis.admin.send_by_key(&key, &call)).await.err();
+    let error = budget.run(redis.admin.send_by_key(&key, &call)).await.err();
     // Reported as `shard.type`.
-    refused.filter(|error| !error.starts_with("WRONGTYPE"))
+    error.filter(|error| error.server_error().is_none_or(|error| error.code != "WRONGTYPE"))
 }
 
 #[derive(Default)]

@@ -1,0 +1,155 @@
+//! Suggested fixes and the setting names that they refer to.
+
+/// How error messages spell setting names.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SettingNameStyle {
+    /// Keys of the coordinator's configuration: `redis.urls`.
+    ConfigKeys,
+    /// Flags of `rsc consume` and `rsc produce`: `--redis-url`.
+    CliFlags,
+    /// Fields of the library API: `ConnectionSettings::urls`.
+    #[default]
+    StructFields,
+}
+
+/// A setting that an error refers to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the variants are named after the settings")]
+pub enum Setting {
+    Mode,
+    SentinelMaster,
+    Urls,
+    Username,
+    Password,
+    Database,
+    CaFile,
+    CertificateFile,
+    KeyFile,
+    ServerName,
+    NodeMappings,
+    ConnectTimeout,
+    /// A setting that has only this name.
+    Other(&'static str),
+}
+
+impl Setting {
+    /// Returns the setting's name in `style`.
+    #[must_use]
+    pub fn name(self, style: SettingNameStyle) -> &'static str {
+        let (key, flag, field) = match self {
+            Self::Mode => ("redis.mode", "--redis-mode", "ConnectionSettings::mode"),
+            Self::SentinelMaster => {
+                ("redis.sentinel-master", "--sentinel-master", "RedisMode::Sentinel::master")
+            }
+            Self::Urls => ("redis.urls", "--redis-url", "ConnectionSettings::urls"),
+            Self::Username => ("redis.username", "--redis-username", "ConnectionSettings::username"),
+            Self::Password => ("redis.password", "--redis-password", "ConnectionSettings::password"),
+            Self::Database => {
+                ("redis.database", "the database in --redis-url", "ConnectionSettings::database")
+            }
+            Self::CaFile => ("redis.tls.ca-file", "--redis-ca-file", "TlsSettings::ca_file"),
+            Self::CertificateFile => {
+                ("redis.tls.certificate-file", "--redis-certificate-file", "TlsSettings::certificate_file")
+            }
+            Self::KeyFile => ("redis.tls.key-file", "--redis-key-file", "TlsSettings::key_file"),
+            Self::ServerName => {
+                ("redis.tls.server-name", "the host in --redis-url", "TlsSettings::server_name")
+            }
+            Self::NodeMappings => {
+                ("redis.node-mappings", "the node mappings", "ConnectionSettings::node_mappings")
+            }
+            Self::ConnectTimeout => {
+                ("redis.connect-timeout", "the connect timeout", "ConnectionSettings::connect_timeout")
+            }
+            Self::Other(name) => return name,
+        };
+        match style {
+            SettingNameStyle::ConfigKeys => key,
+            SettingNameStyle::CliFlags => flag,
+            SettingNameStyle::StructFields => field,
+        }
+    }
+}
+
+/// A suggested fix for an error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Hint {
+    /// One of these settings is probably wrong.
+    Check(&'static [Setting]),
+    /// The configured mode does not match the server.
+    ChangeMode {
+        /// The configured mode.
+        configured: &'static str,
+        /// The server's mode.
+        found: &'static str,
+    },
+    /// The URLs need this scheme.
+    UseScheme(&'static str),
+    /// The server may require a client certificate, or may be full.
+    ClientCertificate,
+    /// Sentinels only use the credentials in their URLs.
+    SentinelCredentials,
+    /// This announced master address may need a node mapping.
+    MapAddress(String),
+    /// The URLs point to a replica.
+    ConnectToMaster,
+    /// The user needs another ACL permission.
+    GrantPermission,
+    /// Advice that does not mention a setting.
+    Text(&'static str),
+}
+
+impl Hint {
+    /// The user name or password is wrong or missing.
+    pub const CREDENTIALS: Self = Self::Check(&[Setting::Username, Setting::Password]);
+    pub(crate) const PORT_MAY_LACK_TLS: Self =
+        Self::Text("check that the server accepts TLS on this port, or use redis://");
+
+    /// Formats the hint with setting names in `style`.
+    #[must_use]
+    pub fn render(&self, style: SettingNameStyle) -> String {
+        let name = |setting: Setting| setting.name(style);
+        let (urls, mode) = (name(Setting::Urls), name(Setting::Mode));
+        match self {
+            Self::Check(settings) => {
+                format!("check {}", settings.iter().copied().map(name).collect::<Vec<_>>().join(" and "))
+            }
+            Self::ChangeMode { configured, found } => {
+                let advice = format!(
+                    "{mode} is {configured}, but must match the server: correct {urls}, or set {mode} to {found}"
+                );
+                if *found == "sentinel" {
+                    format!("{advice} and set {}", name(Setting::SentinelMaster))
+                } else {
+                    advice
+                }
+            }
+            Self::UseScheme(scheme) => format!("use {scheme}:// in {urls}"),
+            Self::ClientCertificate => format!(
+                "it may require a client certificate ({}) or have reached maxclients",
+                name(Setting::CertificateFile)
+            ),
+            Self::SentinelCredentials => format!(
+                "put the sentinels' credentials in {urls}; {} only applies to the data servers",
+                name(Setting::Password)
+            ),
+            Self::MapAddress(address) => format!(
+                "if the master announced as {address} is reachable at another address, add it to {}",
+                name(Setting::NodeMappings)
+            ),
+            Self::ConnectToMaster => {
+                format!(
+                    "the server is a replica: point {urls} to the master, or set {mode} to sentinel or cluster"
+                )
+            }
+            Self::GrantPermission if style == SettingNameStyle::ConfigKeys => {
+                "grant the missing permission (see docs/operations.md, or run rsc doctor)".to_owned()
+            }
+            Self::GrantPermission => {
+                "grant the missing permission (see docs/consuming.md and docs/producing.md)".to_owned()
+            }
+            Self::Text(text) => (*text).to_owned(),
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Error types.
+//!
+//! Errors are usually logged on one line, so `Display` includes the underlying error and any hints.
+//! The underlying error is a public field instead of `Error::source`, which would print it twice.
+
+mod hint;
+mod server;
+mod settings;
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use redis::RedisError;
+use thiserror::Error;
+
+pub use self::hint::{Hint, Setting, SettingNameStyle};
+pub use self::server::{KeyHint, ServerError, WrongTypeError};
+pub use self::settings::{InvalidValue, SettingsError, TlsError};
+
+/// A failed Redis operation.
+#[derive(Clone, Debug, Error)]
+pub enum RedisClientError {
+    /// There is no connection, it broke, or the reply timed out. Retrying may succeed.
+    #[error("redis is unavailable: {0}")]
+    Unavailable(Box<ErrorDetail>),
+    /// The server replied with an error.
+    #[error("redis rejected the command: {0}")]
+    Rejected(ServerError),
+    /// A key has the wrong type. The message never contains a server address.
+    #[error(transparent)]
+    WrongType(#[from] WrongTypeError),
+    /// The server cannot be used with these settings. Retrying will not help.
+    #[error("redis cannot be used: {0}")]
+    Misconfigured(Box<ErrorDetail>),
+    /// The reply was malformed.
+    #[error("unexpected reply from redis: {0}")]
+    Unexpected(String),
+}
+
+impl RedisClientError {
+    /// Returns the server's error reply, if that is the cause.
+    #[must_use]
+    pub fn server_error(&self) -> Option<&ServerError> {
+        if let Self::Rejected(error) = self { Some(error) } else { None }
+    }
+
+    /// Returns whether the user lacks an ACL permission.
+    #[must_use]
+    pub fn is_permission_denied(&self) -> bool {
+        self.server_error().is_some_and(ServerError::is_permission_denied)
+    }
+}
+
+/// A failed command, classified by whether it may have been executed.
+#[derive(Clone, Debug)]
+pub enum CommandError {
+    /// The command was never sent.
+    NotSent(RedisClientError),
+    /// The server replied with an error.
+    Rejected(ServerError),
+    /// The command may have been executed, but no reply arrived.
+    Unknown(RedisClientError),
+}
+
+impl CommandError {
+    /// The error for a pipeline that returned fewer replies than it had commands.
+    #[must_use]
+    pub fn missing_reply() -> Self {
+        Self::Unknown(RedisClientError::Unexpected("fewer replies than commands".to_owned()))
+    }
+
+    /// Attaches the key to a server error.
+    #[must_use]
+    pub fn with_key(self, key: &str) -> Self {
+        match self {
+            Self::Rejected(error) => Self::Rejected(error.with_key(key)),
+            other => other,
+        }
+    }
+
+    /// Discards the classification.
+    #[must_use]
+    pub fn into_error(self) -> RedisClientError {
+        match self {
+            Self::NotSent(error) | Self::Unknown(error) => error,
+            Self::Rejected(error) => error.into_error(),
+        }
+    }
+}
+
+/// Describes why a server is unavailable or misconfigured.
+#[derive(Clone, Debug)]
+pub struct ErrorDetail {
+    /// The underlying failure.
+    pub cause: Cause,
+    /// The address or master name, if the failure concerns one server.
+    pub server: Option<String>,
+    /// Suggested fixes.
+    pub hints: Vec<Hint>,
+    name_style: SettingNameStyle,
+}
+
+impl ErrorDetail {
+    /// Creates a detail without a server or hints.
+    #[must_use]
+    pub fn new(cause: Cause) -> Self {
+        ErrorDetail { cause, server: None, hints: Vec::new(), name_style: SettingNameStyle::default() }
+    }
+
+    /// Wraps an error detected by a user of this crate.
+    pub fn other(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::new(Cause::Other(error.into().into()))
+    }
+
+    pub(crate) fn at(server: impl fmt::Display, cause: Cause) -> Self {
+        ErrorDetail { server: Some(server.to_string()), ..Self::new(cause) }
+    }
+
+    pub(crate) fn hint(mut self, hint: impl Into<Option<Hint>>, name_style: SettingNameStyle) -> Self {
+        self.hints.extend(hint.into());
+        ErrorDetail { name_style, ..self }
+    }
+
+    /// Converts to [`RedisClientError::Unavailable`].
+    #[must_use]
+    pub fn unavailable(self) -> RedisClientError {
+        RedisClientError::Unavailable(Box::new(self))
+    }
+
+    /// Converts to [`RedisClientError::Misconfigured`].
+    #[must_use]
+    pub fn misconfigured(self) -> RedisClientError {
+        RedisClientError::Misconfigured(Box::new(self))
+    }
+}
+
+impl fmt::Display for ErrorDetail {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cause.fmt(formatter)?;
+        if let Some(server) = &self.server {
+            write!(formatter, " ({server})")?;
+        }
+        self.hints.iter().try_for_each(|hint| write!(formatter, "; {}", hint.render(self.name_style)))
+    }
+}
+
+/// The failure behind an [`ErrorDetail`].
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum Cause {
+    #[error("cannot connect: {0}")]
+    Connect(RedisError),
+    #[error("cannot connect: the server closed the connection: {0}")]
+    ClosedByPeer(RedisError),
+    #[error("no connection within the connect timeout")]
+    ConnectTimeout,
+    #[error("no connection within the command timeout")]
+    CommandTimeout,
+    #[error("the deadline for sending has passed")]
+    SendDeadline,
+    /// The connection broke or timed out with a request in flight.
+    #[error(transparent)]
+    Request(RedisError),
+    #[error("the client is shutting down")]
+    ShuttingDown,
+    #[error("login failed: {}", .0.as_ref().map_or("wrong user or password", |error| &error.message))]
+    Login(Option<ServerError>),
+    #[error("the server replied: {}", .0.message)]
+    Reply(ServerError),
+    #[error("the peer does not speak the Redis protocol{}", describe_banner(banner.as_deref()))]
+    NotRedis { banner: Option<String> },
+    #[error("connected to a {found} server")]
+    WrongMode { found: &'static str },
+    #[error("the server requires TLS")]
+    TlsRequired,
+    #[error("the server runs without TLS on this port")]
+    TlsUnsupported,
+    #[error("TLS handshake failed: {0}")]
+    TlsHandshake(Arc<io::Error>),
+    #[error("the server sent the TLS alert {0}")]
+    TlsAlert(String),
+    #[error("the server's TLS certificate is a CA certificate (CA:TRUE)")]
+    CaAsServerCertificate,
+    #[error("the host is not a valid TLS server name")]
+    InvalidServerName,
+    #[error("no cluster node returned a slot map in time")]
+    NoSlotMap,
+    #[error("cluster slot {0} has no master")]
+    UnservedSlot(u16),
+    #[error("no sentinel replied")]
+    NoSentinel,
+    #[error("no reachable sentinel knows the master {0:?}")]
+    UnknownMaster(String),
+    #[error("the master announced by the sentinels has the role {0}")]
+    NotMaster(String),
+    #[error(transparent)]
+    Other(Arc<dyn std::error::Error + Send + Sync>),
+}
+
+fn describe_banner(banner: Option<&str>) -> String {
+    match banner {
+        None => String::new(),
+        Some("") => ": it sent binary data".to_owned(),
+        Some(banner) => format!(": it sent {banner:?}"),
+    }
+}

@@ -1,0 +1,214 @@
+//! Error replies from the server.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+use redis::{ErrorKind, RedisError};
+
+use super::{Hint, RedisClientError, SettingNameStyle};
+
+/// An error reply. `Display` adds the context and a hint to the server's message.
+#[derive(Clone, Debug)]
+pub struct ServerError {
+    /// The error code, such as `NOSCRIPT`.
+    pub code: String,
+    /// The unmodified reply, including the code.
+    pub message: String,
+    /// A more specific explanation found by the caller, such as the missing permissions.
+    pub diagnosis: Option<Arc<dyn Error + Send + Sync>>,
+    key: Option<Box<str>>,
+    server: Option<Box<str>>,
+    name_style: SettingNameStyle,
+}
+
+impl ServerError {
+    /// Parses the text of an error reply, including one that a script caught with `pcall`.
+    #[must_use]
+    pub fn parse(message: String, name_style: SettingNameStyle) -> Self {
+        // Redis 6.2 and 7.0 prefix errors inside scripts, as in `@user_script: 8: -OOM ...`.
+        let is_code = |word: &&str| word.len() > 2 && word.bytes().all(|byte| byte.is_ascii_uppercase());
+        let code = message.split([' ', '-']).take(4).find(is_code).unwrap_or("ERR").to_owned();
+        ServerError { code, message, diagnosis: None, key: None, server: None, name_style }
+    }
+
+    /// Returns whether `error` is an error reply, as opposed to an I/O or parse error.
+    pub(crate) fn is_reply(error: &RedisError) -> bool {
+        matches!(error.kind(), ErrorKind::Server(_) | ErrorKind::Extension)
+    }
+
+    pub(crate) fn from_redis(error: &RedisError, name_style: SettingNameStyle) -> Self {
+        let code = error.code().unwrap_or("ERR").to_owned();
+        let message = error.detail().map_or_else(|| error.to_string(), |detail| format!("{code} {detail}"));
+        ServerError { code, message, diagnosis: None, key: None, server: None, name_style }
+    }
+
+    /// Attaches the command's key, which Redis does not include in its message.
+    #[must_use]
+    pub fn with_key(self, key: &str) -> Self {
+        ServerError { key: Some(key.into()), ..self }
+    }
+
+    pub(crate) fn with_server(self, server: impl fmt::Display) -> Self {
+        ServerError { server: Some(server.to_string().into()), ..self }
+    }
+
+    /// Converts to [`RedisClientError::Rejected`].
+    #[must_use]
+    pub fn into_error(self) -> RedisClientError {
+        RedisClientError::Rejected(self)
+    }
+
+    /// Returns whether the user lacks an ACL permission. Inside scripts, Redis has no code for this.
+    #[must_use]
+    pub fn is_permission_denied(&self) -> bool {
+        ["NOPERM", "can't run this command", "ACL failure in script"]
+            .iter()
+            .any(|text| self.message.contains(text))
+    }
+
+    /// Returns whether the command is unsupported, renamed or disabled.
+    #[must_use]
+    pub fn is_unknown_command(&self) -> bool {
+        let message = self.message.to_lowercase();
+        message.contains("unknown command") || message.contains("unknown redis command")
+    }
+
+    /// Returns whether the server currently rejects writes from all users.
+    #[must_use]
+    pub fn blocks_all_writes(&self) -> bool {
+        ["OOM", "READONLY", "MISCONF", "NOREPLICAS", "CLUSTERDOWN", "MASTERDOWN", "BUSY"]
+            .contains(&self.code.as_str())
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        // Redis 6.2 wraps the errors of a script's commands in a generic error.
+        self.code == "READONLY" || self.message.contains("-READONLY")
+    }
+
+    pub(crate) fn is_max_clients(&self) -> bool {
+        self.message.contains("max number of clients")
+    }
+
+    /// Returns the suggested fix, if there is one.
+    #[must_use]
+    pub fn hint(&self) -> Option<Hint> {
+        Some(match self.code.as_str() {
+            _ if self.is_permission_denied() => Hint::GrantPermission,
+            "NOAUTH" | "WRONGPASS" => Hint::CREDENTIALS,
+            "READONLY" => Hint::ConnectToMaster,
+            "MOVED" | "ASK" => Hint::Check(&[super::Setting::Mode]),
+            "OOM" => Hint::Text("redis has reached maxmemory: raise it or remove data; nothing was written"),
+            "NOREPLICAS" => Hint::Text("reconnect enough replicas to satisfy min-replicas-to-write"),
+            "LOADING" => Hint::Text("retry once redis has loaded its data"),
+            "MISCONF" => Hint::Text("redis cannot save to disk: check its log and disk"),
+            "CLUSTERDOWN" => Hint::Text(
+                "slots of the cluster have no master, or the node is partitioned: see CLUSTER INFO",
+            ),
+            "TRYAGAIN" => Hint::Text("the slot is being moved between nodes: retry afterwards"),
+            "BUSY" => Hint::Text("a script is blocking redis: see SCRIPT KILL"),
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for ServerError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.message)?;
+        if let Some(key) = &self.key {
+            write!(formatter, " (key {key})")?;
+        }
+        if let Some(server) = &self.server {
+            write!(formatter, " ({server})")?;
+        }
+        match (&self.diagnosis, self.hint()) {
+            (Some(diagnosis), _) => write!(formatter, "; {diagnosis}"),
+            (None, Some(hint)) => write!(formatter, "; {}", hint.render(self.name_style)),
+            (None, None) => Ok(()),
+        }
+    }
+}
+
+impl Error for ServerError {}
+
+/// A key holds a value of the wrong type.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WrongTypeError {
+    /// The key.
+    pub key: String,
+    /// The actual Redis type, if known.
+    pub found: Option<String>,
+    /// The key's purpose, with an article: "a mutex".
+    pub expected: &'static str,
+    /// The suggested fix.
+    pub hint: KeyHint,
+}
+
+/// How to free a key that has the wrong type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyHint {
+    /// Delete the key.
+    Delete,
+    /// Rename the key.
+    Rename,
+    /// Rename the key, then take this step.
+    RenameThen(&'static str),
+}
+
+impl fmt::Display for WrongTypeError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let WrongTypeError { key, found, expected, hint } = self;
+        match found {
+            Some(found) => write!(formatter, "key {key} holds a {found}, not {expected}; ")?,
+            None => write!(formatter, "key {key} is not {expected} (WRONGTYPE); ")?,
+        }
+        let key = rsc_protocol::shell_quote(key);
+        match hint {
+            KeyHint::Delete => write!(formatter, "find out what wrote it, then DEL {key}"),
+            KeyHint::Rename => write!(formatter, "move it with RENAME {key} <new-key>"),
+            KeyHint::RenameThen(step) => {
+                write!(formatter, "move it with RENAME {key} <new-key>, then {step}")
+            }
+        }
+    }
+}
+
+impl Error for WrongTypeError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn classifies_errors_inside_and_outside_scripts() {
+        let (denied, unknown, no_writes) = ((true, false, false), (false, true, false), (false, false, true));
+        for (message, expected) in [
+            ("NOPERM this user has no permissions to run the 'eval' command", denied),
+            ("ERR The user executing the script can't run this command or subcommand", denied),
+            ("ERR ACL failure in script: User anna has no permissions to run the 'set' command", denied),
+            ("ERR unknown command 'EVALSHA', with args beginning with: '00'", unknown),
+            ("ERR Unknown Redis command called from script script: 1f, on @user_script:8.", unknown),
+            ("OOM command not allowed when used memory > 'maxmemory'.", no_writes),
+            ("@user_script: 8: -OOM command not allowed when used memory > 'maxmemory'.", no_writes),
+            ("NOREPLICAS Not enough good replicas to write.", no_writes),
+            ("-READONLY You can't write against a read only replica.", no_writes),
+        ] {
+            let error = ServerError::parse(message.to_owned(), SettingNameStyle::ConfigKeys);
+            let actual =
+                (error.is_permission_denied(), error.is_unknown_command(), error.blocks_all_writes());
+            assert_eq!(actual, expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn appends_hint_in_the_callers_style() {
+        use SettingNameStyle::{CliFlags, ConfigKeys, StructFields};
+        let display = |message: &str, style| ServerError::parse(message.to_owned(), style).to_string();
+        assert_eq!(display("WRONGTYPE x", StructFields), "WRONGTYPE x");
+        assert_eq!(display("NOAUTH x", CliFlags), "NOAUTH x; check --redis-username and --redis-password");
+        assert!(display("READONLY x", StructFields).contains("ConnectionSettings::urls"));
+        assert!(display("NOPERM x", ConfigKeys).contains("docs/operations.md"));
+        let for_clients = display("NOPERM x", CliFlags);
+        assert!(for_clients.contains("docs/consuming.md") && !for_clients.contains("operations"));
+    }
+}
