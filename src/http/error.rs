@@ -1,23 +1,26 @@
 //! Error responses (protocol: "HTTP API").
 
-use std::fmt;
+use std::time::Duration;
 
-use actix_web::http::StatusCode;
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, RETRY_AFTER, WWW_AUTHENTICATE};
+use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpResponse, ResponseError};
 use rsc_actors::CoordinatorError;
 use rsc_protocol::{ErrorBody, ErrorCode, NameError};
 
+use crate::auth::AuthError;
+
 /// An error returned to an API client. The code determines the status and the default
 /// `Retry-After`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}: {message}", code.as_str())]
 pub(crate) struct ApiError {
     code: ErrorCode,
     message: String,
     /// Set if the operation may have succeeded; tells the caller how to check. Also part of
     /// `message`.
     in_doubt_hint: Option<String>,
-    allow: Option<&'static str>,
+    allow: Option<String>,
     retry_after: Option<u64>,
 }
 
@@ -47,23 +50,18 @@ impl ApiError {
         )
     }
 
-    /// `allow` is the value of the `Allow` header.
-    pub(crate) fn method_not_allowed(allow: &'static str) -> Self {
-        ApiError {
-            code: ErrorCode::MethodNotAllowed,
-            message: format!("method not allowed; this route accepts {allow}"),
-            in_doubt_hint: None,
-            allow: Some(allow),
-            retry_after: None,
-        }
+    pub(crate) fn method_not_allowed(allowed: &[Method]) -> Self {
+        let allow = allowed.iter().map(Method::as_str).collect::<Vec<_>>().join(", ");
+        let message = format!("method not allowed; this route accepts {allow}");
+        ApiError { allow: Some(allow), ..ApiError::new(ErrorCode::MethodNotAllowed, message) }
     }
 
     pub(crate) fn unauthorized(message: impl Into<String>) -> Self {
         ApiError::new(ErrorCode::Unauthorized, message)
     }
 
-    /// `seconds` is the value of the `Retry-After` header.
-    pub(crate) fn rate_limited(message: impl Into<String>, seconds: u64) -> Self {
+    pub(crate) fn rate_limited(message: impl Into<String>, retry_after: Duration) -> Self {
+        let seconds = retry_after.as_secs() + u64::from(retry_after.subsec_nanos() > 0);
         ApiError { retry_after: Some(seconds.max(1)), ..ApiError::new(ErrorCode::RateLimitExceeded, message) }
     }
 
@@ -89,13 +87,16 @@ impl ApiError {
     }
 }
 
-impl fmt::Display for ApiError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}: {}", self.code.as_str(), self.message)
+impl From<AuthError> for ApiError {
+    fn from(error: AuthError) -> Self {
+        let message = error.to_string();
+        match error {
+            AuthError::RateLimited(limited) => ApiError::rate_limited(message, limited.retry_after),
+            AuthError::Busy => ApiError::rate_limited(message, Duration::from_secs(5)),
+            _ => ApiError::unauthorized(message),
+        }
     }
 }
-
-impl std::error::Error for ApiError {}
 
 impl From<CoordinatorError> for ApiError {
     fn from(error: CoordinatorError) -> Self {
@@ -133,7 +134,7 @@ impl ResponseError for ApiError {
             response.append_header((WWW_AUTHENTICATE, "Bearer realm=\"rsc\""));
             response.append_header((WWW_AUTHENTICATE, "Basic realm=\"rsc\", charset=\"UTF-8\""));
         }
-        if let Some(allow) = self.allow {
+        if let Some(allow) = self.allow.as_deref() {
             response.insert_header((ALLOW, allow));
         }
         let mut response = response

@@ -4,36 +4,29 @@
 //! against the writes that survived in Redis.
 //!
 //! `make chaos` runs the long version and writes `target/chaos-report.md`.
-#![expect(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "the helpers of a test fail like the test"
-)]
+#![expect(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "test helpers may panic")]
 
 mod checker;
 mod clients;
-mod killer;
-mod lineage;
+mod faults;
+mod history;
 mod log;
 mod plan;
 mod recovery;
 mod report;
-mod roles;
-#[path = "../support/mod.rs"]
-mod support;
-mod witness;
+mod role_monitor;
 mod world;
+mod write_monitor;
 
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use killer::FaultInjector;
-use lineage::History;
+use faults::FaultInjector;
+use history::History;
 use plan::Plan;
 use report::Outcome;
+use rsc_testkit::{monitoring_path, monotonic_us};
 use serde_json::json;
-use support::{monitoring_path, monotonic_us};
 use world::World;
 
 /// How far the wall clock is ahead of the monotonic one.

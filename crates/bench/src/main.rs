@@ -6,17 +6,17 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
 mod count;
+mod deployment;
 mod growth;
 mod http;
+mod http_only;
 mod idle;
 mod load;
 mod member;
 mod naive;
-mod place;
 mod process;
 mod report;
-mod shapes;
-mod wire;
+mod throughput;
 
 use std::path::PathBuf;
 
@@ -26,7 +26,7 @@ use clap::{Parser, Subcommand};
 #[command(about, version)]
 struct Arguments {
     #[command(subcommand)]
-    what: Command,
+    command: Command,
 }
 
 #[derive(Subcommand)]
@@ -52,11 +52,11 @@ enum Command {
         times: usize,
     },
     /// Serve the HTTP-only baseline. Started by `run`.
-    Wire(ServerArgs),
+    HttpOnly(ServerArgs),
     /// Serve the naive baseline. Started by `run`.
     Naive {
         #[command(flatten)]
-        served: ServerArgs,
+        args: ServerArgs,
         /// The Redis port.
         #[arg(long)]
         redis_port: u16,
@@ -102,21 +102,21 @@ pub(crate) struct Run {
 
 #[derive(clap::Args)]
 pub(crate) struct ServerArgs {
-    /// The port of 127.0.0.1 to listen on.
+    /// The loopback port to listen on.
     #[arg(long)]
     pub(crate) port: u16,
     /// Worker threads of the HTTP-only baseline [default: one per core]
-    #[arg(long, env = "WIRE_WORKERS")]
+    #[arg(long, env = "HTTP_ONLY_WORKERS")]
     pub(crate) workers: Option<std::num::NonZeroUsize>,
 }
 
 fn main() -> anyhow::Result<()> {
-    match Arguments::parse().what {
-        Command::Run(run) => shapes::run(&run),
+    match Arguments::parse().command {
+        Command::Run(run) => throughput::run(&run),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Count { work, times } => count::run(work, times),
-        Command::Wire(args) => wire::serve(&args),
-        Command::Naive { served: args, redis_port, members } => naive::serve(&args, redis_port, members),
+        Command::HttpOnly(args) => http_only::serve(&args),
+        Command::Naive { args, redis_port, members } => naive::serve(&args, redis_port, members),
     }
 }

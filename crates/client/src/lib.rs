@@ -16,15 +16,13 @@ struct Producing;
 
 mod clock;
 pub mod consumer;
-mod coordinator;
-#[cfg(feature = "https")]
-mod crypto;
-pub mod decision;
 mod error;
 pub mod producer;
-mod redis;
+#[doc(hidden)]
+pub mod state;
+mod transport;
 
-#[cfg(feature = "https")]
-pub use crypto::install_crypto_provider;
 pub use error::StartError;
 pub use rsc_redis::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
+#[cfg(feature = "https")]
+pub use transport::crypto::install_crypto_provider;

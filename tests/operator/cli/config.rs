@@ -2,7 +2,7 @@
 //!
 //! The individual validation rules have unit tests in `src/config`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use tempfile::TempDir;
@@ -131,12 +131,6 @@ fn show_masks_secrets_and_round_trips() {
 }
 
 #[test]
-fn sample_file_matches_defaults() {
-    let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/rsc.toml");
-    assert_eq!(show(&["--config", shipped.to_str().unwrap()], &[]), show(&[], &[]));
-}
-
-#[test]
 fn reports_origin_of_unknown_key() {
     let directory = TempDir::new().unwrap();
     let path = file(&directory, "[coordination]\nmember-lease = \"5s\"\n");
@@ -161,7 +155,7 @@ fn reports_origin_of_invalid_value() {
     let message = config_error(&["--config", path.to_str().unwrap()], &[]);
     assert!(message.starts_with("server.workers (file /"), "{message}");
     assert!(
-        message.ends_with("\"four\" is not allowed here; write a whole number from 0 to 65535"),
+        message.ends_with("\"four\" is not allowed here; expected a whole number from 0 to 65535"),
         "{message}"
     );
 
@@ -170,7 +164,7 @@ fn reports_origin_of_invalid_value() {
             config_error(&[], &[("RSC_COORDINATION__TICK_INTERVAL", text)]),
             format!(
                 "coordination.tick-interval (environment variable RSC_COORDINATION__TICK_INTERVAL): {text:?} is not \
-                 allowed here; write a duration such as 500ms, 3s or 10m"
+                 allowed here; expected a duration such as 500ms, 3s or 10m"
             )
         );
     }

@@ -1,6 +1,6 @@
 //! Reports about stalled consumers and about groups served by another coordinator.
 
-use crate::support::{
+use rsc_testkit::{
     Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use serde_json::Value;
@@ -30,7 +30,7 @@ async fn reports_unconfirmed_grant() {
     heartbeat_without_reading(&mut lazy).await;
     let groups = cli.run(&["groups"]).await.expect_success().stdout;
     assert!(
-        groups.contains("warning: orders/g: member \"lazy\" sends heartbeats and does not read"),
+        groups.contains("warning: orders/g: member \"lazy\" sends heartbeats but has not read"),
         "{groups}"
     );
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
@@ -93,7 +93,7 @@ async fn reports_stalled_drain() {
     members[0].heartbeat().await;
     let path = format!("{}/migrations", monitoring_path(stream.group()));
     let reported = api.get(&path).await.success()["migrations"][0].clone();
-    assert_eq!(reported["waitsFor"], "shards 2-3 are not proven empty", "{reported}");
+    assert_eq!(reported["waitsFor"], "shards 2-3 are not yet drained", "{reported}");
     let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
     assert_eq!(since(0), since(1), "progress is tracked per reader: {reported}");
     // A consumer may read shards sequentially, so progress on one clears the stall on both.

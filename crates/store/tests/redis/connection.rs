@@ -5,12 +5,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::server::{RedisServer, free_port};
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_protocol::GroupKey;
 use rsc_store::{GroupStore, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
+use rsc_testkit::{Proxy, RedisServer, free_port};
 
 /// Waits out the reconnect backoff.
 async fn wait_for_reconnect(store: &RedisStore) {
@@ -43,7 +42,7 @@ async fn backs_off_after_failed_connect() {
 
 #[tokio::test]
 async fn connects_once_redis_becomes_available() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     server.kill();
     let store = store(server.url());
     let error = store.ping().await.unwrap_err();
@@ -56,7 +55,7 @@ async fn connects_once_redis_becomes_available() {
 
 #[tokio::test]
 async fn reconnects_after_redis_restart() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.connection.connections = 3;
     let store = RedisStore::new(&settings).unwrap();
@@ -84,16 +83,16 @@ async fn retries_authentication() {
     let server = RedisServer::start();
     let mut settings = settings(server.url());
     settings.connection.username = Some("rsc".into());
-    settings.connection.password = Some("geheim".into());
+    settings.connection.password = Some("s3cret".into());
     let store = RedisStore::new(&settings).unwrap();
     for _ in 0..2 {
         let error = store.ping().await.unwrap_err();
         assert!(
-            matches!(&error, StoreError::Misconfigured(text) if !text.to_string().contains("geheim")),
+            matches!(&error, StoreError::Misconfigured(text) if !text.to_string().contains("s3cret")),
             "{error:?}"
         );
     }
-    server.exec(&["ACL", "SETUSER", "rsc", "on", ">geheim", "~*", "&*", "+@all"]);
+    server.exec(&["ACL", "SETUSER", "rsc", "on", ">s3cret", "~*", "&*", "+@all"]);
     wait_for_reconnect(&store).await;
     create_group(&store, &group("orders")).await;
     let names: String = server.try_query(&["CLIENT", "LIST"]).unwrap();
@@ -102,16 +101,16 @@ async fn retries_authentication() {
 
 #[tokio::test]
 async fn reports_missing_password() {
-    let server = RedisServer::start_with(&["--requirepass", "geheim"]);
+    let server = RedisServer::start_with_password("s3cret");
     let error = store(server.url()).ping().await.unwrap_err();
     assert!(
         matches!(&error, StoreError::Misconfigured(text) if text.to_string().contains("NOAUTH")),
         "{error:?}"
     );
-    let with_password = format!("redis://:geheim@127.0.0.1:{}/5", server.port());
+    let with_password = format!("redis://:s3cret@127.0.0.1:{}/5", server.port());
     let store = store(with_password);
     store.index_add(&group("orders")).await.unwrap();
-    let mut connection = server.connection_with("geheim");
+    let mut connection = server.blocking_connection();
     let keyspace: String = redis::cmd("INFO").arg("keyspace").query(&mut connection).unwrap();
     assert!(keyspace.contains("db5:keys=1"), "{keyspace}");
 }
@@ -133,7 +132,7 @@ async fn retries_after_max_clients_error() {
 #[tokio::test]
 async fn replaces_unresponsive_connection() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_secs(2);
     let store = RedisStore::new(&settings).unwrap();
@@ -173,7 +172,7 @@ async fn concurrent_callers_share_one_connect_attempt() {
 #[tokio::test]
 async fn connect_attempt_outlives_timed_out_caller() {
     let server = RedisServer::start();
-    let proxy = Proxy::start(server.port()).await;
+    let proxy = Proxy::start(server.port());
     proxy.discard_replies(true);
     let mut settings = settings(proxy.redis_url());
     settings.command_timeout = Duration::from_millis(100);
@@ -191,7 +190,7 @@ async fn poll_once<F: Future + Unpin>(call: &mut F) -> Poll<F::Output> {
 
 /// Each group's snapshot is its name, which exposes a reply delivered to the wrong caller.
 async fn read_own(store: &RedisStore, group: &GroupKey) {
-    let ReadResult::Metadata { fields, .. } = store.read(group).await.unwrap() else { panic!("no record") };
+    let ReadResult::Metadata { fields, .. } = store.read(group).await.unwrap() else { panic!("no metadata") };
     assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
 }
 
@@ -253,7 +252,7 @@ async fn cancelled_call_on_paused_server_does_not_misroute_replies() {
         drop(calls.remove(0));
         server.resume();
         for (call, group) in calls.into_iter().zip([&groups[1], &groups[3]]) {
-            let ReadResult::Metadata { fields, .. } = call.await.unwrap() else { panic!("no record") };
+            let ReadResult::Metadata { fields, .. } = call.await.unwrap() else { panic!("no metadata") };
             assert_eq!(fields["aggregate"], group.stream_prefix().as_bytes());
         }
     }

@@ -1,0 +1,249 @@
+//! Consumer behaviour on slow or interrupted Redis connections.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::support::{
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at,
+    pending_entries, recording_handler, wait_for_heartbeats, wait_until_acked,
+};
+use rsc_client::ConnectionSettings;
+use rsc_client::consumer::{BoxError, Message, Shard};
+use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
+use tokio::sync::Semaphore;
+
+const MS: fn(u64) -> Duration = Duration::from_millis;
+
+/// A full batch is 480 KiB, three times what the proxy forwards within the command timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shrinks_batches_on_slow_network() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let proxy = Proxy::start(redis.port());
+    let log = EventLog::default();
+    let payload = "x".repeat(8 * 1024);
+    for number in 0..60 {
+        redis
+            .command::<String>(&["XADD", "orders:0", "*", "number", &number.to_string(), "payload", &payload])
+            .await;
+    }
+    proxy.limit_bandwidth(160 * 1024);
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(proxy.redis_url())
+        .batch(64)
+        .block(MS(200))
+        .command_timeout(MS(900))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    let all: BTreeSet<u64> = (0..60).collect();
+    wait_until("all records are handled", async || log.numbers().into_iter().collect::<BTreeSet<_>>() == all)
+        .await;
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.shard_events(), ["+0"], "the shard is never lost");
+    let mut numbers = log.numbers();
+    let in_order = numbers.is_sorted();
+    numbers.dedup();
+    assert!(in_order && numbers.len() == 60, "each once, in order: {numbers:?}");
+    proxy.limit_bandwidth(0);
+    consumer.stop().await;
+}
+
+/// A claimed message's delivery must be counted in Redis first. Later messages wait for that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keeps_claimed_messages_in_order_across_disconnect() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    add_messages(&redis, 1, 0..5).await;
+    let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "5", "STREAMS", "orders:0", ">"];
+    redis.command::<redis::Value>(&read).await;
+    let proxy = Proxy::start(redis.port());
+    let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
+    let (seen, gated) = (log.clone(), Arc::clone(&gate));
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(proxy.redis_url())
+        .command_timeout(MS(300))
+        .redeliver_after(Duration::from_secs(600))
+        .start(move |message: Message| {
+            let (seen, gated) = (seen.clone(), Arc::clone(&gated));
+            async move {
+                seen.record_delivery(&message);
+                if message.delivery_count() == 2 && seen.numbers() == [0] {
+                    gated.acquire().await.unwrap().forget();
+                }
+                Ok::<(), BoxError>(())
+            }
+        })
+        .await
+        .unwrap();
+    log.wait_for_messages(1).await;
+    proxy.set_upstream(None);
+    gate.add_permits(1);
+    let failures = async || consumer.health().await.shards[0].since_read;
+    wait_until("reads have failed for 1.5 s", async || failures().await >= MS(1_500)).await;
+    add_messages(&redis, 1, 5..10).await;
+    proxy.set_upstream(Some(redis.port()));
+    wait_until("all are handled", async || log.numbers().len() >= 10).await;
+    assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>());
+    wait_until_acked(&redis, 1).await;
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn does_not_ack_after_lease_expiry() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (network, proxy) = (Proxy::start(daemon.port()), Proxy::start(redis.port()));
+    let log = EventLog::default();
+    add_message(&redis, 0, 1).await;
+    let gate = Arc::new(Semaphore::new(0));
+    let (seen, gated) = (log.clone(), Arc::clone(&gate));
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
+        .redis(proxy.redis_url())
+        .command_timeout(MS(300))
+        .start(move |message: Message| {
+            let (seen, gated) = (seen.clone(), Arc::clone(&gated));
+            async move {
+                seen.record_delivery(&message);
+                if message.delivery_count() == 1 {
+                    gated.acquire().await.unwrap().forget();
+                }
+                Ok::<(), BoxError>(())
+            }
+        })
+        .await
+        .unwrap();
+    log.wait_for_messages(1).await;
+    proxy.set_upstream(None);
+    network.set_partitioned(true);
+    gate.add_permits(1);
+    wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
+        .await;
+    proxy.set_upstream(Some(redis.port()));
+    network.set_partitioned(false);
+    // Another member could have claimed the message in the meantime.
+    wait_until("the message is redelivered and acknowledged", async || {
+        log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
+    })
+    .await;
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_ends_before_lease_without_client_unblock() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
+    let network = Proxy::start(daemon.port());
+    let log = EventLog::default();
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
+        .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
+        .block(Duration::from_secs(60))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    add_message(&redis, 0, 1).await;
+    wait_until_acked(&redis, 1).await;
+    log.wait_for_messages(1).await;
+    wait_for_heartbeats(&consumer, 1).await;
+    network.set_partitioned(true);
+    wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
+        .await;
+    // A read that was still blocked would take this message immediately.
+    add_message(&redis, 0, 2).await;
+    assert_eq!(pending_entries(&redis, 0).await, []);
+    network.set_partitioned(false);
+    log.wait_for_messages(2).await;
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn closes_connection_of_released_shard() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let _stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
+    let log = EventLog::default();
+    let settings =
+        ConnectionSettings { client_name: "counted".to_owned(), ..ConnectionSettings::new(redis.url()) };
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .redis_settings(settings)
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    let connections = async || {
+        let list: String = redis.command(&["CLIENT", "LIST"]).await;
+        list.lines().filter(|row| row.contains(" name=counted ") && row.contains(" cmd=xreadgroup")).count()
+    };
+    wait_until("each shard is read on a connection of its own", async || connections().await == 4).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("b has two", async || b.owned_shards().len() == 2).await;
+    wait_until("a's connections for them are closed", async || connections().await == 2).await;
+    b.stop().await;
+    wait_until("a has all again", async || connections().await == 4).await;
+    a.stop().await;
+    wait_until("nothing is left", async || connections().await == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reassignment_waits_for_on_lost() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let network = Proxy::start(daemon.port());
+    let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
+    let (reported, gated) = (log.clone(), Arc::clone(&gate));
+    let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
+        .on_lost(move |shard: Shard| {
+            let (log, gate) = (reported.clone(), Arc::clone(&gated));
+            async move {
+                gate.acquire().await.unwrap().forget();
+                log.push(ConsumerEvent::Lost { member: shard.member_id().to_owned(), shard: shard.index() });
+            }
+        })
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("it has the shard", async || log.shard_events() == ["+0"]).await;
+    network.set_partitioned(true);
+    let lease = async || consumer.health().await.members[0].lease_remaining;
+    wait_until("the lease is over", async || lease().await.is_zero()).await;
+    network.set_partitioned(false);
+    wait_until("it is a member again", async || !lease().await.is_zero()).await;
+    add_message(&redis, 0, 1).await;
+    wait_for_heartbeats(&consumer, 3).await;
+    assert_eq!((log.shard_events(), log.numbers()), (vec!["+0".to_owned()], vec![]));
+    gate.add_permits(10);
+    log.wait_for_messages(1).await;
+    assert_eq!(log.shard_events(), ["+0", "!0", "+0"]);
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "young"]).await;
+    let log = EventLog::default();
+    for number in 0..2 {
+        let consumer =
+            consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+        add_message(&redis, 0, number).await;
+        // Idle names are removed before the first read.
+        wait_until("the record is handled", async || log.numbers().contains(&number)).await;
+        wait_until_acked(&redis, 1).await;
+        consumer.stop().await;
+    }
+    let rows: Vec<std::collections::HashMap<String, redis::Value>> =
+        redis.command(&["XINFO", "CONSUMERS", "orders:0", "g"]).await;
+    let mut names: Vec<String> =
+        rows.iter().map(|row| redis::from_redis_value(row["name"].clone()).unwrap()).collect();
+    names.sort();
+    assert!(names.len() == 3 && names[2] == "young", "{names:?}");
+    assert!(names[0].starts_with("a-m0:") && names[1].starts_with("a-m0:"), "{names:?}");
+}

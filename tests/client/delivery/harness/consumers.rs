@@ -1,0 +1,206 @@
+//! Starts, stops and kills `rsc consume` processes.
+
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+use tokio::task::spawn_blocking;
+
+use super::history;
+use super::history::{ParsedLog, ProcessExit, ProcessHistory};
+use super::shards::Shards;
+use rsc_testkit::wait_until;
+
+/// Identifies the warning for acknowledgements skipped after lease expiry.
+const UNACKNOWLEDGED_WARNING: &str = "handled records are not acknowledged: the lease is over";
+
+#[derive(Clone, Debug)]
+pub(crate) struct ConsumerConfig {
+    pub(crate) coordinators: Vec<String>,
+    pub(crate) redis_url: String,
+    /// Extra arguments for `rsc consume`.
+    pub(crate) arguments: Vec<String>,
+}
+
+/// The consumer processes of group `g` on stream `orders`.
+pub(crate) struct Consumers {
+    config: ConsumerConfig,
+    shards: Shards,
+    running: Vec<Process>,
+    ended: Vec<ProcessHistory>,
+    handled: Arc<AtomicU64>,
+    started: usize,
+    directory: TempDir,
+}
+
+struct Process {
+    name: String,
+    child: Child,
+    reading: Option<JoinHandle<ParsedLog>>,
+    stderr: PathBuf,
+}
+
+impl Consumers {
+    pub(crate) fn new(config: ConsumerConfig, shards: &Shards) -> Self {
+        Consumers {
+            config,
+            shards: shards.clone(),
+            running: Vec::new(),
+            ended: Vec::new(),
+            handled: Arc::default(),
+            started: 0,
+            directory: tempfile::tempdir().unwrap(),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.running.len()
+    }
+
+    /// Returns a live count of the `handled` log lines.
+    pub(crate) fn handled(&self) -> Arc<AtomicU64> {
+        Arc::clone(&self.handled)
+    }
+
+    /// Starts a consumer with a new member ID.
+    pub(crate) fn start(&mut self) {
+        self.start_as(&format!("c{}", self.started));
+    }
+
+    /// Starts a consumer with the given member ID.
+    pub(crate) fn start_as(&mut self, name: &str) {
+        self.started += 1;
+        let stderr = self.directory.path().join(format!("{}-{name}", self.started));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        command.args(["consume", "orders", "g", "--log", "-", "--member-id", name]);
+        command.args(["--redis-url", &self.config.redis_url]);
+        for url in &self.config.coordinators {
+            command.args(["--coordinator", url]);
+        }
+        command.args(&self.config.arguments).stdin(Stdio::null());
+        // Lines written before a kill remain readable in the pipe.
+        command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
+        let mut child = command.spawn().unwrap();
+        let (log, handled) = (child.stdout.take().unwrap(), self.handled());
+        let reading = Some(thread::spawn(move || history::read(log, &handled)));
+        self.running.push(Process { name: name.to_owned(), child, reading, stderr });
+    }
+
+    /// Sends SIGKILL and returns the member ID.
+    pub(crate) async fn kill(&mut self, index: usize) -> String {
+        let mut process = self.running.remove(index);
+        let peak_rss_kb = peak_rss_kb(process.child.id());
+        process.child.kill().unwrap();
+        process.child.wait().unwrap();
+        let at_us = now_us();
+        let in_flight = self.shards.pending_of(&process.name).await;
+        self.record_exit(process, ProcessExit::Killed { at_us, in_flight }, peak_rss_kb).await
+    }
+
+    /// Sends SIGTERM, waits for a successful exit and returns the member ID.
+    pub(crate) async fn stop(&mut self, index: usize) -> String {
+        let mut process = self.running.remove(index);
+        let peak_rss_kb = peak_rss_kb(process.child.id());
+        kill_process(Pid::from_child(&process.child), Signal::TERM).unwrap();
+        let mut code = None;
+        wait_until(&format!("{} ends", process.name), async || {
+            code = process.child.try_wait().unwrap();
+            code.is_some()
+        })
+        .await;
+        assert!(
+            code.is_some_and(|code| code.success()),
+            "{}: {code:?}\n{}",
+            process.name,
+            process.read_stderr()
+        );
+        self.record_exit(process, ProcessExit::Stopped, peak_rss_kb).await
+    }
+
+    /// Sends SIGSTOP.
+    pub(crate) fn pause(&self, index: usize) {
+        kill_process(Pid::from_child(&self.running[index].child), Signal::STOP).unwrap();
+    }
+
+    /// Sends SIGCONT.
+    pub(crate) fn resume(&self, index: usize) {
+        kill_process(Pid::from_child(&self.running[index].child), Signal::CONT).unwrap();
+    }
+
+    async fn record_exit(&mut self, mut process: Process, end: ProcessExit, peak_rss_kb: u64) -> String {
+        let reading = process.reading.take().unwrap();
+        let ParsedLog { sessions, log_errors, .. } =
+            spawn_blocking(move || reading.join().unwrap()).await.unwrap();
+        let name = process.name.clone();
+        let refused_acks = refused_acks(&process.read_stderr());
+        let history =
+            ProcessHistory { name: name.clone(), end, sessions, refused_acks, peak_rss_kb, log_errors };
+        self.ended.push(history);
+        name
+    }
+
+    pub(crate) fn assert_all_running(&mut self) {
+        for process in &mut self.running {
+            let ended = process.child.try_wait().unwrap();
+            assert!(ended.is_none(), "{} ended with {ended:?}\n{}", process.name, process.read_stderr());
+        }
+    }
+
+    /// Stops all consumers and returns the history of every process.
+    pub(crate) async fn end(mut self) -> Vec<ProcessHistory> {
+        while !self.running.is_empty() {
+            self.stop(0).await;
+        }
+        std::mem::take(&mut self.ended)
+    }
+}
+
+impl Process {
+    fn read_stderr(&self) -> String {
+        fs::read_to_string(&self.stderr).unwrap_or_default()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if thread::panicking() {
+            let stderr = self.read_stderr();
+            let last: Vec<&str> = stderr.lines().rev().take(30).collect();
+            let last: Vec<&str> = last.into_iter().rev().collect();
+            eprintln!("last log lines of {}:\n{}", self.name, last.join("\n"));
+        }
+    }
+}
+
+/// Sums the message counts in the warnings about skipped acknowledgements.
+fn refused_acks(stderr: &str) -> u64 {
+    let messages = |line: &str| -> u64 {
+        let number = line.split_once(" records=").unwrap().1.split(' ').next().unwrap();
+        number.parse().unwrap()
+    };
+    stderr.lines().filter(|line| line.contains(UNACKNOWLEDGED_WARNING)).map(messages).sum()
+}
+
+/// Returns the time in the format of `--log`: microseconds since the Unix epoch.
+pub(crate) fn now_us() -> u64 {
+    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros()).unwrap()
+}
+
+/// Returns a process's peak resident memory in kB, or 0 if unavailable.
+pub(crate) fn peak_rss_kb(pid: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
+pub(crate) fn count(handled: &Arc<AtomicU64>) -> u64 {
+    handled.load(Ordering::Relaxed)
+}

@@ -1,0 +1,354 @@
+//! Producer outcomes when Redis is down, hung, full or moving slots.
+
+use std::time::{Duration, Instant};
+
+use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Trim};
+use rsc_client::{ConnectionSettings, RedisMode, StartError};
+use rsc_protocol::hash::shard_of;
+use rsc_protocol::keys::shard_key;
+use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
+
+const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A one-shard stream. The coordinator uses a separate Redis, so faults affect only the producer.
+struct Fixture {
+    redis: RedisServer,
+    _coordinator_redis: RedisServer,
+    daemon: Daemon,
+}
+
+impl Fixture {
+    async fn new(redis: RedisServer, ttl: &str) -> Self {
+        let coordinator_redis = RedisServer::start();
+        let daemon = Daemon::redis(&coordinator_redis).set("producer", "routing-cache-ttl", ttl).start();
+        Stream::create(&daemon.api(), "orders", 1, &["billing"]).await;
+        let fixture = Fixture { redis, _coordinator_redis: coordinator_redis, daemon };
+        fixture.make_stream().await;
+        fixture
+    }
+
+    async fn make_stream(&self) {
+        self.redis.command::<()>(&["XGROUP", "CREATE", "orders:0", "billing", "0", "MKSTREAM"]).await;
+    }
+
+    fn builder(&self) -> ProducerBuilder {
+        self.builder_at(&self.redis.url())
+    }
+
+    fn builder_at(&self, redis: &str) -> ProducerBuilder {
+        Producer::builder()
+            .coordinator(self.daemon.url())
+            .redis(redis)
+            .stream("orders")
+            .group("billing")
+            .command_timeout(COMMAND_TIMEOUT)
+            .publish_timeout(Duration::from_secs(1))
+    }
+
+    async fn length(&self) -> u64 {
+        self.redis.command(&["XLEN", "orders:0"]).await
+    }
+}
+
+async fn publish(producer: &Producer) -> Result<String, PublishError> {
+    producer.publish("key", [("field", "value")]).await.map(|published| published.id)
+}
+
+#[tokio::test]
+async fn survives_redis_restart() {
+    let fixture = Fixture::new(RedisServer::start_durable(), "1h").await;
+    let producer = fixture.builder().start().await.unwrap();
+    publish(&producer).await.unwrap();
+    fixture.redis.kill();
+    let started = Instant::now();
+    // The first publish may be sent before the disconnect is noticed.
+    let mut error = publish(&producer).await.unwrap_err();
+    if error.may_be_published() {
+        error = publish(&producer).await.unwrap_err();
+    }
+    assert!(matches!(error, PublishError::Unavailable { .. }), "{error}");
+    assert!(error.is_retryable() && !error.may_be_published());
+    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
+    // A message that waits through the restart is published exactly once.
+    let long_timeout = fixture.builder().publish_timeout(DEADLINE).start().await.unwrap();
+    let waiting = tokio::spawn(async move { publish(&long_timeout).await });
+    let redis = tokio::task::spawn_blocking(move || {
+        fixture.redis.start_again();
+        fixture
+    });
+    let fixture = redis.await.unwrap();
+    waiting.await.unwrap().unwrap();
+    assert_eq!(fixture.length().await, 2);
+    publish(&producer).await.unwrap();
+    assert_eq!(fixture.length().await, 3);
+}
+
+#[tokio::test]
+async fn hung_redis_yields_indeterminate_outcome() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let producer = fixture.builder().start().await.unwrap();
+    publish(&producer).await.unwrap();
+    fixture.redis.pause();
+    let started = Instant::now();
+    let error = publish(&producer).await.unwrap_err();
+    let elapsed = started.elapsed();
+    assert!(elapsed < COMMAND_TIMEOUT + Duration::from_secs(1), "{elapsed:?}");
+    assert!(matches!(error, PublishError::Indeterminate { .. }), "{error}");
+    assert!(error.may_be_published());
+    // The connection is now closed, so this message is never sent.
+    let error = publish(&producer).await.unwrap_err();
+    assert!(!error.may_be_published(), "{error}");
+    fixture.redis.resume();
+    wait_until("it publishes again", async || publish(&producer).await.is_ok()).await;
+    // The first and last messages are stored, and possibly the one that timed out.
+    assert!((2..=3).contains(&fixture.length().await), "{}", fixture.length().await);
+}
+
+#[tokio::test]
+async fn does_not_send_after_route_expires() {
+    let mut fixture = Fixture::new(RedisServer::start(), "3s").await;
+    let redis = Proxy::start(fixture.redis.port());
+    // Block the first connection, so that nothing can be in flight.
+    redis.set_upstream(None);
+    let producer = fixture.builder_at(&redis.redis_url()).publish_timeout(DEADLINE).start().await.unwrap();
+    fixture.daemon.kill();
+    assert!(producer.health().can_route());
+    let waiting = {
+        let producer = producer.clone();
+        tokio::spawn(async move { publish(&producer).await })
+    };
+    wait_until("the route has ended", async || producer.health().valid_for.is_zero()).await;
+    redis.set_upstream(Some(fixture.redis.port()));
+    let error = waiting.await.unwrap().unwrap_err();
+    assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
+    assert!(!error.may_be_published());
+    assert_eq!(fixture.length().await, 0);
+}
+
+#[tokio::test]
+async fn rejects_messages_beyond_capacity() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let producer = fixture.builder().capacity(3).start().await.unwrap();
+    // The limit also holds for concurrent producers.
+    let other = fixture.builder().capacity(3).start().await.unwrap();
+    let many = |_| Message::new("key").field("field", "value");
+    let (here, there) = tokio::join!(
+        producer.publish_batch((0..5).map(many).collect()),
+        other.publish_batch((0..5).map(many).collect())
+    );
+    let outcomes: Vec<_> = here.into_iter().chain(there).collect();
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 3);
+    let error = outcomes.into_iter().find_map(Result::err).unwrap();
+    let full = PublishError::StreamFull { stream_key: "orders:0".to_owned(), length: 3, capacity: 3 };
+    assert_eq!(error, full);
+    assert!(error.is_retryable() && !error.may_be_published());
+    assert_eq!(fixture.length().await, 3);
+    fixture.redis.command::<u64>(&["XTRIM", "orders:0", "MAXLEN", "=", "2"]).await;
+    publish(&producer).await.unwrap();
+    assert_eq!(publish(&producer).await, Err(full));
+    // The script does not recreate a deleted shard, and reports a key of the wrong type.
+    fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
+    assert!(matches!(publish(&producer).await, Err(PublishError::StaleRoute { .. })));
+    assert_eq!(fixture.redis.command::<u64>(&["EXISTS", "orders:0"]).await, 0);
+    fixture.redis.command::<()>(&["SET", "orders:0", "x"]).await;
+    let error = publish(&producer).await.unwrap_err();
+    assert!(matches!(&error, PublishError::Rejected { code, .. } if code == "WRONGTYPE"), "{error}");
+    assert!(!error.is_retryable());
+}
+
+#[tokio::test]
+async fn trims_by_length_and_age() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let many = || (0..500).map(|_| Message::new("key").field("field", "value")).collect();
+    let all_published = async |trim: Option<Trim>| {
+        let builder = fixture.builder();
+        let builder = match trim {
+            Some(trim) => builder.trim(trim),
+            None => builder,
+        };
+        let producer = builder.start().await.unwrap();
+        let outcomes = producer.publish_batch(many()).await;
+        assert!(outcomes.iter().all(Result::is_ok), "{:?}", outcomes.iter().find(|it| it.is_err()));
+        fixture.length().await
+    };
+    assert_eq!(all_published(None).await, 500);
+    assert_eq!(all_published(Some(Trim::max_len(10).exactly())).await, 10);
+    let about = all_published(Some(Trim::max_len(200))).await;
+    assert!((200..500).contains(&about), "{about}");
+    let young = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
+    assert_eq!(young, about + 500);
+    // Only the entry with an old ID is trimmed.
+    fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
+    fixture.redis.command::<String>(&["XADD", "orders:0", "1000-0", "field", "old"]).await;
+    let left = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
+    assert_eq!(left, 500);
+}
+
+#[tokio::test]
+async fn reports_out_of_memory() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let plain = fixture.builder().start().await.unwrap();
+    let limited = fixture.builder().capacity(1_000).start().await.unwrap();
+    fixture.redis.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    for producer in [&plain, &limited] {
+        let error = publish(producer).await.unwrap_err();
+        assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
+        assert!(error.is_retryable() && !error.may_be_published());
+    }
+    fixture.redis.command::<()>(&["CONFIG", "SET", "maxmemory", "0"]).await;
+    for producer in [&plain, &limited] {
+        publish(producer).await.unwrap();
+    }
+    assert_eq!(fixture.length().await, 2);
+}
+
+#[tokio::test]
+async fn retries_while_redis_is_read_only() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let master = RedisServer::start();
+    let producer = fixture.builder().start().await.unwrap();
+    publish(&producer).await.unwrap();
+    fixture.redis.command::<()>(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]).await;
+    let error = publish(&producer).await.unwrap_err();
+    assert!(
+        matches!(&error, PublishError::Rejected { code, .. } if ["READONLY", "LOADING"].contains(&code.as_str())),
+        "{error}"
+    );
+    assert!(error.is_retryable() && !error.may_be_published());
+    let long_timeout = fixture.builder().publish_timeout(DEADLINE).start().await.unwrap();
+    let waiting = tokio::spawn(async move { publish(&long_timeout).await });
+    tokio::task::yield_now().await;
+    fixture.redis.command::<()>(&["REPLICAOF", "NO", "ONE"]).await;
+    // Replication has deleted the stream.
+    wait_until("there is a stream again", async || {
+        let made: redis::Value =
+            fixture.redis.command(&["XADD", "orders:0", "*", "field", "made by the test"]).await;
+        made != redis::Value::Nil
+    })
+    .await;
+    match waiting.await.unwrap() {
+        Ok(_) | Err(PublishError::StaleRoute { .. }) => {}
+        Err(error) => panic!("{error}"),
+    }
+    publish(&producer).await.unwrap();
+}
+
+#[tokio::test]
+async fn rejects_empty_and_oversized_messages() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let producer = fixture.builder().max_message_size(100).start().await.unwrap();
+    let messages = [
+        Message::new("key"),
+        Message::new("key").field("field", vec![b'x'; 96]),
+        Message::new("key").field("field", vec![b'x'; 95]),
+    ];
+    let outcomes = producer.publish_batch(messages.to_vec()).await;
+    assert_eq!(outcomes[0], Err(PublishError::NoFields));
+    assert_eq!(outcomes[1], Err(PublishError::TooLarge { size: 101, max: 100, unit: "bytes" }));
+    assert!(outcomes[2].is_ok());
+    assert_eq!(fixture.length().await, 1);
+}
+
+#[tokio::test]
+async fn rejects_invalid_settings() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let mut cluster = ConnectionSettings::new(fixture.redis.url());
+    cluster.mode = RedisMode::Cluster;
+    let error = fixture.builder().redis_settings(cluster).start().await.unwrap_err();
+    assert!(matches!(error, StartError::Link(_)) && error.to_string().contains("cluster"), "{error}");
+    let wrong: [(ProducerBuilder, &str); 7] = [
+        (fixture.builder().trim(Trim::max_len(0)), "trim"),
+        (fixture.builder().trim(Trim::older_than(Duration::ZERO)), "trim"),
+        (fixture.builder().capacity(1).trim(Trim::max_len(1)), "capacity"),
+        (fixture.builder().capacity(0), "capacity"),
+        (fixture.builder().command_timeout(Duration::ZERO), "command_timeout"),
+        (Producer::builder().redis(fixture.redis.url()).stream("a").group("b"), "coordinator"),
+        (Producer::builder().coordinator("http://a").stream("a").group("b"), "redis"),
+    ];
+    for (builder, setting) in wrong {
+        let error = builder.start().await.unwrap_err();
+        assert!(
+            matches!(&error, StartError::InvalidSetting { setting: named, .. } if *named == setting),
+            "{error}"
+        );
+    }
+    let error = fixture.builder().stream("{a}").start().await.unwrap_err();
+    assert!(matches!(error, StartError::InvalidName(_)), "{error}");
+}
+
+#[tokio::test]
+async fn close_and_drop_release_connections() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let connections = async || {
+        let list: String = fixture.redis.command(&["CLIENT", "LIST"]).await;
+        list.lines().filter(|line| line.contains("name=rsc-producer")).count()
+    };
+    let closed = fixture.builder().start().await.unwrap();
+    let dropped = fixture.builder().start().await.unwrap();
+    publish(&closed).await.unwrap();
+    publish(&dropped).await.unwrap();
+    assert_eq!(connections().await, 2);
+    let clone = closed.clone();
+    closed.close().await;
+    wait_until("its connection is gone", async || connections().await == 1).await;
+    assert_eq!(publish(&clone).await, Err(PublishError::Closed));
+    assert!(clone.health().is_closed && !clone.health().can_route());
+    drop(dropped);
+    wait_until("the other's is gone too", async || connections().await == 0).await;
+    assert_eq!(fixture.length().await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follows_slot_migration() {
+    let cluster = RedisCluster::start();
+    let daemon = Daemon::builder(&["--redis-mode", "cluster"])
+        .set("redis", "urls", &cluster.urls()[..2].join(","))
+        .start();
+    Stream::create(&daemon.api(), "orders", 6, &["billing"]).await;
+    let settings = ConnectionSettings {
+        mode: RedisMode::Cluster,
+        urls: cluster.urls()[..1].to_vec(),
+        ..ConnectionSettings::new("")
+    };
+    let builder = || {
+        Producer::builder()
+            .coordinator(daemon.url())
+            .redis_settings(settings.clone())
+            .stream("orders")
+            .group("billing")
+            .publish_timeout(DEADLINE)
+    };
+    let (producer, limited) =
+        (builder().start().await.unwrap(), builder().capacity(100_000).start().await.unwrap());
+    let mut published = [0_u64; 6];
+    let mut batches = async |times: u32| {
+        for _ in 0..times {
+            for producer in [&producer, &limited] {
+                let messages: Vec<Message> = (0..20_u32)
+                    .map(|number| Message::new(format!("key-{number}")).field("number", number.to_string()))
+                    .collect();
+                for (number, outcome) in producer.publish_batch(messages).await.into_iter().enumerate() {
+                    let shard = shard_of(format!("key-{number}").as_bytes(), 6).unwrap();
+                    assert_eq!(outcome.unwrap().shard, shard);
+                    published[shard as usize] += 1;
+                }
+            }
+        }
+    };
+    batches(2).await;
+    let key = shard_key("orders", 3);
+    let from = cluster.master_of(&key);
+    let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
+    let moving = tokio::task::block_in_place(|| cluster.start_slot_move(cluster.slot_of(&key), to));
+    batches(2).await;
+    // The old node now replies with `ASK` for this key.
+    tokio::task::block_in_place(|| moving.move_key(&key));
+    batches(2).await;
+    tokio::task::block_in_place(|| moving.finish());
+    batches(2).await;
+    for (shard, published) in (0..).zip(published) {
+        let key = shard_key("orders", shard);
+        let length = tokio::task::block_in_place(|| cluster.command_for::<u64>(&key, &["XLEN", &key]));
+        assert_eq!(length, published, "{key}");
+    }
+}
