@@ -1,8 +1,9 @@
 //! Admin commands that use the coordinator's HTTP API (ADR 0023).
 
 pub(crate) mod api;
-mod arguments;
+mod args;
 pub(crate) mod commands;
+pub(crate) mod error;
 pub(crate) mod output;
 
 use std::process::ExitCode;
@@ -10,33 +11,33 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use api::client::Client;
-use api::failure::{CommandError, EXIT_CODES, Exit};
-use arguments::CommonArguments;
+use args::CommonArguments;
+use error::{CommandError, EXIT_CODES, Exit};
 use output::screen::{Screen, escaped};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
     /// List all groups
     #[command(after_long_help = EXIT_CODES)]
-    Groups(commands::reads::GroupsArguments),
+    Groups(commands::status::GroupsArguments),
     /// Show a group's status
     #[command(after_long_help = EXIT_CODES)]
-    Group(commands::reads::ShowGroupArguments),
+    Group(commands::status::ShowGroupArguments),
     /// List a group's members
     #[command(after_long_help = EXIT_CODES)]
-    Members(commands::reads::ShowGroupArguments),
+    Members(commands::status::ShowGroupArguments),
     /// Show the owner and state of each shard
     #[command(after_long_help = EXIT_CODES)]
-    Assignments(commands::reads::ShowGroupArguments),
+    Assignments(commands::status::ShowGroupArguments),
     /// List a stream's shard count changes
     #[command(after_long_help = EXIT_CODES)]
     Migrations(commands::migrations::MigrationsArguments),
     /// Show a group's event history
     #[command(after_long_help = EXIT_CODES)]
-    History(commands::trails::HistoryArguments),
+    History(commands::history::HistoryArguments),
     /// Show the audit log
     #[command(after_long_help = EXIT_CODES)]
-    Audit(commands::trails::AuditArguments),
+    Audit(commands::history::AuditArguments),
     // Variants without a doc comment take their help text from the argument struct.
     #[command(after_long_help = EXIT_CODES)]
     Watch(commands::watch::WatchArguments),
@@ -115,17 +116,17 @@ async fn execute(command: &AdminCommand) -> Result<(), CommandError> {
     let client = Client::new(&common.server)?;
     let (client, screen) = (&client, &screen);
     match command {
-        AdminCommand::Groups(_) => commands::reads::groups(client, screen).await,
-        AdminCommand::Group(arguments) => commands::reads::group(client, screen, &arguments.group).await,
-        AdminCommand::Members(arguments) => commands::reads::members(client, screen, &arguments.group).await,
+        AdminCommand::Groups(_) => commands::status::groups(client, screen).await,
+        AdminCommand::Group(arguments) => commands::status::group(client, screen, &arguments.group).await,
+        AdminCommand::Members(arguments) => commands::status::members(client, screen, &arguments.group).await,
         AdminCommand::Assignments(arguments) => {
-            commands::reads::assignments(client, screen, &arguments.group).await
+            commands::status::assignments(client, screen, &arguments.group).await
         }
         AdminCommand::Migrations(arguments) => {
             commands::migrations::migrations(client, screen, arguments).await
         }
-        AdminCommand::History(arguments) => commands::trails::history(client, screen, arguments).await,
-        AdminCommand::Audit(arguments) => commands::trails::audit(client, screen, arguments).await,
+        AdminCommand::History(arguments) => commands::history::history(client, screen, arguments).await,
+        AdminCommand::Audit(arguments) => commands::history::audit(client, screen, arguments).await,
         AdminCommand::Watch(arguments) => commands::watch::watch(client, screen, arguments).await,
         AdminCommand::Explain(arguments) => commands::explain::explain(client, screen, arguments).await,
         AdminCommand::Create(arguments) => commands::change::create(client, screen, arguments).await,

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant as Timer, sleep, sleep_until};
 
-use super::records::Traffic;
+use super::traffic::Traffic;
 
 /// A set of shard indexes.
 pub(crate) type Shards = BTreeSet<u32>;

@@ -4,12 +4,12 @@
 //! ownership once per second.
 
 mod board;
-mod cast;
 mod consumer;
+mod demo;
+mod pool;
 mod private_redis;
-mod records;
 mod screen;
-mod stage;
+mod traffic;
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
@@ -28,10 +28,10 @@ use crate::server::RunningServer;
 use crate::telemetry::{logging, metrics, panic};
 
 use crate::signals::Signals;
+use demo::Demo;
 use private_redis::PrivateRedis;
-use records::Traffic;
 use screen::Screen;
-use stage::Demo;
+use traffic::Traffic;
 
 const STREAM: &str = "demo";
 const GROUP: &str = "workers";

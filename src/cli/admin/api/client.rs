@@ -13,10 +13,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
 
-use super::failure::{CommandError, Exit, should_try_next};
 use super::session::{self, Session, address};
-use crate::cli::admin::arguments::ServerArguments;
-use crate::cli::admin::output::command::shell_quote;
+use crate::cli::admin::args::ServerArguments;
+use crate::cli::admin::error::{CommandError, Exit, should_try_next};
+use crate::cli::admin::output::shell::shell_quote;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,6 +1,5 @@
 //! HTTP client of the admin commands.
 
 pub(crate) mod client;
-pub(crate) mod failure;
 pub(crate) mod session;
 pub(crate) mod views;

@@ -11,7 +11,7 @@ use rsc_protocol::Timestamp;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use super::failure::CommandError;
+use crate::cli::admin::error::CommandError;
 
 const FILE_NAME_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 

@@ -10,14 +10,15 @@ use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
-use super::plans::{self, Creation, Plan, REJOIN_NOTE, Requester};
-use super::reads::{monitoring_path, wire_name};
+use super::dry_run;
+use super::dry_run::{Creation, Plan, REJOIN_NOTE, Requester};
+use super::status::{monitoring_path, wire_name};
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
 use crate::cli::admin::api::views::{Assignments, Members};
-use crate::cli::admin::arguments::{ChangeArguments, CommonArguments, GroupArguments};
-use crate::cli::admin::output::command::shell_command;
+use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::output::shell::shell_command;
 
 /// Create a stream, or add a group to a stream.
 #[derive(Args, Clone, Debug)]
@@ -121,18 +122,18 @@ async fn should_proceed(
     plan: impl Future<Output = Result<Plan, CommandError>>,
 ) -> Result<bool, CommandError> {
     if change.dry_run {
-        plans::show(screen, plans::preflight(client, requester, plan).await)?;
+        dry_run::show(screen, dry_run::preflight(client, requester, plan).await)?;
         return Ok(false);
     }
     if !change.needs_confirmation() {
         return Ok(true);
     }
-    let summary = match plans::preflight(client, requester, plan).await {
+    let summary = match dry_run::preflight(client, requester, plan).await {
         Ok(Plan::Accepted(summary)) => summary,
         // Prompt anyway: the conflict may have cleared by the time the request is sent.
-        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", plans::WOULD_BE_REJECTED),
+        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", dry_run::WOULD_BE_REJECTED),
         Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
-            format!("{}: {reason}", plans::WOULD_BE_REJECTED)
+            format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)
         }
         Err(error) => return Err(error),
     };
@@ -151,8 +152,8 @@ pub(crate) async fn create(
         let creation = Creation { stream, group, groups, shards: arguments.shards };
         let requester =
             Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
-        let plan = plans::preflight(client, &requester, plans::plan_creation(client, &creation));
-        return plans::show(screen, plan.await);
+        let plan = dry_run::preflight(client, &requester, dry_run::plan_creation(client, &creation));
+        return dry_run::show(screen, plan.await);
     }
     let mut body = json!({"requestedBy": requested_by});
     if let Some(shards) = arguments.shards {
@@ -195,7 +196,7 @@ pub(crate) async fn delete(
     let GroupArguments { stream, group } = &arguments.group;
     let requested_by = arguments.change.requested_by(client)?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");
-    let plan = plans::plan_deletion(client, stream, group, arguments.force);
+    let plan = dry_run::plan_deletion(client, stream, group, arguments.force);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
@@ -210,7 +211,7 @@ pub(crate) async fn delete(
     }
     screen.print(&escaped(&format!(
         "deleted group {stream}/{group}; messages are kept. {}",
-        plans::CONSUMER_GROUP_KEPT_NOTE
+        dry_run::CONSUMER_GROUP_KEPT_NOTE
     )))
 }
 
@@ -224,7 +225,7 @@ pub(crate) async fn roll_back(
     let path = ["streams", stream, "groups", group, "migrations", id];
     let requested_by = arguments.change.requested_by(client)?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the migration is rolled back");
-    let plan = plans::plan_rollback(client, &path, stream);
+    let plan = dry_run::plan_rollback(client, &path, stream);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
@@ -289,7 +290,7 @@ async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> 
     let member = members.members.iter().find(|member| member.member_id == id);
     let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
     let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
-    Ok(match (plans::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
+    Ok(match (dry_run::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
         // The member alternates between active and fenced, so its state is unpredictable.
         (Plan::Accepted(_), Some(reason)) => {
             Plan::Accepted(format!("evicting member {id:?} would have no lasting effect: {reason}"))

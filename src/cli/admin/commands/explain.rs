@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 
 use super::change::unknown_member;
 use super::facts::GroupDetails;
+use super::history::transitions;
 use super::migrations::describe_blockers;
-use super::reads::describe_backlog;
-use super::trails::transitions;
-use super::transitions::{describe_entry, describe_termination, is_about_shard};
+use super::status::describe_backlog;
 use super::why::{alike, reason};
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
 use crate::cli::admin::api::views::{Member, Shard};
-use crate::cli::admin::arguments::{CommonArguments, GroupArguments};
-use crate::cli::admin::output::command::shell_command;
+use crate::cli::admin::args::{CommonArguments, GroupArguments};
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::admin::output::screen::{Screen, duration, escaped};
+use crate::cli::admin::output::shell::shell_command;
+use crate::cli::admin::output::transitions::{describe_entry, describe_termination, is_about_shard};
 use crate::diagnostics::deadlines::Then;
 
 /// How many entries of it are shown.

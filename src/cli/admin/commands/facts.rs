@@ -6,11 +6,11 @@ use rsc_protocol::resharding::{DrainRow, MigrationResponse, MigrationsResponse};
 use serde_json::Value;
 
 use super::migrations::fetch_related;
-use super::reads::monitoring_path;
+use super::status::monitoring_path;
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::CommandError;
 use crate::cli::admin::api::views::{Assignments, Member, Members};
-use crate::cli::admin::arguments::GroupArguments;
+use crate::cli::admin::args::GroupArguments;
+use crate::cli::admin::error::CommandError;
 use crate::diagnostics::deadlines::{LookedAt, WaitEnd};
 
 /// How much of the history is looked through.

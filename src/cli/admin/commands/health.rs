@@ -4,8 +4,8 @@ use clap::Args;
 use serde_json::json;
 
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::CommandError;
-use crate::cli::admin::arguments::CommonArguments;
+use crate::cli::admin::args::CommonArguments;
+use crate::cli::admin::error::CommandError;
 use crate::cli::admin::output::screen::{Screen, escaped};
 
 /// Check whether coordinators are ready.

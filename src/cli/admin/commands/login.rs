@@ -9,11 +9,11 @@ use rsc_protocol::auth::{LoginRequest, LoginResponse};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use crate::cli::admin::api::client::{api_url, http_client, parse_urls, root_cause};
-use crate::cli::admin::api::failure::{CommandError, Exit, should_try_next};
 use crate::cli::admin::api::session;
 use crate::cli::admin::api::session::{Session, address};
-use crate::cli::admin::output::command::shell_quote;
+use crate::cli::admin::error::{CommandError, Exit, should_try_next};
 use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::output::shell::shell_quote;
 use crate::cli::maintenance::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 

@@ -10,12 +10,12 @@ use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
 use super::drains::{DrainSummary, ShardKeys, describe_reader};
-use super::reads::{groups_of, monitoring_path};
+use super::status::{groups_of, monitoring_path};
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::CommandError;
-use crate::cli::admin::arguments::CommonArguments;
-use crate::cli::admin::output::command::shell_command;
+use crate::cli::admin::args::CommonArguments;
+use crate::cli::admin::error::CommandError;
 use crate::cli::admin::output::screen::{Screen, escaped, field, plain, ranges, state};
+use crate::cli::admin::output::shell::shell_command;
 
 /// Migrations of a stream.
 #[derive(Args, Clone, Debug)]

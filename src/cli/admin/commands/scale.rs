@@ -13,11 +13,11 @@ use rsc_protocol::resharding::{
 use rsc_protocol::{Timestamp, pluralize};
 
 use super::change::confirm;
+use super::dry_run;
 use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
-use super::plans;
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
-use crate::cli::admin::arguments::{ChangeArguments, CommonArguments};
+use crate::cli::admin::args::{ChangeArguments, CommonArguments};
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::admin::output::screen::{Screen, duration, escaped, field, or_none, plain, ranges};
 use crate::cli::admin::output::table::wrapped;
 use crate::telemetry::log_writer::print_line;
@@ -96,7 +96,7 @@ pub(crate) async fn scale(
     if arguments.change.dry_run {
         let response = match client.mutate(Method::POST, &path, &request(true)?).await {
             Ok(response) => response,
-            Err(error) => return plans::show(screen, Err(error)),
+            Err(error) => return dry_run::show(screen, Err(error)),
         };
         let plan: ScalePlan = response.parse()?;
         if screen.is_json() {
@@ -108,7 +108,7 @@ pub(crate) async fn scale(
             [] => Ok(()),
             refusals => {
                 let reason = escaped(&refusals.join("; "));
-                Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", plans::WOULD_BE_REJECTED)))
+                Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)))
             }
         };
     }
@@ -164,7 +164,7 @@ fn summary(plan: &ScalePlan) -> String {
     };
     let rejected = match plan.refusals.as_slice() {
         [] => String::new(),
-        refusals => format!("{}: {}. Otherwise, ", plans::WOULD_BE_REJECTED, refusals.join("; ")),
+        refusals => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, refusals.join("; ")),
     };
     let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
     let blockers = no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by));

@@ -10,12 +10,12 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
-use super::reads::Groups;
-use super::transitions::describe_entry;
+use super::status::Groups;
 use crate::cli::admin::api::client::{Client, EventStream, root_cause};
-use crate::cli::admin::api::failure::{CommandError, Exit};
-use crate::cli::admin::arguments::CommonArguments;
+use crate::cli::admin::args::CommonArguments;
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::output::transitions::describe_entry;
 use crate::telemetry::log_writer::print_line;
 
 /// Delay after every coordinator has failed.

@@ -1,6 +1,7 @@
 //! Terminal output of the admin commands.
 
-pub(crate) mod command;
 pub(crate) mod names;
 pub(crate) mod screen;
+pub(crate) mod shell;
 pub(crate) mod table;
+pub(crate) mod transitions;

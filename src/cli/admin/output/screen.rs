@@ -6,7 +6,7 @@ use comfy_table::Table;
 use rsc_core::ShardSet;
 
 use super::table::{TableBuilder, wrapped};
-use crate::cli::admin::api::failure::{CommandError, Exit};
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::maintenance::Output;
 
 /// Placeholder for an unknown value, which must never be shown as 0.

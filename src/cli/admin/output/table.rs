@@ -11,7 +11,7 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::names::ShortNames;
 use super::screen::{Field, NONE, Screen, Tone};
-use crate::cli::admin::api::failure::CommandError;
+use crate::cli::admin::error::CommandError;
 
 /// Spaces between columns.
 const GAP: usize = 2;

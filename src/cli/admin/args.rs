@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 
 use super::api::client::Client;
-use super::api::failure::CommandError;
+use super::error::CommandError;
 use crate::cli::maintenance::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 

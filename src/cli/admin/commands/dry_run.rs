@@ -13,10 +13,10 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::migrations::predicted_blockers;
-use super::reads::{Groups, has_metadata, monitoring_path, wire_name};
+use super::status::{Groups, has_metadata, monitoring_path, wire_name};
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
 use crate::cli::admin::api::views::{Member, Members};
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::admin::output::screen::{Screen, duration, escaped};
 
 pub(crate) const WOULD_BE_REJECTED: &str = "the request would be rejected";

@@ -10,9 +10,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
 use crate::cli::admin::api::views::{Assignments, Members, Reason, Shard, out_of_service};
-use crate::cli::admin::arguments::{CommonArguments, GroupArguments};
+use crate::cli::admin::args::{CommonArguments, GroupArguments};
+use crate::cli::admin::error::{CommandError, Exit};
 use crate::cli::admin::output::screen::{
     NONE, Screen, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state,
 };

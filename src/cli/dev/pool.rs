@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use super::board::{Board, EventKind, EventLine};
 use super::consumer::{Consumer, Report};
-use super::records::Traffic;
+use super::traffic::Traffic;
 
 /// Member ids of the demo consumers.
 pub(crate) const NAMES: [&str; 3] = ["consumer-a", "consumer-b", "consumer-c"];

@@ -5,12 +5,12 @@ use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::monitoring::HistoryResponse;
 use serde_json::Value;
 
-use super::reads::{monitoring_path, wire_name};
-use super::transitions::describe_entry;
+use super::status::{monitoring_path, wire_name};
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::CommandError;
-use crate::cli::admin::arguments::{CommonArguments, GroupArguments, PageArguments};
+use crate::cli::admin::args::{CommonArguments, GroupArguments, PageArguments};
+use crate::cli::admin::error::CommandError;
 use crate::cli::admin::output::screen::{Screen, escaped, field, or_none, or_unknown, plain, state};
+use crate::cli::admin::output::transitions::describe_entry;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct HistoryArguments {

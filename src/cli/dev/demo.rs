@@ -11,11 +11,12 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::SHARDS;
 use super::board::{Board, EventKind, EventLine};
-use super::cast::{self, ConsumerPool, NAMES, Step};
 use super::consumer::Report;
+use super::pool;
+use super::pool::{ConsumerPool, NAMES, Step};
 use super::private_redis::PrivateRedis;
-use super::records::Traffic;
 use super::screen::Screen;
+use super::traffic::Traffic;
 use crate::signals::Signals;
 
 /// Time allowed for consumers to leave at shutdown.
@@ -91,7 +92,7 @@ impl Demo {
 
     /// Performs the steps due at `second` and prints the status row.
     fn tick(&mut self, second: u64) {
-        for (step, index) in cast::steps_at(second) {
+        for (step, index) in pool::steps_at(second) {
             self.perform(step, index);
         }
         let state = self.group_state.borrow().clone();
