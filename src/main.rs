@@ -60,7 +60,7 @@ fn main() -> ExitCode {
         Command::Restore(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::restore::run(loaded, &arguments)
         }),
-        Command::Operator(command) => cli::admin::run(&command),
+        Command::Admin(command) => cli::admin::run(&command),
         Command::Completions { shell } => finish(cli::completions(shell).and_then(|text| print(&text))),
         Command::ManPages { directory } => finish(cli::man_pages(&directory)),
     }

@@ -1,6 +1,7 @@
 //! The `rsc` command line (protocol: "Configuration").
 
 pub(crate) mod admin;
+mod args;
 pub(crate) mod dev;
 pub(crate) mod maintenance;
 pub(crate) mod stream;
@@ -10,9 +11,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::error::{ContextKind, ContextValue};
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::cli::admin::AdminCommand;
+use crate::cli::args::ConfigArguments;
 use crate::cli::dev::DevArguments;
 use crate::cli::maintenance::backup::BackupArguments;
 use crate::cli::maintenance::doctor::DoctorArguments;
@@ -20,7 +22,6 @@ use crate::cli::maintenance::repair::RepairCommand;
 use crate::cli::maintenance::restore::RestoreArguments;
 use crate::cli::stream::consume::ConsumeArguments;
 use crate::cli::stream::produce::ProduceArguments;
-use crate::config::{Flag, Sources};
 
 /// The package version, followed by the commit if `build.rs` found one.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("RSC_BUILT_FROM"));
@@ -61,7 +62,7 @@ pub(crate) enum Command {
     /// Restore group metadata from a backup
     Restore(RestoreArguments),
     #[command(flatten)]
-    Operator(AdminCommand),
+    Admin(AdminCommand),
     /// Print a shell completion script
     Completions {
         /// Shell to generate the script for
@@ -116,74 +117,6 @@ pub(crate) enum ConfigCommand {
     Check(ConfigArguments),
     /// Print the merged configuration as TOML, secrets masked
     Show(ConfigArguments),
-}
-
-/// Server flags. They override `RSC_<SECTION>__<KEY>` variables, the file and the defaults.
-///
-/// Values are kept as strings so that the configuration loader validates all sources alike.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct ConfigArguments {
-    #[command(flatten)]
-    store: StoreArguments,
-    /// HTTP listen address, such as 127.0.0.1:8080; port 0 picks a free port
-    #[arg(long, value_name = "ADDRESS")]
-    listen: Option<String>,
-    /// Serve without authentication, on loopback addresses only
-    #[arg(long)]
-    insecure: bool,
-}
-
-/// Flags that locate the metadata store, shared by the server and the maintenance commands.
-#[derive(Args, Clone, Debug, Default)]
-pub(crate) struct StoreArguments {
-    /// Configuration file (TOML)
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Metadata store: redis or memory
-    #[arg(long, value_name = "TYPE")]
-    store: Option<String>,
-    /// Redis server, such as redis://user:password@host:6379/0; may be repeated
-    #[arg(long, value_name = "URL")]
-    redis_url: Vec<String>,
-    /// Kind of Redis deployment: standalone, cluster or sentinel
-    #[arg(long, value_name = "MODE")]
-    redis_mode: Option<String>,
-}
-
-fn flag(name: &'static str, key: &'static str, value: &Option<String>) -> Option<Flag> {
-    value.as_ref().map(|value| Flag { name, key, value: value.as_str().into() })
-}
-
-impl ConfigArguments {
-    /// Combines these flags with the process environment.
-    pub(crate) fn sources(&self) -> Sources {
-        let mut sources = self.store.sources();
-        sources.flags.extend(flag("--listen", "server.listen", &self.listen));
-        sources.insecure = self.insecure;
-        sources
-    }
-}
-
-impl StoreArguments {
-    /// Combines these flags with the process environment.
-    pub(crate) fn sources(&self) -> Sources {
-        let urls = (!self.redis_url.is_empty()).then(|| Flag {
-            name: "--redis-url",
-            key: "redis.urls",
-            value: self.redis_url.clone().into(),
-        });
-        let flags = [
-            flag("--store", "store.type", &self.store),
-            urls,
-            flag("--redis-mode", "redis.mode", &self.redis_mode),
-        ];
-        Sources {
-            file: self.config.clone(),
-            environment: std::env::vars_os().collect(),
-            flags: flags.into_iter().flatten().collect(),
-            insecure: false,
-        }
-    }
 }
 
 #[cfg(test)]

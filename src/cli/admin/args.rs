@@ -4,8 +4,7 @@ use std::io::{self, IsTerminal};
 
 use clap::Args;
 
-use super::api::client::Client;
-use super::error::CommandError;
+use super::error::{CommandError, CommandResult};
 use crate::cli::maintenance::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 
@@ -79,8 +78,8 @@ impl ChangeArguments {
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
     }
 
-    pub(super) fn requested_by(&self, client: &Client) -> Result<String, CommandError> {
-        let named = self.requested_by.clone().or_else(|| client.user().map(str::to_owned));
+    pub(super) fn requested_by(&self, user: Option<&str>) -> CommandResult<String> {
+        let named = self.requested_by.clone().or_else(|| user.map(str::to_owned));
         match named {
             Some(name) => Ok(name),
             None => whoami::username().ok().filter(|name| !name.trim().is_empty()).ok_or_else(|| {

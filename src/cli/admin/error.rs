@@ -26,6 +26,8 @@ pub(crate) enum Exit {
     Unreachable = 5,
 }
 
+pub(crate) type CommandResult<T = ()> = Result<T, CommandError>;
+
 /// A message for the user and the exit code for scripts.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{message}")]

@@ -1,10 +1,11 @@
 //! Admin commands that use the coordinator's HTTP API (ADR 0023).
 
-pub(crate) mod api;
+mod api;
 mod args;
-pub(crate) mod commands;
-pub(crate) mod error;
-pub(crate) mod output;
+mod commands;
+mod error;
+mod output;
+mod prompt;
 
 use std::process::ExitCode;
 
@@ -12,53 +13,55 @@ use clap::Subcommand;
 
 use api::client::Client;
 use args::CommonArguments;
-use error::{CommandError, EXIT_CODES, Exit};
-use output::screen::{Screen, escaped};
+use commands::{change, explain, health, history, login, migrations, scale, status, watch};
+use error::{CommandError, CommandResult, EXIT_CODES, Exit};
+use output::format::escaped;
+use output::screen::Screen;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
     /// List all groups
     #[command(after_long_help = EXIT_CODES)]
-    Groups(commands::status::GroupsArguments),
+    Groups(status::GroupsArguments),
     /// Show a group's status
     #[command(after_long_help = EXIT_CODES)]
-    Group(commands::status::ShowGroupArguments),
+    Group(status::ShowGroupArguments),
     /// List a group's members
     #[command(after_long_help = EXIT_CODES)]
-    Members(commands::status::ShowGroupArguments),
+    Members(status::ShowGroupArguments),
     /// Show the owner and state of each shard
     #[command(after_long_help = EXIT_CODES)]
-    Assignments(commands::status::ShowGroupArguments),
+    Assignments(status::ShowGroupArguments),
     /// List a stream's shard count changes
     #[command(after_long_help = EXIT_CODES)]
-    Migrations(commands::migrations::MigrationsArguments),
+    Migrations(migrations::MigrationsArguments),
     /// Show a group's event history
     #[command(after_long_help = EXIT_CODES)]
-    History(commands::history::HistoryArguments),
+    History(history::HistoryArguments),
     /// Show the audit log
     #[command(after_long_help = EXIT_CODES)]
-    Audit(commands::history::AuditArguments),
+    Audit(history::AuditArguments),
     // Variants without a doc comment take their help text from the argument struct.
     #[command(after_long_help = EXIT_CODES)]
-    Watch(commands::watch::WatchArguments),
+    Watch(watch::WatchArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Explain(commands::explain::ExplainArguments),
+    Explain(explain::ExplainArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Create(commands::change::CreateArguments),
+    Create(change::CreateArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Delete(commands::change::DeleteArguments),
+    Delete(change::DeleteArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Scale(commands::scale::ScaleArguments),
+    Scale(scale::ScaleArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Rollback(commands::change::RollbackArguments),
+    Rollback(change::RollbackArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Evict(commands::change::EvictArguments),
+    Evict(change::EvictArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Health(commands::health::HealthArguments),
+    Health(health::HealthArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Login(commands::login::LoginArguments),
+    Login(login::LoginArguments),
     #[command(after_long_help = EXIT_CODES)]
-    Logout(commands::login::LogoutArguments),
+    Logout(login::LogoutArguments),
 }
 
 impl AdminCommand {
@@ -103,11 +106,11 @@ pub(crate) fn run(command: &AdminCommand) -> ExitCode {
     }
 }
 
-async fn execute(command: &AdminCommand) -> Result<(), CommandError> {
+async fn execute(command: &AdminCommand) -> CommandResult {
     let Some(common) = command.common() else {
         return match command {
-            AdminCommand::Login(arguments) => commands::login::log_in(arguments).await,
-            AdminCommand::Logout(arguments) => commands::login::log_out(arguments),
+            AdminCommand::Login(arguments) => login::log_in(arguments).await,
+            AdminCommand::Logout(arguments) => login::log_out(arguments),
             _ => Ok(()),
         };
     };
@@ -116,25 +119,21 @@ async fn execute(command: &AdminCommand) -> Result<(), CommandError> {
     let client = Client::new(&common.server)?;
     let (client, screen) = (&client, &screen);
     match command {
-        AdminCommand::Groups(_) => commands::status::groups(client, screen).await,
-        AdminCommand::Group(arguments) => commands::status::group(client, screen, &arguments.group).await,
-        AdminCommand::Members(arguments) => commands::status::members(client, screen, &arguments.group).await,
-        AdminCommand::Assignments(arguments) => {
-            commands::status::assignments(client, screen, &arguments.group).await
-        }
-        AdminCommand::Migrations(arguments) => {
-            commands::migrations::migrations(client, screen, arguments).await
-        }
-        AdminCommand::History(arguments) => commands::history::history(client, screen, arguments).await,
-        AdminCommand::Audit(arguments) => commands::history::audit(client, screen, arguments).await,
-        AdminCommand::Watch(arguments) => commands::watch::watch(client, screen, arguments).await,
-        AdminCommand::Explain(arguments) => commands::explain::explain(client, screen, arguments).await,
-        AdminCommand::Create(arguments) => commands::change::create(client, screen, arguments).await,
-        AdminCommand::Delete(arguments) => commands::change::delete(client, screen, arguments).await,
-        AdminCommand::Scale(arguments) => commands::scale::scale(client, screen, arguments).await,
-        AdminCommand::Rollback(arguments) => commands::change::roll_back(client, screen, arguments).await,
-        AdminCommand::Evict(arguments) => commands::change::evict(client, screen, arguments).await,
-        AdminCommand::Health(arguments) => commands::health::health(client, screen, arguments).await,
+        AdminCommand::Groups(_) => status::groups(client, screen).await,
+        AdminCommand::Group(arguments) => status::group(client, screen, &arguments.group).await,
+        AdminCommand::Members(arguments) => status::members(client, screen, &arguments.group).await,
+        AdminCommand::Assignments(arguments) => status::assignments(client, screen, &arguments.group).await,
+        AdminCommand::Migrations(arguments) => migrations::migrations(client, screen, arguments).await,
+        AdminCommand::History(arguments) => history::history(client, screen, arguments).await,
+        AdminCommand::Audit(arguments) => history::audit(client, screen, arguments).await,
+        AdminCommand::Watch(arguments) => watch::watch(client, screen, arguments).await,
+        AdminCommand::Explain(arguments) => explain::explain(client, screen, arguments).await,
+        AdminCommand::Create(arguments) => change::create(client, screen, arguments).await,
+        AdminCommand::Delete(arguments) => change::delete(client, screen, arguments).await,
+        AdminCommand::Scale(arguments) => scale::scale(client, screen, arguments).await,
+        AdminCommand::Rollback(arguments) => change::roll_back(client, screen, arguments).await,
+        AdminCommand::Evict(arguments) => change::evict(client, screen, arguments).await,
+        AdminCommand::Health(arguments) => health::health(client, screen, arguments).await,
         AdminCommand::Login(_) | AdminCommand::Logout(_) => Ok(()),
     }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use super::consumer::{DemoEvent, Report, Shards};
+use super::consumer::{DemoEvent, Report};
+use super::traffic::Shards;
 
 /// Display state of one shard. The payload is a consumer index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

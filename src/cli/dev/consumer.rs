@@ -2,7 +2,7 @@
 //!
 //! It cannot use the public consumer API, because the demo must also run without Redis.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
@@ -13,10 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant as Timer, sleep, sleep_until};
 
-use super::traffic::Traffic;
-
-/// A set of shard indexes.
-pub(crate) type Shards = BTreeSet<u32>;
+use super::traffic::{Shards, Traffic};
 
 /// Simulated time to finish in-flight work, long enough to make a handoff visible.
 const DRAIN_TIME: Duration = Duration::from_millis(1_200);
@@ -116,8 +113,8 @@ impl Consumer {
             index: self.index,
             generation: self.generation,
             demo_events,
-            reading: shards(|work| work == ShardState::Reading),
-            draining: shards(|work| matches!(work, ShardState::Draining { .. })),
+            reading: shards(|state| state == ShardState::Reading),
+            draining: shards(|state| matches!(state, ShardState::Draining { .. })),
             lease_ends: session.state.lease_until().map(|until| session.started_at + until),
             stopped: session.state.is_terminated(),
         });
@@ -127,7 +124,7 @@ impl Consumer {
         let Some(traffic) = &mut self.traffic else { return };
         if session.state.may_read(session.started_at.elapsed())
             && let Err(error) =
-                traffic.read(self.member_id, &session.shards(|work| work == ShardState::Reading)).await
+                traffic.read(self.member_id, &session.shards(|state| state == ShardState::Reading)).await
         {
             tracing::debug!(self.member_id, %error, "failed to read messages");
         }
@@ -161,7 +158,7 @@ impl Session {
     }
 
     fn shards(&self, filter: fn(ShardState) -> bool) -> Shards {
-        self.state.shards().filter(|(_, work)| filter(*work)).map(|(shard, _)| shard).collect()
+        self.state.shards().filter(|(_, state)| filter(*state)).map(|(shard, _)| shard).collect()
     }
 
     /// Waits for the next event. Returns `None` when it is time to read messages.
@@ -187,7 +184,7 @@ impl Session {
     /// Feeds `event` to the state machine and performs the resulting actions.
     fn handle(&mut self, event: Event, http: &reqwest::Client, url: &str) -> Vec<DemoEvent> {
         let now = self.started_at.elapsed();
-        let reported = self.shards(|work| work == ShardState::Drained);
+        let reported = self.shards(|state| state == ShardState::Drained);
         let lease_expired = self.state.lease_until().is_some_and(|until| until <= now);
         let is_leave = matches!(event, Event::Leave);
         let mut demo_events = match &event {
@@ -216,7 +213,7 @@ impl Session {
                 Action::Terminated(how) => end = Some(how),
             }
         }
-        let still_reported = self.shards(|work| work == ShardState::Drained);
+        let still_reported = self.shards(|state| state == ShardState::Drained);
         let released: Shards = reported.difference(&still_reported).copied().collect();
         let changes = [
             (!released.is_empty() && !was_stopped).then_some(DemoEvent::Released(released)),

@@ -9,14 +9,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use super::SHARDS;
 use super::board::{Board, EventKind, EventLine};
 use super::consumer::Report;
 use super::pool;
 use super::pool::{ConsumerPool, NAMES, Step};
 use super::private_redis::PrivateRedis;
 use super::screen::Screen;
-use super::traffic::Traffic;
+use super::traffic::{SHARDS, Traffic};
 use crate::signals::Signals;
 
 /// Time allowed for consumers to leave at shutdown.

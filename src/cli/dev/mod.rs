@@ -31,11 +31,8 @@ use crate::signals::Signals;
 use demo::Demo;
 use private_redis::PrivateRedis;
 use screen::Screen;
-use traffic::Traffic;
+use traffic::{GROUP, SHARDS, STREAM, Traffic};
 
-const STREAM: &str = "demo";
-const GROUP: &str = "workers";
-const SHARDS: u32 = 12;
 /// Time allowed for the coordinator to become ready and create the demo stream.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -1,5 +1,6 @@
 //! Publishes and consumes the demo's messages when Redis is available.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -12,9 +13,12 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::routing::ProducerRouting;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::consumer::Shards;
-use super::{GROUP, STREAM};
+/// A set of shard indexes.
+pub(crate) type Shards = BTreeSet<u32>;
 
+pub(super) const STREAM: &str = "demo";
+pub(super) const GROUP: &str = "workers";
+pub(super) const SHARDS: u32 = 12;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of messages read or claimed per shard and command.
 const BATCH_SIZE: usize = 1_000;

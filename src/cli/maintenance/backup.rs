@@ -17,7 +17,7 @@ use super::backup_file::{HistoryLine, SavedGroup, Writer};
 use super::look_up::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{GroupFilter, RedisContext, one_line};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::LoadedConfig;
 
 /// History entries fetched per request.

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::look_up::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{Output, RedisContext, one_line};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::LoadedConfig;
 
 /// Subcommands of `rsc repair`.

@@ -20,7 +20,7 @@ use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
 use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::LoadedConfig;
 use verdict::{Current, Decision, decide};
 

@@ -15,8 +15,9 @@ use url::Url;
 
 use super::session::{self, Session, address};
 use crate::cli::admin::args::ServerArguments;
-use crate::cli::admin::error::{CommandError, Exit, should_try_next};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, should_try_next};
 use crate::cli::admin::output::shell::shell_quote;
+use crate::cli::admin::prompt::read_password;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +51,7 @@ pub(crate) struct ResponseBody {
 }
 
 impl ResponseBody {
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> CommandResult<T> {
         serde_json::from_str(&self.text).map_err(|error| {
             CommandError::failed(format!(
                 "failed to parse the response ({error}); check that the coordinator matches rsc {}",
@@ -70,7 +71,7 @@ enum Attempt {
 
 impl Client {
     /// Creates a client without connecting. May prompt for a password.
-    pub(crate) fn new(arguments: &ServerArguments) -> Result<Self, CommandError> {
+    pub(crate) fn new(arguments: &ServerArguments) -> CommandResult<Self> {
         let urls = parse_urls(&arguments.coordinator.coordinators)?;
         let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
         let explicit = explicit_credentials(arguments)?;
@@ -98,20 +99,12 @@ impl Client {
         })
     }
 
-    pub(crate) async fn get(
-        &self,
-        path: &[&str],
-        query: &[(&str, String)],
-    ) -> Result<ResponseBody, CommandError> {
-        self.read(path, query).await
-    }
-
     /// Sends a `GET` request and parses the response.
-    pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, CommandError> {
-        self.read(path, &[]).await?.parse()
+    pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> CommandResult<T> {
+        self.get(path, &[]).await?.parse()
     }
 
-    async fn read(&self, path: &[&str], query: &[(&str, String)]) -> Result<ResponseBody, CommandError> {
+    pub(crate) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> CommandResult<ResponseBody> {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
             let url = api_url(&coordinator.url, path, query)?;
@@ -138,7 +131,7 @@ impl Client {
         method: Method,
         path: &[&str],
         body: &Value,
-    ) -> Result<ResponseBody, CommandError> {
+    ) -> CommandResult<ResponseBody> {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
             let url = api_url(&coordinator.url, path, &[])?;
@@ -159,7 +152,7 @@ impl Client {
     }
 
     /// Requests a probe such as `readyz` from every coordinator. Returns the results by address.
-    pub(crate) async fn probe(&self, name: &str) -> Vec<(String, Result<(), CommandError>)> {
+    pub(crate) async fn probe(&self, name: &str) -> Vec<(String, CommandResult)> {
         let probe_one = async |coordinator: &Coordinator| {
             let at = address(&coordinator.url);
             let mut url = coordinator.url.clone();
@@ -194,7 +187,7 @@ impl Client {
         at: usize,
         query: &[(&str, String)],
         last: Option<&str>,
-    ) -> Result<Result<EventStream, String>, CommandError> {
+    ) -> CommandResult<Result<EventStream, String>> {
         let coordinator = &self.coordinators[at % self.coordinators.len()];
         let url = api_url(&coordinator.url, &["monitoring", "events"], query)?;
         let mut request = self.http.get(url).header(ACCEPT, "text/event-stream");
@@ -239,8 +232,8 @@ impl Client {
         let body: Option<ErrorBody> =
             response.text().await.ok().and_then(|text| serde_json::from_str(&text).ok());
         if should_try_next(status, body.as_ref()) {
-            let what = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
-            let unavailable = format!("{}: {what}", address(&coordinator.url));
+            let cause = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
+            let unavailable = format!("{}: {cause}", address(&coordinator.url));
             // A proxy that returns 502 or 504 may already have forwarded the request.
             return if is_read || status == 503 {
                 Attempt::Unavailable(unavailable)
@@ -261,7 +254,7 @@ pub(crate) struct EventStream {
     pub(crate) date: Option<Timestamp>,
 }
 
-pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Client, CommandError> {
+pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> CommandResult<reqwest::Client> {
     let needs_tls = urls.iter().any(|url| url.scheme() == "https");
     let trust = match ca_file {
         _ if !needs_tls => Trust::None,
@@ -285,7 +278,7 @@ pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwes
 }
 
 /// Parses and validates the `--coordinator` values.
-pub(crate) fn parse_urls(texts: &[String]) -> Result<Vec<Url>, CommandError> {
+pub(crate) fn parse_urls(texts: &[String]) -> CommandResult<Vec<Url>> {
     let read = |text: &String| {
         let invalid = |reason: &str| CommandError::usage(format!("--coordinator {text:?} {reason}"));
         let url = Url::parse(text.trim())
@@ -302,7 +295,7 @@ pub(crate) fn parse_urls(texts: &[String]) -> Result<Vec<Url>, CommandError> {
 }
 
 /// Builds a URL under `/coord/v1`, percent-encoding each path segment.
-pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> Result<Url, CommandError> {
+pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> CommandResult<Url> {
     let mut url = base.clone();
     if let Some(name) = path.iter().find(|name| matches!(**name, "." | ".." | "")) {
         return Err(CommandError::usage(format!("{name:?} is not a valid URL path segment")));
@@ -325,14 +318,14 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
         .then(|| Credentials::Basic { user, password: url.password().map(decoded).unwrap_or_default() })
 }
 
-fn explicit_credentials(arguments: &ServerArguments) -> Result<Option<Credentials>, CommandError> {
+fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Credentials>> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
     if let Some(user) = &arguments.user {
         // `--user` overrides a token that comes from the environment.
         if token.is_some() && std::env::var_os("RSC_TOKEN").is_none() {
             return Err(CommandError::usage("--user and --token cannot be used together"));
         }
-        let password = crate::cli::admin::commands::login::password(user)?;
+        let password = read_password(user)?;
         return Ok(Some(Credentials::Basic { user: user.clone(), password }));
     }
     let Some(token) = token else { return Ok(None) };
@@ -387,15 +380,22 @@ pub(crate) fn root_cause(error: &reqwest::Error) -> String {
     innermost.to_string()
 }
 
-fn all_unavailable(unavailable: &[String]) -> CommandError {
+pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
     let message = format!("no coordinator is available: {}; check --coordinator", unavailable.join("; "));
     CommandError::new(Exit::Unreachable, message)
 }
 
-fn outcome_unknown(what: &str) -> CommandError {
+fn outcome_unknown(cause: &str) -> CommandError {
     let message =
-        format!("{what}; the change may have been applied: check rsc audit or rsc history before retrying");
+        format!("{cause}; the change may have been applied: check rsc audit or rsc history before retrying");
     CommandError::new(Exit::Unreachable, message)
+}
+
+/// `/monitoring/streams/{stream}/groups/{group}/…`
+pub(crate) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
+    let mut path = vec!["monitoring", "streams", stream, "groups", group];
+    path.extend(rest);
+    path
 }
 
 #[cfg(test)]

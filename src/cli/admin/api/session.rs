@@ -11,7 +11,7 @@ use rsc_protocol::Timestamp;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use crate::cli::admin::error::CommandError;
+use crate::cli::admin::error::{CommandError, CommandResult};
 
 const FILE_NAME_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'_');
 
@@ -37,13 +37,13 @@ pub(crate) fn address(url: &Url) -> String {
 }
 
 /// Loads the stored session, if any. Fails if other users can access the file.
-pub(crate) fn load(coordinator: &str) -> Result<Option<Session>, CommandError> {
+pub(crate) fn load(coordinator: &str) -> CommandResult<Option<Session>> {
     // Without a home directory nothing was stored.
     let Ok(path) = path(coordinator) else { return Ok(None) };
     load_from(&path)
 }
 
-fn load_from(path: &Path) -> Result<Option<Session>, CommandError> {
+fn load_from(path: &Path) -> CommandResult<Option<Session>> {
     let unusable =
         |reason: String| CommandError::failed(format!("the stored token {} {reason}", path.display()));
     let metadata = match fs::metadata(path) {
@@ -64,13 +64,13 @@ fn load_from(path: &Path) -> Result<Option<Session>, CommandError> {
 }
 
 /// Saves a session and returns the file's path.
-pub(crate) fn store(session: &Session) -> Result<PathBuf, CommandError> {
+pub(crate) fn store(session: &Session) -> CommandResult<PathBuf> {
     let path = path(&session.coordinator)?;
     store_at(&path, session)?;
     Ok(path)
 }
 
-fn store_at(path: &Path, session: &Session) -> Result<(), CommandError> {
+fn store_at(path: &Path, session: &Session) -> CommandResult {
     let failed = |error: io::Error| {
         CommandError::failed(format!("failed to store the token in {}: {error}", path.display()))
     };
@@ -86,7 +86,7 @@ fn store_at(path: &Path, session: &Session) -> Result<(), CommandError> {
 }
 
 /// Removes a session and returns whether it existed.
-pub(crate) fn remove(coordinator: &str) -> Result<bool, CommandError> {
+pub(crate) fn remove(coordinator: &str) -> CommandResult<bool> {
     let path = path(coordinator)?;
     match fs::remove_file(&path) {
         Ok(()) => Ok(true),
@@ -97,7 +97,7 @@ pub(crate) fn remove(coordinator: &str) -> Result<bool, CommandError> {
     }
 }
 
-fn path(coordinator: &str) -> Result<PathBuf, CommandError> {
+fn path(coordinator: &str) -> CommandResult<PathBuf> {
     let base = etcetera::base_strategy::Xdg::new()
         .map_err(|_| CommandError::failed("no home directory for storing the token: set XDG_CONFIG_HOME"))?;
     let name = utf8_percent_encode(coordinator, FILE_NAME_ESCAPES).to_string();

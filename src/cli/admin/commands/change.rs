@@ -1,7 +1,5 @@
 //! `rsc create`, `delete`, `rollback` and `evict`.
 
-use std::io::{self, BufRead, Write};
-
 use clap::Args;
 use reqwest::Method;
 use rsc_core::ShardSet;
@@ -10,15 +8,15 @@ use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
-use super::dry_run;
-use super::dry_run::{Creation, Plan, REJOIN_NOTE, Requester};
-use super::status::{monitoring_path, wire_name};
-use crate::cli::admin::api::client::Client;
+use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Assignments, Members};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
-use crate::cli::admin::error::{CommandError, Exit};
-use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::output::format::{escaped, wire_name};
+use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
+use crate::cli::admin::prompt::confirm;
 
 /// Create a stream, or add a group to a stream.
 #[derive(Args, Clone, Debug)]
@@ -98,19 +96,6 @@ pub(crate) struct EvictArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Prints `summary` and fails unless the user confirms.
-pub(crate) fn confirm(summary: &str) -> Result<(), CommandError> {
-    let io_error =
-        |error: io::Error| CommandError::failed(format!("failed to prompt for confirmation: {error}"));
-    write!(io::stderr(), "{}\ncontinue? [y/N] ", escaped(summary)).map_err(io_error)?;
-    let mut response = String::new();
-    io::stdin().lock().read_line(&mut response).map_err(io_error)?;
-    if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {
-        return Ok(());
-    }
-    Err(CommandError::failed("cancelled, nothing was changed"))
-}
-
 /// Handles `--dry-run` and the confirmation prompt. Returns whether to send the request.
 ///
 /// A request that is predicted to fail is still sent, so that the attempt is audited.
@@ -119,8 +104,8 @@ async fn should_proceed(
     screen: &Screen,
     change: &ChangeArguments,
     requester: &Requester<'_>,
-    plan: impl Future<Output = Result<Plan, CommandError>>,
-) -> Result<bool, CommandError> {
+    plan: impl Future<Output = CommandResult<Plan>>,
+) -> CommandResult<bool> {
     if change.dry_run {
         dry_run::show(screen, dry_run::preflight(client, requester, plan).await)?;
         return Ok(false);
@@ -140,13 +125,9 @@ async fn should_proceed(
     confirm(&summary).map(|()| true)
 }
 
-pub(crate) async fn create(
-    client: &Client,
-    screen: &Screen,
-    arguments: &CreateArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
     let stream = arguments.stream.as_str();
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     if arguments.change.dry_run {
         let (group, groups) = (arguments.group.as_deref(), arguments.groups.as_slice());
         let creation = Creation { stream, group, groups, shards: arguments.shards };
@@ -188,13 +169,9 @@ pub(crate) async fn create(
     screen.print(&escaped(&text))
 }
 
-pub(crate) async fn delete(
-    client: &Client,
-    screen: &Screen,
-    arguments: &DeleteArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");
     let plan = dry_run::plan_deletion(client, stream, group, arguments.force);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
@@ -219,11 +196,11 @@ pub(crate) async fn roll_back(
     client: &Client,
     screen: &Screen,
     arguments: &RollbackArguments,
-) -> Result<(), CommandError> {
+) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.migration.as_str();
     let path = ["streams", stream, "groups", group, "migrations", id];
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the migration is rolled back");
     let plan = dry_run::plan_rollback(client, &path, stream);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
@@ -244,14 +221,10 @@ pub(crate) async fn roll_back(
     )))
 }
 
-pub(crate) async fn evict(
-    client: &Client,
-    screen: &Screen,
-    arguments: &EvictArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.member.as_str();
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the member is evicted");
     let plan = plan_eviction(client, stream, group, id);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
@@ -284,7 +257,7 @@ pub(crate) async fn evict(
     screen.print(&escaped(&text))
 }
 
-async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> Result<Plan, CommandError> {
+async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> CommandResult<Plan> {
     let summary: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
     let members: Members = client.fetch(&monitoring_path(stream, group, &["members"])).await?;
     let member = members.members.iter().find(|member| member.member_id == id);

@@ -13,11 +13,12 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::migrations::predicted_blockers;
-use super::status::{Groups, has_metadata, monitoring_path, wire_name};
-use crate::cli::admin::api::client::Client;
+use super::status::{Groups, has_metadata};
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Member, Members};
-use crate::cli::admin::error::{CommandError, Exit};
-use crate::cli::admin::output::screen::{Screen, duration, escaped};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::output::format::{duration, escaped, wire_name};
+use crate::cli::admin::output::screen::Screen;
 
 pub(crate) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 /// The coordinator's limit per create request.
@@ -36,7 +37,7 @@ impl Plan {
     }
 
     /// Prints the plan and returns the predicted error, if any.
-    fn print(self, screen: &Screen) -> Result<(), CommandError> {
+    fn print(self, screen: &Screen) -> CommandResult {
         let (text, refusals) = match &self {
             Plan::Accepted(text) => (text.as_str(), Vec::new()),
             Plan::Rejected(reason) => (WOULD_BE_REJECTED, vec![&reason.message]),
@@ -60,7 +61,7 @@ fn api_error(code: ErrorCode, message: &str) -> CommandError {
 }
 
 /// Prints a dry run's result. Unusable metadata or a read-only store counts as a rejection.
-pub(crate) fn show(screen: &Screen, plan: Result<Plan, CommandError>) -> Result<(), CommandError> {
+pub(crate) fn show(screen: &Screen, plan: CommandResult<Plan>) -> CommandResult {
     match plan {
         Err(error) if is_metadata_unusable(error.code) || is_blocked(error.code) => {
             Plan::Rejected(error).print(screen)
@@ -95,8 +96,8 @@ impl<'a> Requester<'a> {
 pub(crate) async fn preflight(
     client: &Client,
     requester: &Requester<'_>,
-    plan: impl Future<Output = Result<Plan, CommandError>>,
-) -> Result<Plan, CommandError> {
+    plan: impl Future<Output = CommandResult<Plan>>,
+) -> CommandResult<Plan> {
     check_permissions(client).await?;
     let checked = match requester.action {
         Some(action) => check_reason(requester.requested_by, requester.reason.unwrap_or_default(), action),
@@ -136,7 +137,7 @@ struct Session {
 }
 
 /// Checks for write permission, since building a plan only requires read permission.
-async fn check_permissions(client: &Client) -> Result<(), CommandError> {
+async fn check_permissions(client: &Client) -> CommandResult {
     let session: Session = client.fetch(&["monitoring", "session"]).await?;
     if session.roles.iter().any(|role| role == "ADMIN" || role == "WRITE") {
         return Ok(());
@@ -166,7 +167,7 @@ pub(crate) struct Creation<'a> {
     pub(crate) shards: Option<i64>,
 }
 
-pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> Result<Plan, CommandError> {
+pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> CommandResult<Plan> {
     let stream = creation.stream;
     let names: Vec<&str> = match creation.group {
         Some(group) => vec![group],
@@ -284,7 +285,7 @@ pub(crate) async fn plan_deletion(
     stream: &str,
     group: &str,
     is_forced: bool,
-) -> Result<Plan, CommandError> {
+) -> CommandResult<Plan> {
     // This endpoint also succeeds for corrupt metadata and reports it in `error_code`.
     let existing: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
     Ok(delete(&existing, is_forced))
@@ -349,11 +350,7 @@ fn correction_in_progress() -> Plan {
 }
 
 /// Plans a rollback, which affects all groups of the stream.
-pub(crate) async fn plan_rollback(
-    client: &Client,
-    path: &[&str],
-    stream: &str,
-) -> Result<Plan, CommandError> {
+pub(crate) async fn plan_rollback(client: &Client, path: &[&str], stream: &str) -> CommandResult<Plan> {
     let row: MigrationResponse = client.fetch(path).await?;
     let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
     let of_stream: Vec<&GroupResponse> =

@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 
 use super::change::unknown_member;
 use super::facts::GroupDetails;
-use super::history::transitions;
 use super::migrations::describe_blockers;
 use super::status::describe_backlog;
 use super::why::{alike, reason};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::api::views::{Member, Shard};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
-use crate::cli::admin::error::{CommandError, Exit};
-use crate::cli::admin::output::screen::{Screen, duration, escaped};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::output::format::{duration, escaped};
+use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
-use crate::cli::admin::output::transitions::{describe_entry, describe_termination, is_about_shard};
+use crate::cli::admin::output::transitions::{describe_entry, is_about_shard, transitions};
 use crate::diagnostics::deadlines::Then;
 
 /// How many entries of it are shown.
@@ -51,11 +51,7 @@ pub(crate) struct ExplainArguments {
     pub(crate) common: CommonArguments,
 }
 
-pub(crate) async fn explain(
-    client: &Client,
-    screen: &Screen,
-    arguments: &ExplainArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &ExplainArguments) -> CommandResult {
     let (shard, member) = (arguments.shard, arguments.member.as_deref());
     let details = GroupDetails::fetch(client, &arguments.group, shard.is_some() || member.is_some()).await?;
     let shards = details.assignments.shards();

@@ -6,11 +6,10 @@ use rsc_protocol::resharding::{DrainRow, MigrationResponse, MigrationsResponse};
 use serde_json::Value;
 
 use super::migrations::fetch_related;
-use super::status::monitoring_path;
-use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Assignments, Member, Members};
 use crate::cli::admin::args::GroupArguments;
-use crate::cli::admin::error::CommandError;
+use crate::cli::admin::error::CommandResult;
 use crate::diagnostics::deadlines::{LookedAt, WaitEnd};
 
 /// How much of the history is looked through.
@@ -36,7 +35,7 @@ impl GroupDetails {
         client: &Client,
         group: &GroupArguments,
         with_history: bool,
-    ) -> Result<Self, CommandError> {
+    ) -> CommandResult<Self> {
         let path = |rest: &'static str| monitoring_path(&group.stream, &group.group, &[rest]);
         let response = client.get(&path("assignments"), &[]).await?;
         let document: Value = response.parse()?;

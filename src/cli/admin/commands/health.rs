@@ -5,8 +5,9 @@ use serde_json::json;
 
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::CommonArguments;
-use crate::cli::admin::error::CommandError;
-use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::error::{CommandError, CommandResult};
+use crate::cli::admin::output::format::escaped;
+use crate::cli::admin::output::screen::Screen;
 
 /// Check whether coordinators are ready.
 ///
@@ -21,11 +22,7 @@ pub(crate) struct HealthArguments {
     pub(crate) common: CommonArguments,
 }
 
-pub(crate) async fn health(
-    client: &Client,
-    screen: &Screen,
-    arguments: &HealthArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn health(client: &Client, screen: &Screen, arguments: &HealthArguments) -> CommandResult {
     let (probe, status) = if arguments.live { ("livez", "alive") } else { ("readyz", "ready") };
     let results = client.probe(probe).await;
     if screen.is_json() {

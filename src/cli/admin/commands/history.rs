@@ -3,13 +3,13 @@
 use clap::Args;
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::monitoring::HistoryResponse;
-use serde_json::Value;
 
-use super::status::{monitoring_path, wire_name};
-use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments, PageArguments};
-use crate::cli::admin::error::CommandError;
-use crate::cli::admin::output::screen::{Screen, escaped, field, or_none, or_unknown, plain, state};
+use crate::cli::admin::error::CommandResult;
+use crate::cli::admin::output::format::{escaped, field, or_none, or_unknown, plain, state, wire_name};
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::table::TableBuilder;
 use crate::cli::admin::output::transitions::describe_entry;
 
 #[derive(Args, Clone, Debug)]
@@ -30,11 +30,7 @@ pub(crate) struct AuditArguments {
     pub(crate) common: CommonArguments,
 }
 
-pub(crate) async fn history(
-    client: &Client,
-    screen: &Screen,
-    arguments: &HistoryArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &HistoryArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let response = client.get(&monitoring_path(stream, group, &["history"]), &arguments.page.query()).await?;
     if screen.is_json() {
@@ -44,8 +40,7 @@ pub(crate) async fn history(
     if page.entries.is_empty() {
         return screen.print("no entries");
     }
-    let mut table = screen
-        .table(&["TIME", "VERSION", "STATE", "ID", "EVENTS"])
+    let mut table = TableBuilder::new(screen, &["TIME", "VERSION", "STATE", "ID", "EVENTS"])
         .wrappable(&[("EVENTS", 60)])
         .optional(&["VERSION", "ID"]);
     for entry in &page.entries {
@@ -62,11 +57,7 @@ pub(crate) async fn history(
     print_next_page(screen, page.next)
 }
 
-pub(crate) async fn audit(
-    client: &Client,
-    screen: &Screen,
-    arguments: &AuditArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArguments) -> CommandResult {
     let response = client.get(&["monitoring", "audit"], &arguments.page.query()).await?;
     if screen.is_json() {
         return screen.json(&response.text);
@@ -81,12 +72,9 @@ pub(crate) async fn audit(
         return screen.print("no entries");
     }
     let names = ["TIME", "USER", "ACTION", "OUTCOME", "ERROR", "REQUESTER", "REASON", "ID", "TARGET"];
-    let mut table = screen.table(&names).wrappable(&[("REASON", 20), ("TARGET", 40)]).optional(&[
-        "REASON",
-        "ERROR",
-        "REQUESTER",
-        "ID",
-    ]);
+    let mut table = TableBuilder::new(screen, &names)
+        .wrappable(&[("REASON", 20), ("TARGET", 40)])
+        .optional(&["REASON", "ERROR", "REQUESTER", "ID"]);
     for row in &page.entries {
         let Some(entry) = &row.entry else {
             let text = row.unreadable.as_deref().unwrap_or_default();
@@ -125,14 +113,9 @@ fn subject(path: &str) -> String {
 fn print_next_page(
     screen: &Screen,
     print_next_page: Option<rsc_protocol::monitoring::EntryId>,
-) -> Result<(), CommandError> {
+) -> CommandResult {
     match print_next_page {
         Some(next) => screen.print(&format!("next page: --before {next}")),
         None => Ok(()),
     }
-}
-
-/// Returns the transitions of a history entry.
-pub(crate) fn transitions(entry: &Value) -> &[Value] {
-    entry["transitions"].as_array().map_or(&[], Vec::as_slice)
 }

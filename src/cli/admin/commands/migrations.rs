@@ -10,12 +10,14 @@ use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
 use super::drains::{DrainSummary, ShardKeys, describe_reader};
-use super::status::{groups_of, monitoring_path};
-use crate::cli::admin::api::client::Client;
+use super::status::groups_of;
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
-use crate::cli::admin::error::CommandError;
-use crate::cli::admin::output::screen::{Screen, escaped, field, plain, ranges, state};
+use crate::cli::admin::error::CommandResult;
+use crate::cli::admin::output::format::{escaped, field, plain, ranges, state};
+use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
+use crate::cli::admin::output::table::TableBuilder;
 
 /// Migrations of a stream.
 #[derive(Args, Clone, Debug)]
@@ -34,7 +36,7 @@ pub(crate) async fn migrations(
     client: &Client,
     screen: &Screen,
     arguments: &MigrationsArguments,
-) -> Result<(), CommandError> {
+) -> CommandResult {
     let stream = arguments.stream.as_str();
     let groups = match &arguments.group {
         Some(group) => vec![group.clone()],
@@ -59,8 +61,7 @@ pub(crate) async fn migrations(
     }
     let names =
         ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "STARTED", "REQUESTER", "REASON"];
-    let mut table = screen
-        .table(&names)
+    let mut table = TableBuilder::new(screen, &names)
         .wrappable(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
         .abbreviated(&["MIGRATION"])
         .optional(&["DRAINING", "REASON", "REQUESTER", "RETIRED", "STARTED"])

@@ -12,14 +12,15 @@ use rsc_protocol::resharding::{
 };
 use rsc_protocol::{Timestamp, pluralize};
 
-use super::change::confirm;
 use super::dry_run;
 use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
-use crate::cli::admin::error::{CommandError, Exit};
-use crate::cli::admin::output::screen::{Screen, duration, escaped, field, or_none, plain, ranges};
-use crate::cli::admin::output::table::wrapped;
+use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::output::format::{duration, escaped, field, or_none, plain, ranges, wrapped};
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::table::TableBuilder;
+use crate::cli::admin::prompt::confirm;
 use crate::telemetry::log_writer::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -73,16 +74,12 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     serde_json::from_value(text.into()).map_err(|error| error.to_string())
 }
 
-pub(crate) async fn scale(
-    client: &Client,
-    screen: &Screen,
-    arguments: &ScaleArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
     let path = ["streams", arguments.stream.as_str(), "scale"];
-    let request = |dry_run| -> Result<serde_json::Value, CommandError> {
+    let request = |dry_run| -> CommandResult<serde_json::Value> {
         let request = ScaleRequest {
             target_shard_count: arguments.count,
-            requested_by: arguments.change.requested_by(client)?,
+            requested_by: arguments.change.requested_by(client.user())?,
             reason: arguments.reason.clone(),
             deprecated_after: arguments.deprecated_after,
             retire: arguments.retire.map(|retire| match retire {
@@ -178,7 +175,7 @@ fn summary(plan: &ScalePlan) -> String {
     )
 }
 
-fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
+fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     let shards =
         |shards: &[rsc_protocol::ShardRef]| ranges(&shards.iter().map(|it| it.shard_index).collect());
     screen.print(match plan.refusals.is_empty() {
@@ -186,7 +183,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
         false => "dry run, nothing was changed; the request would be rejected now, otherwise the plan is:",
     })?;
     let title = escaped(&plan.stream_prefix);
-    let mut table = screen.table(&["STREAM", &title]).wrappable(&[(&title, 0)]);
+    let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[(&title, 0)]);
     table.row([plain("shards"), plain(format!("{} -> {}", plan.from_shard_count, plan.target_shard_count))]);
     table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
     table.row([plain("added"), plain(shards(&plan.added_shards))]);
@@ -197,7 +194,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
     let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
     table.row([plain("producer cache wait"), plain(duration(wait))]);
     table.print()?;
-    let mut moves = screen.table(&["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
+    let mut moves = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
     for group in &plan.groups {
         for one in &group.moves {
             moves.row([
@@ -225,7 +222,7 @@ struct MigrationWaiter<'a> {
 }
 
 impl MigrationWaiter<'_> {
-    async fn wait(&self) -> Result<(), CommandError> {
+    async fn wait(&self) -> CommandResult {
         let started = Instant::now();
         let mut last_response = Instant::now();
         let mut progress = Progress::new();
@@ -274,7 +271,7 @@ impl MigrationWaiter<'_> {
         }
     }
 
-    async fn poll(&self) -> Result<Vec<MigrationResponse>, CommandError> {
+    async fn poll(&self) -> CommandResult<Vec<MigrationResponse>> {
         let mut rows = Vec::new();
         for group in &self.accepted.affected_consumer_groups {
             let id = self.accepted.resharding_id.as_str();

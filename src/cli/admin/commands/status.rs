@@ -7,15 +7,16 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
 use serde::Deserialize;
-use serde_json::Value;
 
-use crate::cli::admin::api::client::Client;
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Assignments, Members, Reason, Shard, out_of_service};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
-use crate::cli::admin::error::{CommandError, Exit};
-use crate::cli::admin::output::screen::{
-    NONE, Screen, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state,
+use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::output::format::{
+    NONE, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state, wire_name,
 };
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::table::TableBuilder;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupsArguments {
@@ -39,13 +40,6 @@ pub(crate) struct Groups {
     pub(crate) missing: Vec<String>,
 }
 
-/// `/monitoring/streams/{stream}/groups/{group}/…`
-pub(crate) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
-    let mut path = vec!["monitoring", "streams", stream, "groups", group];
-    path.extend(rest);
-    path
-}
-
 /// Returns whether the group's metadata was ever loaded. If not, its counts are placeholders.
 pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
     group.healthy || group.metadata_version > 0
@@ -59,25 +53,17 @@ fn health(group: &GroupResponse) -> &'static str {
     }
 }
 
-/// Returns the name of an enum variant as it appears in JSON.
-pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
-    match serde_json::to_value(value) {
-        Ok(Value::String(word)) => word,
-        _ => UNKNOWN.to_owned(),
-    }
-}
-
-pub(crate) async fn groups(client: &Client, screen: &Screen) -> Result<(), CommandError> {
+pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
     let response = client.get(&["monitoring", "groups"], &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
     }
     let list: Groups = response.parse()?;
     // HEALTHY is optional because unhealthy groups are also listed below the table.
-    let mut table = screen
-        .table(&["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
-        .optional(&["HEALTHY", "MIGRATION"])
-        .required_if_filled(&["MIGRATION"]);
+    let mut table =
+        TableBuilder::new(screen, &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
+            .optional(&["HEALTHY", "MIGRATION"])
+            .required_if_filled(&["MIGRATION"]);
     for group in &list.groups {
         let has_metadata = has_metadata(group);
         table.row([
@@ -108,7 +94,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> Result<(), Comma
     Ok(())
 }
 
-pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments) -> Result<(), CommandError> {
+pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments) -> CommandResult {
     let (stream, name) = (of.stream.as_str(), of.group.as_str());
     let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
     if screen.is_json() {
@@ -125,7 +111,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     let live = members.members.iter().filter(|member| member.is_live()).count();
     let owned = assignments.shards().values().filter(|shard| shard.state() == "OWNED").count();
     let title = escaped(&format!("{stream}/{name}"));
-    let mut table = screen.table(&["GROUP", &title]).wrappable(&[(&title, 0)]);
+    let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
     table.row([plain("state"), state(&assignments.state)]);
     table.row([plain("healthy"), state(health(&group))]);
     let total = assignments.shards().len();
@@ -200,11 +186,7 @@ fn sum(
     if is_at_least { format!("at least {sum}") } else { sum.to_string() }
 }
 
-pub(crate) async fn members(
-    client: &Client,
-    screen: &Screen,
-    of: &GroupArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn members(client: &Client, screen: &Screen, of: &GroupArguments) -> CommandResult {
     let response = client.get(&monitoring_path(&of.stream, &of.group, &["members"]), &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
@@ -215,18 +197,15 @@ pub(crate) async fn members(
     print_blocked(screen, members.blocked.as_deref())
 }
 
-fn print_warnings(
-    screen: &Screen,
-    warnings: impl IntoIterator<Item: std::fmt::Display>,
-) -> Result<(), CommandError> {
+fn print_warnings(screen: &Screen, warnings: impl IntoIterator<Item: std::fmt::Display>) -> CommandResult {
     warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
 }
 
-fn print_blocked(screen: &Screen, reason: Option<&str>) -> Result<(), CommandError> {
+fn print_blocked(screen: &Screen, reason: Option<&str>) -> CommandResult {
     reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("unhealthy: {reason}"))))
 }
 
-fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> {
+fn member_table(screen: &Screen, members: &Members) -> CommandResult {
     if members.members.is_empty() {
         return screen.print("no member has joined yet");
     }
@@ -241,8 +220,7 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> 
         "LAST HEARTBEAT",
         "NAME",
     ];
-    let mut table = screen
-        .table(&names)
+    let mut table = TableBuilder::new(screen, &names)
         .abbreviated(&["MEMBER"])
         .wrappable(&[("ASSIGNED", 16), ("PENDING", 16), ("REVOKING", 16)])
         .optional(&["PENDING", "NAME", "LAST HEARTBEAT", "EPOCH"]);
@@ -284,11 +262,7 @@ fn member_table(screen: &Screen, members: &Members) -> Result<(), CommandError> 
     note.map_or(Ok(()), |note| screen.print(&note))
 }
 
-pub(crate) async fn assignments(
-    client: &Client,
-    screen: &Screen,
-    of: &GroupArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn assignments(client: &Client, screen: &Screen, of: &GroupArguments) -> CommandResult {
     let response = client.get(&monitoring_path(&of.stream, &of.group, &["assignments"]), &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
@@ -301,8 +275,7 @@ pub(crate) async fn assignments(
         assignments.now()
     )))?;
     let names = ["SHARD", "TARGET", "HOLDER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
-    let mut table = screen
-        .table(&names)
+    let mut table = TableBuilder::new(screen, &names)
         .abbreviated(&["TARGET", "HOLDER"])
         .wrappable(&[("WAITS FOR", 14)])
         .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
@@ -352,7 +325,7 @@ fn waits_for(shard: &Shard<'_>) -> String {
 }
 
 /// Fetches the names of a stream's groups.
-pub(crate) async fn groups_of(client: &Client, stream: &str) -> Result<Vec<String>, CommandError> {
+pub(crate) async fn groups_of(client: &Client, stream: &str) -> CommandResult<Vec<String>> {
     let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
     let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
     let names: Vec<String> = of_stream.map(|group| group.consumer_group).collect();

@@ -11,10 +11,11 @@ use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
 use super::status::Groups;
-use crate::cli::admin::api::client::{Client, EventStream, root_cause};
+use crate::cli::admin::api::client::{Client, EventStream, all_unavailable, root_cause};
 use crate::cli::admin::args::CommonArguments;
-use crate::cli::admin::error::{CommandError, Exit};
-use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::error::CommandResult;
+use crate::cli::admin::output::format::escaped;
+use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::transitions::describe_entry;
 use crate::telemetry::log_writer::print_line;
 
@@ -54,11 +55,7 @@ struct Cursor {
     count: u64,
 }
 
-pub(crate) async fn watch(
-    client: &Client,
-    screen: &Screen,
-    arguments: &WatchArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArguments) -> CommandResult {
     let mut query = Vec::new();
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     query.extend(arguments.group.clone().map(|group| ("group", group)));
@@ -92,9 +89,7 @@ pub(crate) async fn watch(
         at = at.wrapping_add(1);
         if unavailable.len() >= client.count() {
             if !has_connected {
-                let message =
-                    format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
-                return Err(CommandError::new(Exit::Unreachable, message));
+                return Err(all_unavailable(&unavailable));
             }
             unavailable.clear();
             tokio::time::sleep(RECONNECT_DELAY).await;
@@ -124,7 +119,7 @@ async fn print_events(
     screen: &Screen,
     count: Option<u64>,
     cursor: &mut Cursor,
-) -> Result<String, CommandError> {
+) -> CommandResult<String> {
     let chunks = stream::unfold(connection.response, |mut response| async move {
         response.chunk().await.transpose().map(|chunk| (chunk, response))
     });
@@ -163,7 +158,7 @@ fn events<B: AsRef<[u8]>>(
 }
 
 /// Prints an event unless it is a duplicate. Returns whether it was printed.
-fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> Result<bool, CommandError> {
+fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandResult<bool> {
     let mut data: Value =
         serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
     let text = |name: &str| data[name].as_str().unwrap_or_default().to_owned();

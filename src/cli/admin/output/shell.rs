@@ -1,6 +1,6 @@
 //! Formats suggested `rsc` commands so that they are safe to paste into a shell.
 
-use super::screen::escaped;
+use super::format::escaped;
 
 /// Formats a command such as `rsc evict orders billing m1 --reason TEXT`.
 ///

@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 use comfy_table::{Cell, Color, ContentArrangement, Table, presets};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
+use super::format::{Field, NONE, Tone, pieces, wrapped};
 use super::names::ShortNames;
-use super::screen::{Field, NONE, Screen, Tone};
-use crate::cli::admin::error::CommandError;
+use super::screen::Screen;
+use crate::cli::admin::error::CommandResult;
 
 /// Spaces between columns.
 const GAP: usize = 2;
@@ -31,16 +32,14 @@ pub(crate) struct TableBuilder {
 }
 
 impl TableBuilder {
-    pub(crate) fn new(screen: Screen, names: &[&str]) -> Self {
-        let names = names.iter().map(|&name| name.to_owned()).collect();
-        let (texts, optional, abbreviated, needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    pub(crate) fn new(screen: &Screen, headers: &[&str]) -> Self {
         TableBuilder {
-            screen,
-            headers: names,
-            wrappable: texts,
-            optional,
-            abbreviated,
-            required_if_filled: needed,
+            screen: *screen,
+            headers: headers.iter().map(|&name| name.to_owned()).collect(),
+            wrappable: Vec::new(),
+            optional: Vec::new(),
+            abbreviated: Vec::new(),
+            required_if_filled: Vec::new(),
             rows: Vec::new(),
         }
     }
@@ -77,7 +76,7 @@ impl TableBuilder {
         self.rows.is_empty()
     }
 
-    pub(crate) fn print(mut self) -> Result<(), CommandError> {
+    pub(crate) fn print(mut self) -> CommandResult {
         let mut short = ShortNames::default();
         let widths = match self.screen.width.map(usize::from) {
             None => self.columns().iter().map(|column| Some(column.full)).collect(),
@@ -256,29 +255,6 @@ fn unpadded(line: &str) -> String {
     format!("{text}{colors}")
 }
 
-/// Splits `text` at possible line breaks: after spaces and commas.
-fn pieces(text: &str) -> impl Iterator<Item = &str> {
-    text.split_inclusive([' ', ','])
-}
-
-/// Wraps `text` at word boundaries, prefixing continuation lines with `indent`.
-pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
-    let mut lines = String::with_capacity(text.len());
-    let (mut used, mut has_word) = (0, false);
-    for piece in pieces(text) {
-        if has_word && used + piece.trim_end().width() > width {
-            lines.truncate(lines.trim_end_matches(' ').len());
-            lines.push('\n');
-            lines.push_str(indent);
-            used = indent.width();
-        }
-        has_word = has_word || !piece.trim_end().is_empty();
-        lines.push_str(piece);
-        used += piece.width();
-    }
-    lines
-}
-
 /// Like [`wrapped`], but also splits words that exceed `width`.
 fn hard_wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
@@ -301,23 +277,6 @@ fn hard_wrapped(text: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn wraps_at_word_boundaries() {
-        let id = "reshard-78c49f3e-eee5-4b42-853a-c9b7e19cbccf";
-        for (text, width, lines) in [
-            ("m1 to give it back", 10, "m1 to give\nit back"),
-            ("m1 to give it back", 18, "m1 to give it back"),
-            ("0-2,7,9,11", 6, "0-2,7,\n9,11"),
-            ("", 3, ""),
-            ("  longer than that", 4, "  longer\nthan\nthat"),
-            ("주문 처리 중", 9, "주문 처리\n중"),
-        ] {
-            assert_eq!(wrapped(text, width, ""), lines);
-        }
-        let shown = format!("migration\n  {id}:\n  over");
-        assert_eq!(wrapped(&format!("migration {id}: over"), 20, "  "), shown);
-    }
 
     #[test]
     fn splits_overlong_words() {

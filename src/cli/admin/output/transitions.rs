@@ -3,7 +3,7 @@
 use rsc_protocol::pluralize;
 use serde_json::Value;
 
-use crate::cli::admin::output::screen::escaped;
+use super::format::escaped;
 
 /// Returns an escaped description of each transition in `entry`.
 pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
@@ -100,6 +100,11 @@ fn contains(ranges: &str, shard: u32) -> bool {
             _ => false,
         }
     })
+}
+
+/// Returns the transitions of a history entry.
+pub(crate) fn transitions(entry: &Value) -> &[Value] {
+    entry["transitions"].as_array().map_or(&[], Vec::as_slice)
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use rsc_protocol::pluralize;
 use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
 use facts::{FailureBudget, ServerInfo, words};
 use report::Report;
