@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use rsc_protocol::{ErrorBody, ErrorCode};
 use thiserror::Error;
 
-/// Shown by `--help`. Keep in sync with docs/command-line.md.
+/// Shown by `--help` and in the generated reference.
 pub(crate) const EXIT_CODES: &str = "Exit codes:
-  0  done
-  1  anything else: not let in (401, 403), a fault (500), --timeout is over
-  2  bad arguments, or a request that the coordinator calls wrong (400, 405, 413, 415)
-  3  what was named does not exist (404)
-  4  the state forbids it (409, 422)
-  5  no coordinator answers, or not now (429, 503)";
+  0  success
+  1  other failure: access denied (401, 403), server error (500), timeout, not confirmed
+  2  invalid arguments or request (400, 405, 413, 415)
+  3  not found (404)
+  4  conflict with the current state (409, 422)
+  5  coordinator unavailable or rate limited (429, 503)";
 
 /// Process exit codes; see [`EXIT_CODES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +55,9 @@ impl CommandError {
     pub(crate) fn from_response(status: u16, body: Option<&ErrorBody>) -> Self {
         let message = match body {
             Some(body) if body.in_doubt => {
-                let said = in_flags(&body.message);
-                format!("{}: {said} (it may have been done all the same)", body.error_code.as_str())
+                format!("{}: {} (the change may have been applied)", body.error_code.as_str(), body.message)
             }
-            Some(body) => format!("{}: {}", body.error_code.as_str(), in_flags(&body.message)),
+            Some(body) => format!("{}: {}", body.error_code.as_str(), body.message),
             None => format!("unexpected response with HTTP status {status}; check --coordinator"),
         };
         CommandError {
@@ -76,20 +75,6 @@ impl CommandError {
     pub(crate) fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.exit as u8)
     }
-}
-
-/// The coordinator's advice is for whoever speaks HTTP; here it names what the command line has.
-const IN_FLAGS: [(&str, &str); 5] = [
-    ("\"force\": true", "--force"),
-    ("GET /coord/v1/monitoring/health says why", "rsc groups says why"),
-    ("GET …/migrations lists", "rsc migrations lists"),
-    ("GET …/members lists", "rsc members lists"),
-    // What to run is told behind it.
-    (": log in again (POST /coord/v1/auth/login)", ""),
-];
-
-fn in_flags(message: &str) -> String {
-    IN_FLAGS.iter().fold(message.to_owned(), |message, (http, flag)| message.replace(http, flag))
 }
 
 fn exit_for_status(status: u16) -> Exit {
@@ -118,7 +103,7 @@ mod tests {
     #[test]
     fn maps_api_errors_to_exit_codes() {
         for code in ErrorCode::ALL {
-            let body = ErrorBody::new(*code, "why");
+            let body = ErrorBody::new(*code, "message");
             let error = CommandError::from_response(code.http_status(), Some(&body));
             let expected = match code.http_status() {
                 400 | 405 | 413 | 415 => 2,
@@ -133,22 +118,10 @@ mod tests {
     }
 
     #[test]
-    fn advice_names_flags_and_commands() {
-        for (message, said) in [
-            (
-                "repair it, or delete the group with \"force\": true",
-                "repair it, or delete the group with --force",
-            ),
-            ("no migration x: GET …/migrations lists those", "no migration x: rsc migrations lists those"),
-            (
-                "the bearer token is over: log in again (POST /coord/v1/auth/login)",
-                "the bearer token is over",
-            ),
-        ] {
-            let body = ErrorBody::new(ErrorCode::GroupMetadataCorrupt, message);
-            let error = CommandError::from_response(503, Some(&body));
-            assert_eq!(error.message, format!("GROUP_METADATA_CORRUPT: {said}"));
-        }
+    fn shows_api_message_verbatim() {
+        let message = r#"no member `"force": true`"#;
+        let error = CommandError::from_response(404, Some(&ErrorBody::new(ErrorCode::NotFound, message)));
+        assert_eq!(error.message, format!("NOT_FOUND: {message}"));
     }
 
     #[test]
@@ -159,7 +132,7 @@ mod tests {
 
     #[test]
     fn fails_over_only_if_instance_is_unavailable() {
-        let body = |code| ErrorBody::new(code, "why");
+        let body = |code| ErrorBody::new(code, "message");
         assert!(should_try_next(503, Some(&body(ErrorCode::CoordinatorTerminating))));
         assert!(!should_try_next(503, Some(&body(ErrorCode::RedisUnavailable))));
         assert!(should_try_next(502, None) && !should_try_next(404, None));

@@ -170,6 +170,17 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
 }
 
 pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
+    try_delete(client, screen, arguments).await.map_err(|error| match error.code {
+        Some(
+            ErrorCode::GroupHasActiveMembers
+            | ErrorCode::ActiveMigrationExists
+            | ErrorCode::GroupMetadataCorrupt,
+        ) if !arguments.force => error.with_hint("to delete anyway, run again with --force"),
+        _ => error,
+    })
+}
+
+async fn try_delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");

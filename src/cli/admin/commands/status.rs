@@ -1,5 +1,7 @@
 //! `rsc groups`, `group`, `members`, `assignments`.
 
+use std::fmt;
+
 use clap::Args;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
@@ -94,8 +96,8 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
     Ok(())
 }
 
-pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments) -> CommandResult {
-    let (stream, name) = (of.stream.as_str(), of.group.as_str());
+pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let (stream, name) = (key.stream.as_str(), key.group.as_str());
     let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
@@ -103,9 +105,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     let group: GroupResponse = response.parse()?;
     let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
     let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
-    // Offsets are unavailable with the memory store or during a Redis outage.
-    let offsets: Option<OffsetsResponse> =
-        client.fetch(&monitoring_path(stream, name, &["offsets"])).await.ok();
+    let (undelivered, pending) = fetch_backlog(client, stream, name).await;
     let migrations: MigrationsResponse =
         client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
     let live = members.members.iter().filter(|member| member.is_live()).count();
@@ -124,8 +124,8 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     table.row([plain("group epoch"), plain(group.group_epoch)]);
     table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
     table.row([plain("metadata version"), plain(group.metadata_version)]);
-    table.row([plain("undelivered"), plain(undelivered(offsets.as_ref()))]);
-    table.row([plain("pending"), plain(pending(offsets.as_ref()))]);
+    table.row([plain("undelivered"), plain(undelivered)]);
+    table.row([plain("pending"), plain(pending)]);
     let running = migrations
         .migrations
         .iter()
@@ -153,41 +153,45 @@ pub(crate) async fn group(client: &Client, screen: &Screen, of: &GroupArguments)
     member_table(screen, &members)
 }
 
-/// Describes the backlog of a group without members, unless it is empty or unknown.
+/// Describes a group's backlog, unless it is empty or unknown.
 pub(crate) async fn describe_backlog(client: &Client, stream: &str, group: &str) -> Option<String> {
-    let offsets: Option<OffsetsResponse> =
-        client.fetch(&monitoring_path(stream, group, &["offsets"])).await.ok();
-    let (undelivered, pending) = (undelivered(offsets.as_ref()), pending(offsets.as_ref()));
-    let is_nonzero = |sum: &str| sum != "0" && sum != UNKNOWN;
-    (is_nonzero(&undelivered) || is_nonzero(&pending))
-        .then(|| format!("- nobody reads its records: {undelivered} undelivered, {pending} pending"))
+    let (undelivered, pending) = fetch_backlog(client, stream, group).await;
+    (undelivered.count > Some(0) || pending.count > Some(0))
+        .then(|| format!("- backlog: {undelivered} undelivered and {pending} pending messages"))
 }
 
-/// Sums undelivered messages over all consumed shards.
-fn undelivered(offsets: Option<&OffsetsResponse>) -> String {
-    sum(offsets, |shard| (shard.undelivered, shard.undelivered_is_at_least))
+/// A message count over all consumed shards.
+#[derive(Default)]
+struct Total {
+    /// `None` if any shard's count is unknown.
+    count: Option<u64>,
+    is_lower_bound: bool,
 }
 
-fn pending(offsets: Option<&OffsetsResponse>) -> String {
-    sum(offsets, |shard| (shard.pending, false))
-}
-
-fn sum(
-    offsets: Option<&OffsetsResponse>,
-    of: impl Fn(&rsc_protocol::monitoring::ShardOffsets) -> (Option<u64>, bool),
-) -> String {
-    let Some(offsets) = offsets else { return UNKNOWN.to_owned() };
-    let (mut sum, mut is_at_least) = (0_u64, false);
-    for shard in offsets.shards.iter().filter(|shard| shard.consumed) {
-        let (Some(records), more) = of(shard) else { return UNKNOWN.to_owned() };
-        sum = sum.saturating_add(records);
-        is_at_least |= more;
+impl fmt::Display for Total {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            Some(count) if self.is_lower_bound => write!(formatter, "at least {count}"),
+            Some(count) => write!(formatter, "{count}"),
+            None => formatter.write_str(UNKNOWN),
+        }
     }
-    if is_at_least { format!("at least {sum}") } else { sum.to_string() }
 }
 
-pub(crate) async fn members(client: &Client, screen: &Screen, of: &GroupArguments) -> CommandResult {
-    let response = client.get(&monitoring_path(&of.stream, &of.group, &["members"]), &[]).await?;
+/// Fetches the undelivered and pending totals, which are unknown if Redis cannot be read.
+async fn fetch_backlog(client: &Client, stream: &str, group: &str) -> (Total, Total) {
+    let path = monitoring_path(stream, group, &["offsets"]);
+    let Ok(offsets) = client.fetch::<OffsetsResponse>(&path).await else { return Default::default() };
+    let shards = || offsets.shards.iter().filter(|shard| shard.consumed);
+    let add = |sum: u64, count: Option<u64>| Some(sum.saturating_add(count?));
+    let undelivered = shards().map(|shard| shard.undelivered).try_fold(0, add);
+    let pending = shards().map(|shard| shard.pending).try_fold(0, add);
+    let is_lower_bound = shards().any(|shard| shard.undelivered_is_at_least);
+    (Total { count: undelivered, is_lower_bound }, Total { count: pending, is_lower_bound: false })
+}
+
+pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let response = client.get(&monitoring_path(&key.stream, &key.group, &["members"]), &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
     }
@@ -197,7 +201,7 @@ pub(crate) async fn members(client: &Client, screen: &Screen, of: &GroupArgument
     print_blocked(screen, members.blocked.as_deref())
 }
 
-fn print_warnings(screen: &Screen, warnings: impl IntoIterator<Item: std::fmt::Display>) -> CommandResult {
+fn print_warnings(screen: &Screen, warnings: impl IntoIterator<Item: fmt::Display>) -> CommandResult {
     warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
 }
 
@@ -262,8 +266,8 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
     note.map_or(Ok(()), |note| screen.print(&note))
 }
 
-pub(crate) async fn assignments(client: &Client, screen: &Screen, of: &GroupArguments) -> CommandResult {
-    let response = client.get(&monitoring_path(&of.stream, &of.group, &["assignments"]), &[]).await?;
+pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let response = client.get(&monitoring_path(&key.stream, &key.group, &["assignments"]), &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
     }
