@@ -245,6 +245,10 @@ async fn rolls_back_migration() {
     cli.run(&again).await.expect_success();
     let completed = stream.scale(3).await;
     stream.wait_for(&completed, MigrationState::Deprecated).await;
+    for command in ["migrations", "history"] {
+        let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
+        assert!(shown.contains("COMPLETED") && !shown.contains("DEPRECATED"), "{shown}");
+    }
     let late = ["rollback", "orders", "g", &completed, "--reason", "r"];
     for arguments in [&late[..], &[&late[..], &["--dry-run"]].concat()] {
         let rejected = cli.run(arguments).await;

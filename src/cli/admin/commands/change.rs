@@ -13,7 +13,7 @@ use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Assignments, Members};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
-use crate::cli::admin::output::format::{escaped, wire_name};
+use crate::cli::admin::output::format::{escaped, migration_state, wire_name};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::prompt::confirm;
@@ -226,7 +226,7 @@ pub(crate) async fn roll_back(
     let row: MigrationResponse = response.parse()?;
     screen.print(&escaped(&format!(
         "migration {id} is {}: producers are back at {}; run {} to follow progress",
-        row.state.as_str(),
+        migration_state(row.state),
         pluralize(row.from_shard_count, "shard"),
         shell_command("migrations", &[stream], "")
     )))

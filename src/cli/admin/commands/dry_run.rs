@@ -17,7 +17,7 @@ use super::status::{Groups, has_metadata};
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Member, Members};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
-use crate::cli::admin::output::format::{duration, escaped, wire_name};
+use crate::cli::admin::output::format::{duration, escaped, migration_state, wire_name};
 use crate::cli::admin::output::screen::Screen;
 
 pub(crate) const WOULD_BE_REJECTED: &str = "the request would be rejected";
@@ -362,7 +362,7 @@ pub(crate) async fn plan_rollback(client: &Client, path: &[&str], stream: &str) 
 }
 
 fn roll_back(row: &MigrationResponse) -> Plan {
-    let (id, state) = (&row.resharding_id, row.state.as_str());
+    let (id, state) = (&row.resharding_id, migration_state(row.state));
     if row.state.is_rollback() {
         return Plan::Accepted(format!("migration {id} is already {state}: nothing would be changed"));
     }

@@ -14,7 +14,7 @@ use super::status::groups_of;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::CommandResult;
-use crate::cli::admin::output::format::{escaped, field, plain, ranges, state};
+use crate::cli::admin::output::format::{escaped, field, migration_state, plain, ranges, state};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::output::table::TableBuilder;
@@ -75,7 +75,7 @@ pub(crate) async fn migrations(
                 field(group),
                 field(&row.resharding_id),
                 plain(format!("{} -> {}", row.from_shard_count, row.to_shard_count)),
-                state(row.state.as_str()),
+                state(migration_state(row.state)),
                 plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(row.created_at),

@@ -15,7 +15,8 @@ use crate::cli::admin::api::views::{Assignments, Members, Reason, Shard, out_of_
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
 use crate::cli::admin::output::format::{
-    NONE, UNKNOWN, duration, escaped, field, or_none, or_unknown, plain, ranges, state, wire_name,
+    NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges, state,
+    wire_name,
 };
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
@@ -131,7 +132,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         .iter()
         .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
     let migration = running.map(|row| {
-        let state = row.state.as_str();
+        let state = migration_state(row.state);
         format!("{}: {} -> {}, {state}", row.resharding_id, row.from_shard_count, row.to_shard_count)
     });
     table.row([plain("migration"), or_none(migration)]);

@@ -1,6 +1,7 @@
 //! Escapes, wraps and formats values for display.
 
 use rsc_core::ShardSet;
+use rsc_protocol::resharding::MigrationState;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
 
@@ -46,7 +47,7 @@ pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
 pub(crate) fn state(text: &str) -> Field {
     let tone = match text {
         "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" => Tone::Good,
-        "EMPTY" | "DEPRECATED" | "ROLLED_BACK" | "EXPIRED" | "PLANNED" => Tone::Dim,
+        "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "PLANNED" => Tone::Dim,
         "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
         _ => Tone::Waiting,
     };
@@ -59,6 +60,11 @@ pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
         Ok(Value::String(name)) => name,
         _ => UNKNOWN.to_owned(),
     }
+}
+
+/// Returns a migration state for display. The wire name `DEPRECATED` refers to the old shard count.
+pub(crate) fn migration_state(state: MigrationState) -> &'static str {
+    if state == MigrationState::Deprecated { "COMPLETED" } else { state.as_str() }
 }
 
 /// Escapes control, bidirectional and invisible characters as `\u{1b}`.

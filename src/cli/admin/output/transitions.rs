@@ -1,9 +1,11 @@
 //! Formats history entries. Unrecognised entries from newer coordinators are printed as JSON.
 
 use rsc_protocol::pluralize;
+use rsc_protocol::resharding::MigrationState;
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::format::escaped;
+use super::format::{escaped, migration_state};
 
 /// Returns an escaped description of each transition in `entry`.
 pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
@@ -58,7 +60,7 @@ fn describe_transition(transition: &Value) -> String {
             "migration {}: {}, {} ({})",
             text("reshardingId"),
             text("step"),
-            text("state"),
+            MigrationState::deserialize(&transition["state"]).map(migration_state).unwrap_or(text("state")),
             counted_in("shardCount", "shard")
         ),
         "GROUP_STABLE" => "rebalance completed".to_owned(),
