@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 mod args;
 pub(crate) mod dev;
+mod help;
 pub(crate) mod maintenance;
 pub(crate) mod stream;
 
@@ -11,7 +12,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::error::{ContextKind, ContextValue};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::cli::admin::AdminCommand;
 use crate::cli::args::ConfigArguments;
@@ -82,7 +83,8 @@ pub(crate) enum Command {
 /// Errors show the subcommand's plain usage line, because clap's default would list options set
 /// through the environment as if they were required.
 pub(crate) fn parse() -> Cli {
-    Cli::try_parse().unwrap_or_else(|mut error| {
+    let matches = help::group_by_task(Cli::command()).try_get_matches();
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|mut error| {
         if error.get(ContextKind::Usage).is_some() {
             let mut command = Cli::command();
             command.build();

@@ -107,11 +107,11 @@ fn every_command_has_a_manual_page() {
     let rsc = || Command::new(env!("CARGO_BIN_EXE_rsc"));
     run(rsc().arg("man-pages").arg(&pages));
     let help = run(rsc().arg("help"));
-    let commands = help.split("Commands:\n").nth(1).unwrap().split("\n\n").next().unwrap();
+    let commands = help.split_once("Options:").unwrap().0;
     let names = commands.lines().filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names: BTreeSet<&str> = names.filter_map(|line| line.split_whitespace().next()).collect();
     assert!(names.contains("serve") && names.len() > 15, "{names:?}");
-    for name in names.into_iter().filter(|name| *name != "help") {
+    for name in names {
         let page = std::fs::read_to_string(pages.join(format!("rsc-{name}.1"))).unwrap();
         assert!(page.contains(".SH SYNOPSIS"), "{page}");
     }
