@@ -54,7 +54,7 @@ pub(crate) struct DevArguments {
     #[arg(long, value_name = "N")]
     seconds: Option<u64>,
     /// Filter for coordinator logs on standard error (try info 2>rsc.log)
-    #[arg(long, value_name = "FILTER", default_value = "error")]
+    #[arg(long, value_name = "FILTER", default_value = "error,rsc::audit=off")]
     log_filter: String,
 }
 
@@ -99,8 +99,10 @@ fn check_address_free(listen: SocketAddr) -> anyhow::Result<()> {
 /// Starts a private Redis if possible. Also returns the store description for the banner.
 async fn start_redis() -> (Option<PrivateRedis>, String) {
     let Some(program) = private_redis::find() else {
-        let line = "memory, because there is no redis-server on the PATH: no streams are created";
-        return (None, line.to_owned());
+        let install =
+            if cfg!(target_os = "macos") { "brew install redis" } else { "apt install redis-server" };
+        let cause = "memory, because there is no redis-server on the PATH";
+        return (None, format!("{cause}\nhint         install Redis to see messages flow, e.g. {install}"));
     };
     match PrivateRedis::start(&program).await {
         Ok(redis) => {
@@ -193,26 +195,14 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
 }
 
 fn banner(timing: &CoordinationConfig, address: SocketAddr, store: &str) -> String {
-    let defaults = CoordinationConfig::default();
-    let text = humantime::format_duration;
-    let group = format!("streams/{STREAM}/groups/{GROUP}");
+    let [heartbeat, lease] =
+        [timing.heartbeat_interval, timing.member_lease_ttl].map(humantime::format_duration);
     format!(
-        "coordinator  http://{address}, stream {STREAM} with {SHARDS} shards, group {GROUP}\n\
+        "console      http://{address}/console\n\
+         coordinator  http://{address}, stream {STREAM} with {SHARDS} shards, group {GROUP}\n\
          store        {store}\n\
-         timing       heartbeat {}, lease {}; `rsc serve` has {} and {}\n\
-         try          curl -s http://{address}/coord/v1/{group}\n\
-         {:13}curl -s http://{address}/coord/v1/monitoring/{group}/assignments\n\
-         {:13}curl -s http://{address}/coord/v1/{group}/producer-routing\n\
-         columns      one per shard: A consumer-a reads it, a consumer-a drains it,\n\
-         {:13}x its reader crashed, . nobody, # two readers (never);\n\
-         {:13}read/sent, with redis: records of a producer that routes by what it is told\n",
-        text(timing.heartbeat_interval),
-        text(timing.member_lease_ttl),
-        text(defaults.heartbeat_interval),
-        text(defaults.member_lease_ttl),
-        "",
-        "",
-        "",
-        "",
+         timing       heartbeat {heartbeat}, lease {lease} (shortened for the demo)\n\
+         try          rsc explain {STREAM} {GROUP} --coordinator http://{address}\n\
+         shards       A = read by consumer-a, a = draining, x = crashed, . = unowned\n"
     )
 }

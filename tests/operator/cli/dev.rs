@@ -176,6 +176,14 @@ fn consumers_stop_after_redis_exits() {
 }
 
 #[test]
+fn opens_with_console_url_and_no_logs() {
+    let arguments = ["dev", "--listen", "127.0.0.1:0", "--seconds", "0"];
+    let output = Command::new(env!("CARGO_BIN_EXE_rsc")).args(arguments).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    assert!(output.stdout.starts_with(b"console      http://127.0.0.1:"), "{output:?}");
+}
+
+#[test]
 fn reports_address_in_use() {
     let taken = TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let address = taken.local_addr().unwrap().to_string();
