@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
-use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -279,8 +279,8 @@ impl ClientTask {
                     self.drains.remove(&shard);
                 }
                 Action::Terminated(Termination::Left) => {}
-                Action::Terminated(refused) => {
-                    self.log.count_response(&format!("{refused:?} of {}", self.reader))
+                Action::Terminated(rejected) => {
+                    self.log.count_response(&format!("{rejected:?} of {}", self.reader))
                 }
             }
         }

@@ -1,11 +1,11 @@
 //! Model checks one handoff between two members with two shards and at most one rollback, using the
 //! production engine and consumer state machine.
-#![expect(clippy::expect_used, reason = "a test's helpers may fail the test")]
+#![expect(clippy::expect_used, reason = "test helpers may panic")]
 
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-use rsc_client::decision::{
+use rsc_client::state::{
     Action as Wish, ConsumerState, Event, Identity, Settings as ClientSettings, ShardState,
 };
 use rsc_core::validate::validate_transition;
@@ -288,8 +288,8 @@ impl Model for World {
                 self.txn(&mut state, command, Some(client));
             }
             Step::Receive(client) => {
-                let answer = state.clients[client].response.take()?;
-                Self::apply_effects(&mut state, client, Event::Response(answer));
+                let response = state.clients[client].response.take()?;
+                Self::apply_effects(&mut state, client, Event::Response(response));
             }
             Step::Drained(client, shard) => {
                 Self::apply_effects(&mut state, client, Event::Drain { shard, in_flight: 0 });

@@ -1,0 +1,178 @@
+//! Starts Redis and the servers under test on loopback ports.
+
+use std::fs;
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use tempfile::TempDir;
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The processes of one measurement, killed on drop.
+pub(crate) struct Deployment {
+    directory: TempDir,
+    children: Vec<Child>,
+    pub(crate) redis_port: u16,
+    /// The ports that serve heartbeats.
+    pub(crate) ports: Vec<u16>,
+}
+
+/// The server under test.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Server<'a> {
+    /// The coordinator binary and the number of instances.
+    Coordinators(&'a Path, usize),
+    HttpOnly,
+    PersistOnly,
+    /// The naive baseline, with the number of members per group.
+    Naive(u32),
+}
+
+impl Deployment {
+    pub(crate) fn start(server: Server<'_>) -> Result<Self> {
+        let mut deployment = Deployment {
+            directory: TempDir::new()?,
+            children: Vec::new(),
+            redis_port: free_port()?,
+            ports: Vec::new(),
+        };
+        let redis_port = deployment.redis_port.to_string();
+        if server != Server::HttpOnly {
+            let directory = deployment.directory.path().to_owned();
+            let mut redis = Command::new("redis-server");
+            redis.args(["--port", &redis_port, "--bind", "127.0.0.1", "--save", "", "--dir"]).arg(directory);
+            deployment.spawn(redis, deployment.redis_port)?;
+        }
+        let current_exe = std::env::current_exe()?;
+        match server {
+            Server::Coordinators(rsc, count) => {
+                for _ in 0..count {
+                    deployment.start_coordinator(rsc)?;
+                }
+            }
+            Server::HttpOnly => deployment.start_baseline(&current_exe, &["http-only"])?,
+            Server::PersistOnly => {
+                deployment.start_baseline(
+                    &current_exe.with_file_name("rsc-persist-only"),
+                    &["--redis-port", &redis_port],
+                )?;
+            }
+            Server::Naive(members) => {
+                let members = members.to_string();
+                deployment.start_baseline(
+                    &current_exe,
+                    &["naive", "--redis-port", &redis_port, "--members", &members],
+                )?;
+            }
+        }
+        Ok(deployment)
+    }
+
+    fn start_baseline(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
+        let port = free_port()?;
+        let mut command = Command::new(program);
+        command.args(arguments).args(["--port", &port.to_string()]);
+        self.spawn(command, port)?;
+        self.ports.push(port);
+        Ok(())
+    }
+
+    pub(crate) fn start_coordinator(&mut self, rsc: &Path) -> Result<()> {
+        let port = free_port()?;
+        let mut command = Command::new(rsc);
+        command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--config"]);
+        command.arg(self.configuration()?);
+        self.spawn(command, port)?;
+        self.ports.push(port);
+        Ok(())
+    }
+
+    /// Kills the most recently started coordinator.
+    pub(crate) fn stop_coordinator(&mut self) -> Result<()> {
+        self.ports.pop();
+        let mut child = self.children.pop().context("no coordinator is running")?;
+        child.kill()?;
+        child.wait()?;
+        Ok(())
+    }
+
+    /// Writes a production-like configuration with authentication enabled.
+    fn configuration(&self) -> Result<PathBuf> {
+        let path = self.directory.path().join("rsc.toml");
+        let text = format!(
+            r#"
+[redis]
+urls = ["redis://127.0.0.1:{}"]
+[security]
+token-secret = "0123456789abcdef0123456789abcdef"
+users = [{{ username = "bench", password = "bench", roles = ["ADMIN"] }}]
+authenticate-member-api = true
+[security.rate-limit]
+mutations-per-minute = 0
+"#,
+            self.redis_port
+        );
+        fs::write(&path, text)?;
+        Ok(path)
+    }
+
+    fn spawn(&mut self, mut command: Command, port: u16) -> Result<()> {
+        let name = command.get_program().to_owned();
+        let log = fs::File::create(self.directory.path().join(format!("{port}.log")))?;
+        let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
+        self.children.push(child.with_context(|| format!("failed to start {}", name.display()))?);
+        let started = Instant::now();
+        while TcpStream::connect(("127.0.0.1", port)).is_err() {
+            if started.elapsed() > TIMEOUT {
+                let log = fs::read_to_string(self.directory.path().join(format!("{port}.log")))?;
+                bail!("{} does not listen on {port}: {log}", name.display());
+            }
+            sleep(Duration::from_millis(10));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn pids(&self) -> Vec<u32> {
+        self.children.iter().map(Child::id).collect()
+    }
+
+    /// Returns the number of script calls so far.
+    pub(crate) fn scripts(&self) -> Result<u64> {
+        let stats = self.info("commandstats")?;
+        let calls = stats
+            .lines()
+            .filter(|line| line.starts_with("cmdstat_eval"))
+            .filter_map(|line| line.split_once("calls=")?.1.split(',').next()?.parse::<u64>().ok());
+        Ok(calls.sum())
+    }
+
+    /// Returns a counter from `INFO stats`.
+    pub(crate) fn stat(&self, name: &str) -> Result<u64> {
+        let stats = self.info("stats")?;
+        let value = stats.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        Ok(value.with_context(|| format!("INFO stats has no field {name}"))?.trim().parse()?)
+    }
+
+    fn info(&self, section: &str) -> Result<String> {
+        let mut redis = redis::Client::open(("127.0.0.1", self.redis_port))?.get_connection()?;
+        Ok(redis::cmd("INFO").arg(section).query(&mut redis)?)
+    }
+}
+
+impl Drop for Deployment {
+    fn drop(&mut self) {
+        for child in self.children.iter_mut().rev() {
+            // The child may already have exited.
+            let _killed = child.kill();
+            let _code = child.wait();
+        }
+    }
+}
+
+fn free_port() -> Result<u16> {
+    Ok(TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port())
+}

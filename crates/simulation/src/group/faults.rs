@@ -1,0 +1,327 @@
+//! Fault injection for the group world.
+
+use std::rc::Rc;
+
+use super::single_reader::{ClockJump, WriteLoss};
+use super::world::{Event, MEMBERS, World};
+use crate::common::consumer::ClientKind;
+use crate::common::redis::Snapshot;
+
+#[derive(Clone, Copy, Debug)]
+enum Disruption {
+    MemberStarts,
+    MemberLeaves,
+    MemberPartitioned,
+    MemberCrashes,
+    MemberRestarts,
+    MemberReplaced,
+    MemberPauses,
+    SecondProcess,
+    MemberEvicted,
+    CoordinatorCrashes,
+    CoordinatorPauses,
+    RollBack,
+    OldBackupRestored,
+    KeyLost,
+    JumpForward,
+    SmallJump,
+    JumpBackward,
+}
+
+use Disruption as D;
+
+impl World {
+    /// Injects a random fault and schedules the next one.
+    pub(crate) fn disrupt(&mut self) {
+        if !self.faults_enabled {
+            return;
+        }
+        let faults = self.plan.faults;
+        let when = |is_on: bool, weight: u32| if is_on { weight } else { 0 };
+        let choices = [
+            (4, D::MemberStarts),
+            (3, D::MemberLeaves),
+            (when(faults.network(), 3), D::MemberPartitioned),
+            (when(faults.crash(), 2), D::MemberCrashes),
+            (when(faults.crash(), 5), D::MemberRestarts),
+            (when(faults.crash(), 3), D::MemberReplaced),
+            (when(faults.crash(), 3), D::MemberPauses),
+            (when(faults.crash(), 3), D::SecondProcess),
+            (when(faults.crash(), 3), D::CoordinatorCrashes),
+            (when(faults.crash(), 3), D::CoordinatorPauses),
+            (when(faults.rollback(), 9), D::RollBack),
+            (when(faults.rollback(), 1), D::OldBackupRestored),
+            (when(faults.rollback(), 2), D::KeyLost),
+            (when(faults.rollback(), 1), D::JumpForward),
+            (when(faults.rollback(), 4), D::SmallJump),
+            (when(faults.rollback(), 1), D::JumpBackward),
+            (when(faults.evictions(), 9), D::MemberEvicted),
+        ];
+        if let Some(disruption) = self.rng.weighted(&choices) {
+            self.inject(disruption);
+        }
+        let pause = self.rng.between(1, self.timing.lease);
+        self.schedule(self.now + pause, Event::Disrupt);
+    }
+
+    fn random_process(&mut self) -> Option<usize> {
+        let running: Vec<usize> =
+            (0..self.processes.len()).filter(|index| !self.processes[*index].is_stopped()).collect();
+        if running.is_empty() { None } else { Some(running[self.rng.below(running.len())]) }
+    }
+
+    fn inject(&mut self, disruption: Disruption) {
+        match disruption {
+            D::MemberStarts => {
+                self.start_missing_member();
+            }
+            D::SecondProcess => {
+                let running = self.processes.iter().filter(|process| !process.is_stopped()).count();
+                if running < 6 {
+                    let (member, kind) = (self.rng.below(MEMBERS.len()), self.random_kind());
+                    self.schedule(self.now, Event::StartProcess { member, kind });
+                }
+            }
+            D::CoordinatorCrashes => {
+                let index = self.rng.below(self.coordinators.len());
+                if self.coordinators[index].alive {
+                    self.log(|_| format!("coordinator {index} crashes"));
+                    self.crash_coordinator(index);
+                }
+            }
+            D::CoordinatorPauses => {
+                let index = self.rng.below(self.coordinators.len());
+                let length = self.rng.between(1, 2 * self.timing.lease);
+                self.log(|_| format!("coordinator {index} pauses for {length}"));
+                self.pause_coordinator(index, length);
+            }
+            D::RollBack => self.roll_back(),
+            D::OldBackupRestored | D::KeyLost => self.lose_key(matches!(disruption, D::OldBackupRestored)),
+            D::JumpForward | D::JumpBackward | D::SmallJump => self.jump(disruption),
+            _ => {
+                if let Some(index) = self.random_process() {
+                    self.inject_into_process(index, disruption);
+                }
+            }
+        }
+    }
+
+    fn inject_into_process(&mut self, index: usize, disruption: Disruption) {
+        let at = self.now;
+        match disruption {
+            D::MemberEvicted => {
+                let coordinator = self.rng.below(self.coordinators.len());
+                let id = self.processes[index].member;
+                self.log(|_| format!("an operator evicts {id} through coordinator {coordinator}"));
+                self.coordinators[coordinator].evictions.push(id.to_owned());
+            }
+            D::MemberLeaves => {
+                self.log(|_| format!("process {index} starts leaving"));
+                self.processes[index].is_leaving = true;
+                let effects = self.processes[index].leave(at);
+                self.apply_effects(index, effects);
+            }
+            D::MemberReplaced => {
+                // A rolling update: the successor joins while its predecessor still drains.
+                let id = self.processes[index].member;
+                let member = MEMBERS.iter().position(|one| *one == id).unwrap_or(0);
+                let kind = if self.rng.chance(0.7) { self.processes[index].kind } else { self.random_kind() };
+                let delay = self.rng.between(0, 2 * self.timing.heartbeat);
+                self.schedule(at + delay, Event::StartProcess { member, kind });
+                self.inject_into_process(index, D::MemberLeaves);
+            }
+            D::MemberPartitioned => {
+                let length = self.rng.between(1, 3 * self.timing.lease);
+                self.log(|_| format!("process {index} is partitioned for {length}"));
+                self.processes[index].partitioned_until = at + length;
+            }
+            D::MemberPauses => {
+                let length = self.rng.between(1, 3 * self.timing.lease);
+                self.log(|_| format!("process {index} pauses for {length}"));
+                let process = &mut self.processes[index];
+                process.paused_until = process.paused_until.max(at + length);
+            }
+            D::MemberCrashes | D::MemberRestarts => {
+                self.log(|_| format!("process {index} crashes"));
+                self.processes[index].alive = false;
+                if matches!(disruption, D::MemberRestarts) {
+                    let id = self.processes[index].member;
+                    let member = MEMBERS.iter().position(|one| *one == id).unwrap_or(0);
+                    // Most restarts are the same program; some are an upgrade.
+                    let kind =
+                        if self.rng.chance(0.7) { self.processes[index].kind } else { self.random_kind() };
+                    let delay = self.rng.between(0, self.timing.lease);
+                    self.schedule(at + delay, Event::StartProcess { member, kind });
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Starts a member that has no running process. Returns `false` if there is none.
+    fn start_missing_member(&mut self) -> bool {
+        let missing: Vec<usize> = (0..MEMBERS.len())
+            .filter(|member| {
+                !self
+                    .processes
+                    .iter()
+                    .any(|process| process.member == MEMBERS[*member] && !process.is_stopped())
+            })
+            .collect();
+        if !missing.is_empty() {
+            let (member, kind) = (missing[self.rng.below(missing.len())], self.random_kind());
+            self.schedule(self.now, Event::StartProcess { member, kind });
+        }
+        !missing.is_empty()
+    }
+
+    fn roll_back(&mut self) {
+        let writes = if self.rng.chance(0.7) { self.rng.between(1, 9) } else { self.rng.between(1, 60) };
+        let writes = usize::try_from(writes).unwrap_or(1);
+        if let Some(lost) = self.redis.roll_back(writes) {
+            self.log(|world| {
+                let stored = world.redis.stored.as_ref().map(|stored| stored.group.metadata_version);
+                format!("REDIS LOSES {writes} writes: v{} -> v{stored:?}", lost.group.metadata_version)
+            });
+            self.losses.push(WriteLoss { at: self.now, detected_at: None });
+            self.mark_indistinguishable();
+            // A Redis failure often takes a coordinator down too.
+            if self.rng.chance(0.2) {
+                self.crash_first_coordinator();
+            }
+        }
+    }
+
+    /// Deletes the metadata key and schedules a restore of its current or an older state.
+    fn lose_key(&mut self, old_dump: bool) {
+        let Some(lost) = self.redis.lose_key() else { return };
+        let downtime = if old_dump { 0 } else { self.rng.between(1, 2 * self.timing.lease) };
+        let history = self.redis.history.len();
+        let snapshot = if (old_dump || self.rng.chance(0.5)) && history > 0 {
+            let index = self.rng.below(history);
+            Rc::clone(&self.redis.history[index])
+        } else {
+            lost
+        };
+        self.log(|_| {
+            format!("REDIS LOSES THE KEY for {downtime}; back to v{}", snapshot.group.metadata_version)
+        });
+        self.losses.push(WriteLoss { at: self.now, detected_at: None });
+        self.schedule(self.now + downtime, Event::Restore { snapshot });
+    }
+
+    pub(crate) fn restore(&mut self, snapshot: Rc<Snapshot>) {
+        if self.redis.stored.is_none() {
+            self.log(|_| format!("the key is restored with v{}", snapshot.group.metadata_version));
+            // Drop the states that came after the restored one.
+            self.redis.history.retain(|one| one.version.live_revision < snapshot.version.live_revision);
+            self.redis.restore(snapshot);
+            self.mark_indistinguishable();
+        }
+    }
+
+    /// Marks processes without `instanceId` as ambiguous until they rejoin.
+    ///
+    /// Their join may have been lost, so the coordinator can mistake them for another process with
+    /// the same member ID (protocol: "Metadata correction").
+    fn mark_indistinguishable(&mut self) {
+        for process in self.processes.iter_mut().filter(|process| process.alive) {
+            process.is_ambiguous |= !process.kind.has_instance() && process.has_joined;
+        }
+    }
+
+    fn jump(&mut self, how: Disruption) {
+        let tenth = self.timing.lease / 10;
+        let by = match how {
+            // A single jump of this size is indistinguishable from drift.
+            D::SmallJump if self.rng.chance(0.5) => self.rng.between(1, tenth + 1),
+            D::SmallJump => self.rng.between(tenth * 4 / 5, tenth + 1),
+            _ => self.rng.between(tenth + 10, 6 * self.timing.lease),
+        };
+        let by = if matches!(how, D::JumpBackward) { -by } else { by };
+        self.log(|_| format!("REDIS TIME jumps by {by}"));
+        if by > 0 {
+            self.jumps.push(ClockJump { at: self.now, by });
+        }
+        self.redis.clock_offset += by;
+        // Clock jumps often coincide with network faults.
+        if self.plan.faults.network()
+            && self.rng.chance(0.5)
+            && let Some(index) = self.random_process()
+        {
+            self.inject_into_process(index, D::MemberPartitioned);
+        }
+    }
+
+    /// Sums the matching forward jumps within the last lease. Stored leases may expire this much
+    /// early.
+    pub(crate) fn recent_clock_gain(&self, counts: impl Fn(&ClockJump) -> bool) -> i64 {
+        let recent = self.jumps.iter().filter(|jump| jump.at + self.timing.lease > self.now);
+        recent.filter(|jump| counts(jump)).map(|jump| jump.by).sum()
+    }
+
+    /// Whether Redis time recently gained more than a tenth of a lease, and an instance that first
+    /// sampled it at `first_sample` missed some of that.
+    pub(crate) fn missed_clock_jump(&self, first_sample: i64) -> bool {
+        let lease = self.timing.lease;
+        self.recent_clock_gain(|_| true) > lease / 10
+            && self.jumps.iter().any(|jump| first_sample >= jump.at && self.now < jump.at + lease)
+    }
+
+    /// Stops injecting faults, repairs all components, and leaves at most one process per member.
+    ///
+    /// Returns the time at which the last paused process resumes.
+    pub(crate) fn stop_faults(&mut self) -> i64 {
+        self.faults_enabled = false;
+        self.cancel_starts();
+        self.log(|_| "the faults stop".to_owned());
+        for index in 0..self.coordinators.len() {
+            self.start_coordinator(index);
+        }
+        for process in &mut self.processes {
+            process.partitioned_until = 0;
+            process.never_drains = false;
+        }
+        for member in MEMBERS {
+            let mut running: Vec<usize> = (0..self.processes.len())
+                .filter(|index| {
+                    self.processes[*index].member == member && !self.processes[*index].is_stopped()
+                })
+                .collect();
+            running.pop();
+            running.into_iter().for_each(|index| self.processes[index].alive = false);
+        }
+        if self.redis.stored.is_none()
+            && let Some(snapshot) = self.redis.history.last().cloned()
+        {
+            self.restore(snapshot);
+        }
+        let of_processes =
+            self.processes.iter().filter(|process| !process.is_stopped()).map(|one| one.paused_until);
+        let of_coordinators = self.coordinators.iter().map(|coordinator| coordinator.paused_until);
+        of_processes.chain(of_coordinators).max().unwrap_or(0).max(self.now)
+    }
+
+    /// Restarts permanently rejected members and ensures that the group has a working member.
+    ///
+    /// Returns whether a process was started.
+    pub(crate) fn restart_members(&mut self) -> bool {
+        let mut starts = false;
+        let stays = |process: &crate::common::consumer::Process| {
+            !process.is_stopped() && !process.is_leaving && process.kind != ClientKind::Broken
+        };
+        if !self.processes.iter().any(stays) {
+            starts = self.start_missing_member();
+        }
+        for (member, id) in MEMBERS.iter().enumerate() {
+            let of_id = |process: &&crate::common::consumer::Process| process.member == *id;
+            let runs = self.processes.iter().filter(of_id).any(|process| !process.is_stopped());
+            let rejected = self.processes.iter().rfind(of_id).is_some_and(|process| process.rejected);
+            if !runs && rejected {
+                self.schedule(self.now, Event::StartProcess { member, kind: ClientKind::Full });
+                starts = true;
+            }
+        }
+        starts
+    }
+}

@@ -1,0 +1,163 @@
+//! Injects random membership changes, crashes and resharding.
+
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+use reqwest::StatusCode;
+use tokio::time::sleep;
+
+use super::deployment::Deployment;
+use crate::support::scale_body;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Join,
+    Leave,
+    /// Kills a consumer and restarts it with the same member ID.
+    KillAndRestart,
+    /// Kills a consumer and starts one with a new member ID.
+    KillAndReplace,
+    KillCoordinator,
+    /// Pauses a consumer for longer than its lease.
+    Pause,
+    /// Stops all coordinators for longer than a lease, so every shard is lost.
+    Outage,
+    ScaleOut,
+    ScaleIn,
+}
+
+/// Each round injects every fault once, in random order.
+const ROUND: [Fault; 9] = [
+    Fault::Join,
+    Fault::Leave,
+    Fault::KillAndRestart,
+    Fault::KillAndReplace,
+    Fault::KillCoordinator,
+    Fault::Pause,
+    Fault::Outage,
+    Fault::ScaleOut,
+    Fault::ScaleIn,
+];
+
+/// The minimum and maximum number of consumers.
+const CONSUMERS: (usize, usize) = (2, 5);
+/// Target shard counts for scaling in (`FEW`) and out (`MANY`).
+const FEW: [i64; 4] = [2, 3, 4, 5];
+const MANY: [i64; 4] = [6, 7, 8, 10];
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct FaultCounts {
+    pub(crate) joins: usize,
+    pub(crate) leaves: usize,
+    pub(crate) kills: usize,
+    pub(crate) coordinator_kills: usize,
+    pub(crate) pauses: usize,
+    pub(crate) outages: usize,
+    pub(crate) scale_outs: usize,
+    pub(crate) scale_ins: usize,
+}
+
+impl FaultCounts {
+    /// Returns whether every kind of fault has been injected.
+    pub(crate) fn is_complete(&self) -> bool {
+        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins } =
+            *self;
+        [joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins]
+            .iter()
+            .all(|count| *count > 0)
+    }
+}
+
+pub(crate) struct FaultInjector {
+    rng: StdRng,
+    lease: Duration,
+    round: Vec<Fault>,
+    pub(crate) faults: FaultCounts,
+}
+
+impl FaultInjector {
+    pub(crate) fn new(seed: u64, lease: Duration) -> Self {
+        FaultInjector {
+            rng: StdRng::seed_from_u64(seed),
+            lease,
+            round: Vec::new(),
+            faults: FaultCounts::default(),
+        }
+    }
+
+    /// Sleeps for a random time in the given range.
+    pub(crate) async fn pause(&mut self, between_ms: (u64, u64)) {
+        sleep(Duration::from_millis(self.rng.random_range(between_ms.0..=between_ms.1))).await;
+    }
+
+    /// Injects the next fault, or skips it if it does not currently apply.
+    pub(crate) async fn inject(&mut self, world: &mut Deployment) {
+        if self.round.is_empty() {
+            self.round = ROUND.to_vec();
+            self.round.shuffle(&mut self.rng);
+        }
+        let fault = self.round.pop().unwrap();
+        let running = world.consumers.len();
+        let victim = self.rng.random_range(0..running);
+        match fault {
+            Fault::Join if running < CONSUMERS.1 => {
+                world.consumers.start();
+                self.faults.joins += 1;
+            }
+            Fault::Leave if running > CONSUMERS.0 => {
+                world.consumers.stop(victim).await;
+                self.faults.leaves += 1;
+            }
+            Fault::Join | Fault::Leave => {}
+            Fault::KillAndRestart => {
+                let name = world.consumers.kill(victim).await;
+                world.consumers.start_as(&name);
+                self.faults.kills += 1;
+            }
+            Fault::KillAndReplace => {
+                world.consumers.kill(victim).await;
+                world.consumers.start();
+                self.faults.kills += 1;
+            }
+            Fault::KillCoordinator => {
+                let index = self.rng.random_range(0..world.coordinators.len());
+                world.coordinators.kill(index);
+                self.pause((0, 300)).await;
+                world.coordinators.start_again(index).await;
+                self.faults.coordinator_kills += 1;
+            }
+            Fault::Pause => {
+                world.consumers.pause(victim);
+                sleep(self.lease + self.lease / 2).await;
+                world.consumers.resume(victim);
+                self.faults.pauses += 1;
+            }
+            Fault::Outage => {
+                for index in 0..world.coordinators.len() {
+                    world.coordinators.kill(index);
+                }
+                sleep(self.lease + self.lease / 4).await;
+                for index in 0..world.coordinators.len() {
+                    world.coordinators.start_again(index).await;
+                }
+                self.faults.outages += 1;
+            }
+            Fault::ScaleOut | Fault::ScaleIn => self.scale(world, fault).await,
+        }
+    }
+
+    /// Changes the shard count, unless resharding is already in progress.
+    async fn scale(&mut self, world: &Deployment, fault: Fault) {
+        let targets = if fault == Fault::ScaleOut { MANY } else { FEW };
+        let target = *targets.choose(&mut self.rng).unwrap();
+        let group = world.stream.group();
+        let before = i64::from(world.stream.api.group(group).await.shard_count);
+        let response = world.stream.try_scale(&scale_body(target)).await;
+        if response.status == StatusCode::ACCEPTED {
+            self.faults.scale_outs += usize::from(target > before);
+            self.faults.scale_ins += usize::from(target < before);
+        }
+    }
+}
