@@ -146,6 +146,7 @@ pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
 
     #[test]
     fn escapes_control_and_invisible_characters() {
