@@ -11,10 +11,9 @@ use tokio::time::sleep;
 
 use super::plan::{DOWN_AFTER, LEASE, MUTEX_TTL, Plan};
 use super::recovery::Recovery;
-use super::support::monotonic_us;
-use super::support::redis_topologies::RedisSentinel;
 use super::world::World;
 use crate::role_monitor::RoleMonitor;
+use rsc_testkit::{RedisSentinel, monotonic_us};
 
 /// Recovery deadline after any fault. Allows for several leases, a failover and a slow machine.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
@@ -305,7 +304,7 @@ impl FaultInjector {
         let (world, delay) = (Arc::clone(&self.world), self.ms(0..2_000));
         self.redis_repairs.spawn_blocking(move || {
             std::thread::sleep(delay);
-            world.redis.sentinel(index).start_again_with(&[]);
+            world.redis.sentinel(index).start_again();
         });
     }
 

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use redis::Value;
 
-use super::support::monotonic_us;
-use super::support::redis_topologies::RedisSentinel;
+use rsc_testkit::{RedisSentinel, monotonic_us};
 
 /// Much shorter than the time sentinels need to announce a promotion.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -68,7 +67,7 @@ fn watch(redis: &RedisSentinel, server: usize, stopped: &AtomicBool, promotions:
     while !stopped.load(Ordering::SeqCst) {
         sleep(POLL_INTERVAL);
         if connection.is_none() {
-            connection = redis.server(server).connect().ok();
+            connection = redis.server(server).try_connect().ok();
         }
         let Some(open) = &mut connection else { continue };
         let sent_us = monotonic_us();

@@ -1,7 +1,7 @@
 //! Runs fixed seeds of the stream world, and checks that each mutant causes a violation in a run
 //! that passes without it.
 
-use rsc_core::fault::Mutant as CoreMutant;
+use rsc_core::mutants::Mutant as CoreMutant;
 use rsc_simulation::common::plan::FaultMix;
 use rsc_simulation::stream::plan::StreamMutant::{Core, Model};
 use rsc_simulation::stream::plan::{StreamModelMutant, StreamMutant, StreamPlan};

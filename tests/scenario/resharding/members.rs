@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
-    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, monitoring_path, settle, wait_until,
-};
 use rand::RngExt;
 use rsc_protocol::Status;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
+    RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, monitoring_path, settle, wait_until,
+};
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
@@ -111,7 +111,7 @@ async fn migration_blocked_by_owner(
         for member in &mut members {
             member.heartbeat().await;
         }
-        stream.migration(&id).await[0].waits_for == "shard 2 is empty, and still held by members"
+        stream.migration(&id).await[0].waits_for == "shard 2 is drained but not yet released by members"
     })
     .await;
     assert!(stream.shard_keys(redis).await.contains(&2));

@@ -1,9 +1,8 @@
 //! Run inputs shared by both worlds: fault mixes and timing.
 
 use clap::ValueEnum;
-use rsc_core::Settings;
-use rsc_core::fault::Mutant as CoreMutant;
-use rsc_core::settings::PartialWrites;
+use rsc_core::mutants::Mutant as CoreMutant;
+use rsc_core::{PartialWrites, Settings};
 
 use super::rng::Rng;
 

@@ -2,8 +2,7 @@
 //!
 //! Each violation message starts with the name of the invariant.
 
-use rsc_core::member::Termination;
-use rsc_core::{Decision, Group, Member, Reply, Transition};
+use rsc_core::{Decision, Group, Member, Reply, Termination, Transition};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
@@ -117,7 +116,7 @@ fn sync_is_not_repeated(
     let same_correction =
         after.metadata_correction.as_ref().is_some_and(|later| later.requested_at == correction);
     let undone = same_correction
-        && member.lease.synchronised_at_round == Some(correction)
+        && member.lease.synchronised_in_correction == Some(correction)
         && !is_evidence(before, request, member)
         && response.status == Status::SyncMetadata;
     undone.then(|| format!("sync-once: {} must synchronise again", request.request_id))
@@ -134,7 +133,7 @@ fn omitted_shard_is_released(
     let member = sender_if_newest(before, request)?;
     let correction = before.metadata_correction.as_ref()?.requested_at;
     let later = after.members.get(&request.member_id)?;
-    let counts = member.lease.synchronised_at_round == Some(correction)
+    let counts = member.lease.synchronised_in_correction == Some(correction)
         && after.metadata_correction.as_ref().is_some_and(|later| later.requested_at == correction)
         && response.status == Status::RevokePending
         && !is_evidence(before, request, member);

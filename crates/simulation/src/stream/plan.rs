@@ -1,6 +1,6 @@
 //! The inputs of a run of the stream world.
 
-use rsc_core::fault::Mutant as CoreMutant;
+use rsc_core::mutants::Mutant as CoreMutant;
 
 use crate::common::plan::{FaultMix, RESHARDING_MUTANTS, Timing};
 use crate::common::rng::Rng;

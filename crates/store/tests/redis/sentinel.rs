@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::redis_topologies::{RedisSentinel, SentinelSettings};
 use crate::support::stores::{METADATA, settings};
 use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
 use rsc_store::{GroupStore, LockResult, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome};
+use rsc_testkit::{RedisSentinel, SentinelSettings};
 
 /// Sentinel settings with generous timeouts.
 fn sentinel_settings(redis: &RedisSentinel) -> RedisSettings {
@@ -25,7 +25,7 @@ async fn commit_until_applied(store: &RedisStore, revision: u64) {
         else {
             return false;
         };
-        let version = rsc_core::record::read_version(&fields).unwrap();
+        let version = rsc_core::read_version(&fields).unwrap();
         let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
         matches!(store.commit(&group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
@@ -179,5 +179,5 @@ async fn detects_write_lost_in_failover() {
     eventually("the new master replies", || async { store.ping().await.is_ok() }).await;
     let (_, lock_result) = lock_and_load(&store, &group, Some(&lost)).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    assert_eq!(rsc_core::record::read_version(&fields).unwrap(), version);
+    assert_eq!(rsc_core::read_version(&fields).unwrap(), version);
 }

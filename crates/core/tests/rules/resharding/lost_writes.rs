@@ -1,0 +1,283 @@
+//! One group of a stream loses writes. Shard counts must converge and no message may be lost.
+
+use std::collections::BTreeMap;
+
+use crate::support::LEASE;
+use crate::support::drivers::{Driver, run_with_traffic};
+use crate::support::streams::*;
+use rsc_core::resharding::Action;
+use rsc_core::{Command, MigrationStep};
+use rsc_protocol::ErrorCode;
+use rsc_protocol::resharding::{MigrationState, Retire};
+
+const GROUPS: [&str; 3] = ["billing", "mail", "search"];
+
+fn started(from: u32, to: u32, retire: Retire) -> (Stream, String) {
+    let mut stream = Stream::new(from, &GROUPS);
+    stream.traffic();
+    let mut spec = stream.spec(to);
+    spec.retire = retire;
+    stream.prepare(&spec).unwrap();
+    (stream, spec.resharding_id)
+}
+
+/// Runs `actions` actions, loses `writes` writes of one group, then completes the migration.
+fn lose_at(from: u32, to: u32, retire: Retire, actions: usize, victim: usize, writes: usize) -> bool {
+    let (mut stream, id) = started(from, to, retire);
+    let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
+    stream.lose_writes(victim, writes);
+    stream.traffic();
+    run_with_traffic(&mut stream, &mut Driver::twice(), 500);
+    let expected = [Some(MigrationState::Deprecated); 3];
+    // A group that lost the finished migration but has the right count needs no repair.
+    if stream.states(&id) != expected {
+        assert_eq!(stream.counts(), vec![to; 3], "{from} to {to}, {actions}, {victim}, {writes}");
+    }
+    stream.assert_settled(to);
+    in_progress
+}
+
+#[test]
+fn survives_loss_at_any_step() {
+    for (from, to, retire) in
+        [(2, 4, Retire::Keep), (4, 1, Retire::Keep), (3, 0, Retire::Delete), (3, 2, Retire::Delete)]
+    {
+        for victim in [0, 2] {
+            for writes in [1, 3, 100] {
+                let mut actions = 0;
+                while lose_at(from, to, retire, actions, victim, writes) {
+                    actions += 1;
+                }
+                assert!(actions > 10);
+            }
+        }
+    }
+}
+
+#[test]
+fn survives_loss_at_any_rollback_step() {
+    for (from, to) in [(2, 4), (4, 1), (0, 2)] {
+        for victim in [0, 2] {
+            for writes in [1, 3, 100] {
+                for actions in 0..24 {
+                    let (mut stream, id) = started(from, to, Retire::Keep);
+                    stream.drive();
+                    stream.traffic();
+                    stream.roll_back(&id).unwrap();
+                    run_with_traffic(&mut stream, &mut Driver::default(), actions);
+                    stream.lose_writes(victim, writes);
+                    // If the only copy of the rollback request was lost, the migration continues.
+                    let is_back =
+                        |state: &Option<MigrationState>| state.is_some_and(MigrationState::is_rollback);
+                    let goes_back = stream.states(&id).iter().any(is_back);
+                    assert!(goes_back || victim == 0);
+                    run_with_traffic(&mut stream, &mut Driver::twice(), 500);
+                    stream.assert_settled(if goes_back { from } else { to });
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn reads_union_until_counts_agree() {
+    let (mut stream, _) = started(4, 2, Retire::Delete);
+    run_with_traffic(&mut stream, &mut Driver::default(), 500);
+    stream.assert_settled(2);
+    assert!(!stream.shards.contains_key(&2) && !stream.shards.contains_key(&3));
+    // The group mail loses the whole migration and routes to 4 shards again.
+    stream.lose_writes(1, 100);
+    assert_eq!(stream.counts(), [2, 4, 2]);
+    let mut driver = Driver::default();
+    let first = stream.plan(&BTreeMap::new()).actions;
+    assert!(
+        first.iter().all(|action| matches!(
+            action,
+            Action::Provision { .. } | Action::Step { step: MigrationStep::Reopen(_), .. }
+        )),
+        "widening must come first: {first:?}"
+    );
+    first.iter().for_each(|_| assert!(driver.step(&mut stream).unwrap().is_none()));
+    assert_eq!(stream.read_sets(), vec![vec![0, 1, 2, 3]; 3]);
+    stream.traffic();
+    assert!(stream.shards.contains_key(&2), "its keys are provisioned again");
+    run_with_traffic(&mut stream, &mut driver, 500);
+    stream.assert_settled(2);
+}
+
+#[test]
+fn correction_in_one_group_pauses_migration() {
+    for lead in 0..16 {
+        let (mut stream, id) = started(4, 2, Retire::Keep);
+        run_with_traffic(&mut stream, &mut Driver::default(), lead);
+        stream.lose_writes(1, 1);
+        let observed_metadata_version = stream.groups[1].group().metadata_version + 1;
+        stream.groups[1].run(&[Command::LostWrites { observed_metadata_version }]);
+        let mut rejections = 0;
+        let ends_at = stream.now.plus(LEASE - 1);
+        while stream.now < ends_at {
+            stream.traffic();
+            if let Err((code, message)) = Driver::default().run(&mut stream) {
+                assert_eq!(code, ErrorCode::MetadataSyncInProgress);
+                assert!(message.contains("mail") && message.contains(&id), "{message}");
+                rejections += 1;
+            }
+            stream.consume();
+            stream.advance(2_500);
+        }
+        assert!(!stream.states(&id)[1].is_some_and(MigrationState::is_terminal), "{lead}");
+        assert!(rejections > 0, "{lead}");
+        stream.advance(LEASE);
+        stream.groups[1].tick();
+        run_with_traffic(&mut stream, &mut Driver::default(), 500);
+        assert_eq!(stream.states(&id), [Some(MigrationState::Deprecated); 3]);
+        stream.assert_settled(2);
+    }
+}
+
+#[test]
+fn prepares_group_that_lost_migration() {
+    let (mut stream, id) = started(2, 3, Retire::Keep);
+    stream.lose_writes(2, 1);
+    assert_eq!(stream.states(&id)[2], None);
+    stream.drive();
+    assert_eq!((stream.states(&id), stream.counts()), (vec![Some(MigrationState::Active); 3], vec![3; 3]));
+    let spec = |group: usize| stream.groups[group].group().migration(&id).unwrap().spec();
+    assert_eq!(spec(2), spec(0), "same parameters");
+}
+
+#[test]
+fn inherits_draining_shards_of_older_migration() {
+    let (mut stream, older) = started(5, 3, Retire::Keep);
+    stream.drive();
+    stream.advance(ROUTING_WAIT);
+    stream.consume();
+    stream.traffic();
+    let mut driver = Driver::default();
+    // Stop when only the group search still reads the removed shards.
+    while stream.read_sets()[1].len() > 3 {
+        driver.step(&mut stream).unwrap();
+        stream.consume();
+    }
+    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4]);
+    let before = stream.groups[2].fields.clone();
+    run_with_traffic(&mut stream, &mut Driver::default(), 500);
+    let newer = stream.scale(4);
+    stream.groups[2].fields = before;
+    assert_eq!((stream.counts(), stream.states(&older)[2]), (vec![4, 4, 3], Some(MigrationState::Draining)));
+    let mut driver = Driver::default();
+    driver.step(&mut stream).unwrap();
+    let search = stream.groups[2].group();
+    assert_eq!(search.active_resharding_id.as_ref(), Some(&newer), "the newest wins");
+    assert_eq!(stream.states(&older)[2], Some(MigrationState::Deprecated));
+    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "the read set is kept");
+    run_with_traffic(&mut stream, &mut driver, 500);
+    stream.assert_settled(4);
+    assert_eq!(stream.states(&newer), [Some(MigrationState::Deprecated); 3]);
+}
+
+#[test]
+fn rollback_keeps_inherited_shards() {
+    let (mut stream, _) = started(5, 3, Retire::Keep);
+    stream.drive();
+    stream.advance(ROUTING_WAIT);
+    stream.consume();
+    let mut driver = Driver::default();
+    let drains = |stream: &Stream| stream.loaded()[2].active_migration().unwrap().draining_since.is_some();
+    while !drains(&stream) {
+        driver.step(&mut stream).unwrap();
+    }
+    let before = stream.groups[2].fields.clone();
+    run_with_traffic(&mut stream, &mut Driver::default(), 500);
+    let newer = stream.spec(4);
+    stream.prepare(&newer).unwrap();
+    // The group search reverts to the old drain, is prepared again, and is then rolled back.
+    stream.groups[2].fields = before;
+    Driver::default().step(&mut stream).unwrap();
+    assert_eq!(stream.states(&newer.resharding_id), [Some(MigrationState::Preparing); 3]);
+    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4]);
+    stream.publish(4);
+    let step =
+        MigrationStep::Rollback { note: Box::new(stream.rollback_note()), published: false, catch_up: false };
+    for group in 0..3 {
+        stream.step_in(group, &newer.resharding_id, step.clone()).unwrap();
+    }
+    assert_eq!(stream.read_sets()[2], [0, 1, 2, 3, 4], "the shards are not drained yet");
+    run_with_traffic(&mut stream, &mut Driver::twice(), 500);
+    stream.assert_settled(3);
+}
+
+#[test]
+fn repairs_to_count_of_oldest_group() {
+    for (oldest, other) in [(2, 4), (4, 2)] {
+        let mut stream = Stream::new(oldest, &["billing"]);
+        stream.create("archive", other);
+        assert_eq!(stream.counts(), [oldest, other]);
+        stream.traffic();
+        run_with_traffic(&mut stream, &mut Driver::twice(), 500);
+        stream.assert_settled(oldest);
+        let group = stream.groups[1].group();
+        let repair = group.migrations_by_age()[0].clone();
+        assert!(repair.repairs && repair.resharding_id.starts_with("reshard-repair-"));
+        let id = repair.resharding_id.as_str();
+        assert_eq!(stream.states(id), [Some(MigrationState::Deprecated); 2], "all groups use the same id");
+        let too_late = stream.roll_back(id);
+        assert_eq!(too_late, Err(ErrorCode::RollbackNotAllowed), "a repair cannot be rolled back");
+    }
+}
+
+#[test]
+fn concurrent_repairs_converge() {
+    let mut stream = Stream::new(2, &["billing"]);
+    stream.create("archive", 4);
+    let (mut one, mut other) = (Driver::default(), Driver::default());
+    one.step(&mut stream).unwrap();
+    // The other instance misses the first repair and uses its own id.
+    stream.lose_writes(0, 1);
+    stream.spec(1);
+    other.step(&mut stream).unwrap();
+    for _ in 0..40 {
+        for driver in [&mut one, &mut other] {
+            driver.step(&mut stream).ok();
+        }
+        stream.consume();
+        stream.advance(3_000);
+    }
+    run_with_traffic(&mut stream, &mut Driver::default(), 500);
+    stream.assert_settled(2);
+}
+
+#[test]
+fn ignores_migration_cancelled_before_publishing() {
+    let (mut stream, first) = started(4, 2, Retire::Keep);
+    stream.drive();
+    // The group mail loses the migration, so it accepts a new one that the others reject.
+    stream.lose_writes(1, 100);
+    let mut spec = stream.spec(8);
+    spec.from_shard_count = 4;
+    let prepare = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
+    stream.step_in(1, &spec.resharding_id, prepare.clone()).unwrap();
+    let rejected = stream.step_in(0, &spec.resharding_id, prepare);
+    assert_eq!(rejected, Err(ErrorCode::ActiveMigrationExists));
+    let step =
+        MigrationStep::Rollback { note: Box::new(stream.rollback_note()), published: false, catch_up: false };
+    stream.step_in(1, &spec.resharding_id, step).unwrap();
+    assert_eq!(stream.states(&spec.resharding_id)[1], Some(MigrationState::RolledBack));
+    run_with_traffic(&mut stream, &mut Driver::default(), 500);
+    assert_eq!(stream.states(&first), [Some(MigrationState::Deprecated); 3]);
+    stream.assert_settled(2);
+}
+
+#[test]
+fn continues_after_group_deletion() {
+    let (mut stream, _) = started(4, 2, Retire::Keep);
+    stream.drive();
+    stream.groups.remove(1);
+    stream.advance(ROUTING_WAIT);
+    stream.consume();
+    let next = stream.drive();
+    assert!(!next.is_settled(), "its Redis consumer group still blocks the drain: {next:?}");
+    (2..4).for_each(|shard| stream.destroy_redis_group(shard, "mail"));
+    run_with_traffic(&mut stream, &mut Driver::default(), 500);
+    stream.assert_settled(2);
+}

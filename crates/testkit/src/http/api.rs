@@ -1,0 +1,188 @@
+//! A minimal client of the coordinator's HTTP API.
+
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use reqwest::header::HeaderMap;
+use reqwest::{Method, StatusCode};
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::wait::DEADLINE;
+
+/// Percent-encodes `name` as one path segment.
+///
+/// reqwest resolves `.` and `..` even when they are encoded; send those with
+/// [`RawConnection`](crate::RawConnection).
+pub fn encode(name: &str) -> String {
+    utf8_percent_encode(name, NON_ALPHANUMERIC).to_string()
+}
+
+/// `/coord/v1/streams/{p}/groups/{g}`.
+pub fn group_path(group: &GroupKey) -> String {
+    let (prefix, name) = (encode(group.stream_prefix()), encode(group.consumer_group()));
+    format!("/coord/v1/streams/{prefix}/groups/{name}")
+}
+
+/// `/coord/v1/monitoring/streams/{p}/groups/{g}`.
+pub fn monitoring_path(group: &GroupKey) -> String {
+    group_path(group).replace("/coord/v1/", "/coord/v1/monitoring/")
+}
+
+/// An HTTP client for one coordinator.
+#[derive(Clone)]
+pub struct Api {
+    client: reqwest::Client,
+    base: String,
+}
+
+/// A fully buffered HTTP response.
+#[derive(Clone, Debug)]
+pub struct Response {
+    /// The status code.
+    pub status: StatusCode,
+    /// The response headers.
+    pub headers: HeaderMap,
+    /// The response body.
+    pub body: Vec<u8>,
+}
+
+impl Response {
+    /// Parses the body as untyped JSON.
+    pub fn json(&self) -> Value {
+        self.parse()
+    }
+
+    /// Deserializes the JSON body.
+    pub fn parse<T: DeserializeOwned>(&self) -> T {
+        serde_json::from_slice(&self.body).unwrap_or_else(|error| {
+            panic!("{error}: {} {}", self.status, String::from_utf8_lossy(&self.body))
+        })
+    }
+
+    /// Returns a header value, or an empty string if it is absent.
+    pub fn header(&self, name: &str) -> &str {
+        self.headers.get(name).map_or("", |value| value.to_str().unwrap())
+    }
+
+    /// Asserts a 2xx status and returns the JSON body.
+    pub fn success(&self) -> Value {
+        assert!(self.status.is_success(), "{} {}", self.status, String::from_utf8_lossy(&self.body));
+        self.json()
+    }
+
+    /// Asserts that this is a well-formed `code` error and returns its message (protocol: "HTTP
+    /// API").
+    pub fn expect_error(&self, code: ErrorCode) -> String {
+        let body: ErrorBody = self.parse();
+        assert_eq!(body.error_code, code, "{}", body.message);
+        assert_eq!(self.status.as_u16(), code.http_status());
+        assert_eq!(body.status, code.status_text());
+        assert_eq!(self.header("content-type"), "application/json");
+        let retry_after = code.retry_after_seconds().map(|seconds| seconds.to_string());
+        assert_eq!(self.header("retry-after"), retry_after.unwrap_or_default());
+        assert!(!self.header("x-request-id").is_empty());
+        assert!(!body.message.trim().is_empty());
+        let fields: Vec<String> = self.json().as_object().unwrap().keys().cloned().collect();
+        // `inDoubt` is omitted when it is false.
+        assert_eq!(fields.len(), if body.in_doubt { 4 } else { 3 }, "{fields:?}");
+        body.message
+    }
+}
+
+impl Api {
+    /// Creates a client with its own connection pool for `host:port`.
+    pub fn new(address: &str) -> Self {
+        // reqwest needs a crypto provider if another crate enables its TLS support.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let client = reqwest::Client::builder().timeout(DEADLINE).no_proxy().build().unwrap();
+        Api { client, base: format!("http://{address}") }
+    }
+
+    /// Starts a request to a path that is already encoded.
+    pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
+        self.client.request(method, format!("{}{path}", self.base))
+    }
+
+    /// Sends a request, returning transport errors.
+    pub async fn try_send(&self, request: reqwest::RequestBuilder) -> reqwest::Result<Response> {
+        let response = request.send().await?;
+        let (status, headers) = (response.status(), response.headers().clone());
+        Ok(Response { status, headers, body: response.bytes().await?.to_vec() })
+    }
+
+    /// Sends a request, panicking on transport errors.
+    pub async fn send(&self, request: reqwest::RequestBuilder) -> Response {
+        self.try_send(request).await.unwrap()
+    }
+
+    /// Sends a GET request.
+    pub async fn get(&self, path: &str) -> Response {
+        self.send(self.request(Method::GET, path)).await
+    }
+
+    /// Sends a POST request with a JSON body.
+    pub async fn post(&self, path: &str, body: &Value) -> Response {
+        self.send(self.request(Method::POST, path).json(body)).await
+    }
+
+    /// Sends a POST request with arbitrary bytes labelled as JSON.
+    pub async fn post_bytes(&self, path: &str, body: impl Into<reqwest::Body>) -> Response {
+        let request = self.request(Method::POST, path).header("content-type", "application/json");
+        self.send(request.body(body)).await
+    }
+
+    /// Sends a DELETE request with a JSON body.
+    pub async fn delete(&self, path: &str, body: &Value) -> Response {
+        self.send(self.request(Method::DELETE, path).json(body)).await
+    }
+
+    /// Creates a stream and one group with the same name.
+    pub async fn create_stream(&self, stream_prefix: &str, shards: u32) -> GroupKey {
+        let body = json!({"initialShardCount": shards, "requestedBy": "test"});
+        let response = self.post(&format!("/coord/v1/streams/{}", encode(stream_prefix)), &body).await;
+        response.success();
+        assert_eq!(response.status, StatusCode::CREATED);
+        GroupKey::new(stream_prefix, stream_prefix).unwrap()
+    }
+
+    /// Creates a group.
+    pub async fn create_group(&self, group: &GroupKey, shards: u32) -> GroupResponse {
+        let body = json!({"initialShardCount": shards, "requestedBy": "test"});
+        let response = self.post(&group_path(group), &body).await;
+        response.success();
+        assert_eq!(response.status, StatusCode::CREATED);
+        response.parse()
+    }
+
+    /// Fetches a group's summary.
+    pub async fn group(&self, group: &GroupKey) -> GroupResponse {
+        let response = self.get(&group_path(group)).await;
+        response.success();
+        response.parse()
+    }
+
+    /// Sums a metric over all label values. Returns 0 if it is absent.
+    pub async fn metric(&self, name: &str) -> f64 {
+        let text = String::from_utf8(self.get("/metrics").await.body).unwrap();
+        let samples = text.lines().filter_map(|line| line.rsplit_once(' '));
+        let matches_name = |sample: &str| sample.split('{').next() == Some(name);
+        samples
+            .filter(|(sample, _)| matches_name(sample))
+            .map(|(_, value)| value.parse::<f64>().unwrap())
+            .sum()
+    }
+
+    /// Sends a heartbeat without checking the HTTP status.
+    pub async fn try_heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> Response {
+        let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
+        self.send(self.request(Method::POST, &path).json(request)).await
+    }
+
+    /// Sends a heartbeat and asserts HTTP 200.
+    pub async fn heartbeat(&self, group: &GroupKey, request: &HeartbeatRequest) -> HeartbeatResponse {
+        let response = self.try_heartbeat(group, request).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", String::from_utf8_lossy(&response.body));
+        response.parse()
+    }
+}

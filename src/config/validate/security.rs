@@ -1,0 +1,113 @@
+//! Validates the `[security]`, `[audit]` and `[server.tls]` sections.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::validator::{ValidationResult, Validator};
+use crate::config::users::{check_hash, is_hash};
+use crate::config::{AuditSink, StoreType};
+
+const MAX_USERNAME_BYTES: usize = 128;
+/// The output size of HMAC-SHA-256.
+const MIN_TOKEN_SECRET_BYTES: usize = 32;
+const MAX_RATE_PER_MINUTE: u64 = 1_000_000;
+
+pub(super) fn check(check: &Validator<'_>) -> ValidationResult {
+    let security = &check.config.security;
+    users(check)?;
+    if security.token_secret.as_ref().is_some_and(|secret| secret.expose().trim().is_empty()) {
+        return check.reject("security.token-secret", "is blank; generate one with `openssl rand -hex 32`");
+    }
+    if let Some(secret) = &security.token_secret
+        && secret.expose().len() < MIN_TOKEN_SECRET_BYTES
+    {
+        return check.reject(
+            "security.token-secret",
+            format!(
+                "has {} bytes; at least {MIN_TOKEN_SECRET_BYTES} are needed; generate one with `openssl rand -hex 32`",
+                secret.expose().len()
+            ),
+        );
+    }
+    if security.token_ttl < Duration::from_secs(1) {
+        return check.reject("security.token-ttl", "is shorter than a second; at least 1s is allowed");
+    }
+    let limits = &security.rate_limit;
+    let (failed, mutations) = (limits.failed_logins_per_minute, limits.mutations_per_minute);
+    check.within("security.rate-limit.failed-logins-per-minute", failed, 0, MAX_RATE_PER_MINUTE)?;
+    check.within("security.rate-limit.mutations-per-minute", mutations, 0, MAX_RATE_PER_MINUTE)?;
+    audit(check)?;
+    tls(check)
+}
+
+fn users(check: &Validator<'_>) -> ValidationResult {
+    let key = "security.users";
+    let mut names = BTreeSet::new();
+    for (number, user) in (1..).zip(&check.config.security.users) {
+        let name = user.username.as_str();
+        let reject = |what: &str| {
+            let shown: String = name.chars().filter(|it| !it.is_control()).take(40).collect();
+            check.reject(key, format!("user {number} ({shown:?}) {what}"))
+        };
+        if name.trim().is_empty() {
+            return reject("has a blank username");
+        }
+        if name.len() > MAX_USERNAME_BYTES {
+            return reject("has a username of more than 128 bytes; shorten it");
+        }
+        if name.contains(|it: char| it == ':' || it.is_control()) {
+            return reject(
+                "has a username with a colon or a control character, which Basic authentication cannot send",
+            );
+        }
+        if !names.insert(name) {
+            return reject("is listed twice");
+        }
+        let password = user.password.expose();
+        if password.trim().is_empty() {
+            return reject("has a blank password");
+        }
+        if password.trim() != password {
+            return reject("has a password with leading or trailing whitespace");
+        }
+        if password.starts_with('$') && !is_hash(password) {
+            return reject(
+                "has a password that starts with $ but is not an argon2 hash; use `rsc hash-password`",
+            );
+        }
+        if is_hash(password)
+            && let Err(problem) = check_hash(password)
+        {
+            return reject(&format!("has an unusable password hash: {problem}"));
+        }
+        if user.roles.is_empty() {
+            return reject("has no roles; add one or remove the user");
+        }
+    }
+    Ok(())
+}
+
+fn audit(check: &Validator<'_>) -> ValidationResult {
+    let audit = &check.config.audit;
+    check.within("audit.redis-max-entries", audit.redis_max_entries, 1, 10_000_000)?;
+    if audit.sink == AuditSink::Redis && check.config.store.store_type == StoreType::Memory {
+        let store = (check.origin)("store.type");
+        return check.reject(
+            "audit.sink",
+            format!(
+                "redis, but no Redis is used with store.type memory ({store}); set it to log, or use redis"
+            ),
+        );
+    }
+    Ok(())
+}
+
+fn tls(check: &Validator<'_>) -> ValidationResult {
+    let tls = &check.config.server.tls;
+    let (present, absent) = match (&tls.certificate_file, &tls.key_file) {
+        (Some(_), None) => ("server.tls.certificate-file", "server.tls.key-file"),
+        (None, Some(_)) => ("server.tls.key-file", "server.tls.certificate-file"),
+        _ => return Ok(()),
+    };
+    check.reject(present, format!("requires {absent}; set both or neither"))
+}
