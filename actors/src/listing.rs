@@ -6,9 +6,9 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use rsc_core::Group;
 use rsc_protocol::admin::GroupResponse;
+pub use rsc_protocol::instance::GroupList;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::StoreError;
-use serde::Serialize;
 
 use crate::blocked;
 use crate::deletion::unhealthy_response;
@@ -19,16 +19,6 @@ use crate::status::ActorStatus;
 use crate::write_trouble::Scope;
 
 const MAX_CONCURRENT_READS: usize = 8;
-
-/// All groups in the group index.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct GroupList {
-    /// Groups sorted by name. Those that cannot be served have `healthy: false`.
-    pub groups: Vec<GroupResponse>,
-    /// Index entries whose metadata key does not exist.
-    pub missing: Vec<String>,
-}
 
 /// A group's stored metadata and the status of its actor in this process.
 #[derive(Clone, Debug)]

@@ -1,10 +1,10 @@
 //! The sticky, balanced shard assignor (protocol: "Assignment").
 
 use foldhash::HashSet;
+use rsc_protocol::ShardSet;
 
 use crate::model::group::Group;
 use crate::model::member_map::Targets;
-use crate::model::shard_set::ShardSet;
 
 /// Assigns each of `shards` to one of `members`, which must be distinct.
 ///

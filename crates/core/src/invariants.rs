@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use rsc_protocol::Timestamp;
+use rsc_protocol::{ShardSet, Timestamp};
 
 use crate::codec::write::Write;
 use crate::model::group::Group;
 use crate::model::member::Member;
 use crate::model::member_map::{Targets, with_targets};
 use crate::model::migration::Migration;
-use crate::model::shard_set::ShardSet;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]

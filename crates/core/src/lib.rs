@@ -95,6 +95,6 @@ pub use model::group::{
 pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
 pub use model::member_map::{MemberMap, Members, Targets};
 pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
-pub use model::shard_set::ShardSet;
 pub use model::tombstone::Tombstone;
 pub use model::warning::{Anomaly, MAX_WARNINGS_PER_KIND, Warning, WarningKind};
+pub use rsc_protocol::ShardSet;

@@ -7,9 +7,11 @@
 pub mod admin;
 pub mod audit;
 pub mod auth;
+pub mod diagnostics;
 pub mod error;
 pub mod hash;
 pub mod heartbeat;
+pub mod instance;
 pub mod keys;
 pub mod monitoring;
 pub mod names;
@@ -17,6 +19,7 @@ pub mod names;
 mod openapi;
 pub mod resharding;
 pub mod routing;
+mod shard_set;
 pub mod time;
 
 pub use error::{ClientAction, ErrorBody, ErrorCode};
@@ -25,6 +28,7 @@ pub use heartbeat::{
     RevokingState, ShardProgress, ShardRef, Status,
 };
 pub use names::{GroupKey, NameError};
+pub use shard_set::ShardSet;
 pub use time::Timestamp;
 
 /// Formats a count with its noun: `1 shard`, `2 shards`.

@@ -6,11 +6,10 @@ use std::time::Duration;
 use actix_web::HttpResponse;
 use actix_web::web::Data;
 use rsc_actors::AccessProblem;
+use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_protocol::instance::{Compatibility, Health, HealthStatus, StoreHealth, UnhealthyGroup};
 use rsc_store::StoreError;
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::assignments::Assignments;
 use super::members::Members;
@@ -22,60 +21,6 @@ use crate::http::state::AppState;
 
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The response of `/monitoring/health`.
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Health {
-    status: HealthStatus,
-    /// Why the status is not `UP`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
-    instance_id: String,
-    version: &'static str,
-    /// Milliseconds since the server started.
-    uptime_ms: u64,
-    store: StoreHealth,
-    /// Number of indexed groups that have metadata; `null` while the store is unavailable.
-    group_count: Option<usize>,
-    /// Groups that reject heartbeats until an operator repairs them.
-    unhealthy_groups: Vec<UnhealthyGroup>,
-    /// Metadata keys that are in the index but do not exist.
-    missing: Vec<String>,
-    /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
-    /// acknowledged them.
-    unreplicated_groups: usize,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum HealthStatus {
-    /// The store is available and every group is healthy.
-    Up,
-    /// The store is unavailable, or a group needs repair.
-    Degraded,
-    /// This instance is shutting down.
-    Terminating,
-}
-
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-struct StoreHealth {
-    kind: &'static str,
-    reachable: bool,
-    /// Why the store rejects all writes, if it does.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    no_writes: Option<String>,
-}
-
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-struct UnhealthyGroup {
-    stream_prefix: String,
-    consumer_group: String,
-    error_code: Option<ErrorCode>,
-    message: Option<String>,
-}
 
 /// `GET /monitoring/health`. Always returns 200; use `/readyz` for readiness.
 pub(crate) async fn health(state: Data<AppState>) -> HttpResponse {
@@ -153,10 +98,10 @@ async fn check_health(state: &AppState) -> Health {
         status,
         reason,
         instance_id: state.instance_id.clone(),
-        version: env!("CARGO_PKG_VERSION"),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         store: StoreHealth {
-            kind: coordinator.store_kind(),
+            kind: coordinator.store_kind().to_owned(),
             reachable,
             no_writes: coordinator.global_write_error(),
         },
@@ -176,36 +121,15 @@ fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
     }
 }
 
-/// Versions and limits supported by this coordinator.
-#[derive(Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct Compatibility {
-    version: &'static str,
-    /// Accepted values of a heartbeat's `protocolVersion`.
-    protocol_versions: [i64; 1],
-    /// The only supported `schemaVersion` of group metadata.
-    schema_version: u64,
-    /// The highest supported `layoutVersion` of group metadata.
-    layout_version: u64,
-    /// Hash by which producers choose a shard.
-    hash: &'static str,
-    /// Whether heartbeats support long polling.
-    waiting_heartbeats: bool,
-    /// Shard count for create requests that omit it.
-    default_shard_count: u32,
-    /// Maximum shard count of a stream.
-    max_shard_count: u32,
-}
-
 /// `GET /monitoring/compatibility`.
 pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
     let (default_shard_count, max_shard_count) = state.coordinator.shard_counts();
     let body = Compatibility {
-        version: env!("CARGO_PKG_VERSION"),
-        protocol_versions: [rsc_protocol::PROTOCOL_VERSION],
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        protocol_versions: vec![rsc_protocol::PROTOCOL_VERSION],
         schema_version: rsc_protocol::SCHEMA_VERSION,
         layout_version: rsc_protocol::LAYOUT_VERSION,
-        hash: rsc_protocol::routing::SHARD_HASH,
+        hash: rsc_protocol::routing::SHARD_HASH.to_owned(),
         waiting_heartbeats: true,
         default_shard_count,
         max_shard_count,

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use actix_web::http::Method;
-use rsc_actors::{ActorStatus, GroupList};
+use rsc_actors::ActorStatus;
 use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,
 };
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
+use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
@@ -25,7 +26,6 @@ use crate::http::extract::query;
 use crate::http::handlers::assignments::{AssignmentRow, Assignments};
 use crate::http::handlers::grafana::{FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow};
 use crate::http::handlers::members::Members;
-use crate::http::handlers::monitoring::{Compatibility, Health};
 use crate::http::handlers::probes::Up;
 use crate::http::route_spec::{Access, RouteSpec};
 

@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use rsc_protocol::ShardSet;
 use serde::{Deserialize, Serialize};
 
 use super::error::{LoadError, parse_field};
@@ -19,7 +20,6 @@ use crate::config::{PartialWrites, Settings};
 use crate::model::group::Group;
 use crate::model::member::{LeaseState, Member};
 use crate::model::member_map::MemberIds;
-use crate::model::shard_set::ShardSet;
 
 /// The value of `member:<memberId>`. An absent `member` marks a removal.
 #[derive(Serialize, Deserialize)]

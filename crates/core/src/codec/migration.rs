@@ -1,13 +1,12 @@
 //! The JSON form of migrations, and normalisation of those written by other implementations.
 
-use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_protocol::{ShardSet, Timestamp};
 use serde_json::{Map, Value};
 
 use super::error::LoadError;
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec};
-use crate::model::shard_set::ShardSet;
 
 /// The field in which a placeholder preserves the entry it replaces.
 const RECORDED_AS: &str = "recordedAs";

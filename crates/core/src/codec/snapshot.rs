@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{GroupKey, SCHEMA_VERSION, Timestamp};
+use rsc_protocol::{GroupKey, SCHEMA_VERSION, ShardSet, Timestamp};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
@@ -23,7 +23,6 @@ use crate::model::group::{
 };
 use crate::model::member::Grant;
 use crate::model::member_map::{Members, Targets};
-use crate::model::shard_set::ShardSet;
 use crate::model::warning::Warning;
 use crate::serde_util::{null_is_default, unknown_is_none};
 

@@ -4,14 +4,13 @@
 //! [`AnomalyTracker`] counts these in memory and promotes persistent ones to a stored [`Warning`],
 //! which every instance can report.
 
-use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::{HeartbeatRequest, ShardSet};
 
 use super::event::Transition;
 use super::ownership;
 use super::txn::GroupTxn;
 use crate::config::{Settings, millis};
 use crate::model::group::Group;
-use crate::model::shard_set::ShardSet;
 use crate::model::warning::{Anomaly, MAX_WARNINGS_PER_KIND, Warning, WarningKind};
 
 /// Limits the shards per warning, since every metadata write includes them.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, ShardSet, Status, Timestamp};
 
 use super::error::CommandError;
 use super::event::{DecisionStats, Transition};
@@ -11,7 +11,6 @@ use crate::codec::write::Write;
 use crate::config::Settings;
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
-use crate::model::shard_set::ShardSet;
 use crate::model::warning::{Anomaly, Warning};
 
 /// An input to the state machine.

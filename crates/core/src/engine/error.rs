@@ -1,11 +1,10 @@
 //! Reasons for rejecting a command.
 
 use rsc_protocol::resharding::MigrationState;
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
+use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp, pluralize};
 use thiserror::Error;
 
 use crate::model::migration::Migration;
-use crate::model::shard_set::ShardSet;
 
 /// A command was rejected and had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -1,5 +1,6 @@
 //! Eviction of a member by an operator.
 
+use rsc_protocol::ShardSet;
 use rsc_protocol::admin::MemberState;
 
 use super::command::Evicted;
@@ -8,7 +9,6 @@ use super::txn::GroupTxn;
 use super::{holds, membership};
 use crate::model::group::HoldCause;
 use crate::model::member::Termination;
-use crate::model::shard_set::ShardSet;
 
 /// Fences a member immediately. Does nothing if it is already terminated.
 ///

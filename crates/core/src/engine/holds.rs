@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::heartbeat::EPOCH_JOIN;
+use rsc_protocol::{HeartbeatRequest, ShardSet};
 
 use super::txn::GroupTxn;
 use crate::config::millis;
 use crate::model::group::{Hold, HoldCause};
-use crate::model::shard_set::ShardSet;
 
 /// Puts `shards` on hold until the lease of the member's accepted incarnation expires.
 ///

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, ShardRef, Status, Timestamp};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, ShardRef, ShardSet, Status, Timestamp};
 
 use super::command::Outcome;
 use super::reconcile::MemberView;
@@ -14,7 +14,6 @@ use super::txn::GroupTxn;
 use super::{membership, reconcile, response};
 use crate::model::group::Group;
 use crate::model::member_map::MemberIds;
-use crate::model::shard_set::ShardSet;
 
 /// An applied heartbeat whose response is delayed.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
-use rsc_protocol::{HeartbeatRequest, Status};
+use rsc_protocol::{HeartbeatRequest, ShardSet, Status};
 
 use super::command::{Outcome, Reply};
 use super::correction::claims;
@@ -17,7 +17,6 @@ use super::{anomalies, correction, holds, ownership};
 use crate::config::millis;
 use crate::model::group::HoldCause;
 use crate::model::member::{LeaseState, Member, Superseded, Termination};
-use crate::model::shard_set::ShardSet;
 use crate::model::warning::WarningKind;
 
 /// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.

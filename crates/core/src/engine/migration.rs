@@ -2,6 +2,7 @@
 //!
 //! Steps are idempotent. A step that is invalid in the current state is rejected without effect.
 
+use rsc_protocol::ShardSet;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 
 use super::error::{CommandError, StepError};
@@ -10,7 +11,6 @@ use super::txn::GroupTxn;
 use crate::config::millis;
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
-use crate::model::shard_set::ShardSet;
 
 /// The number of finished migrations a group retains.
 const MAX_FINISHED_MIGRATIONS: usize = 50;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::admin::MemberState;
+use rsc_protocol::{HeartbeatRequest, ShardSet};
 
 use super::command::Outcome;
 use super::correction::claims;
@@ -12,7 +12,6 @@ use super::txn::GroupTxn;
 use super::{anomalies, holds, membership, reconcile};
 use crate::model::group::HoldCause;
 use crate::model::member::{Grant, Member, Revoking, Termination};
-use crate::model::shard_set::ShardSet;
 use crate::model::warning::WarningKind;
 
 /// The ownership report in a heartbeat.

@@ -1,6 +1,6 @@
 //! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
-use rsc_protocol::{AssignedShard, Timestamp};
+use rsc_protocol::{AssignedShard, ShardSet, Timestamp};
 
 use super::correction::claims;
 use super::event::Transition;
@@ -8,7 +8,6 @@ use super::txn::GroupTxn;
 use crate::assignor;
 use crate::model::group::Group;
 use crate::model::member::{Grant, Member, UnconfirmedGrants};
-use crate::model::shard_set::ShardSet;
 
 /// Returns whether `shard` is in the member's target and can safely be granted now.
 pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {

@@ -1,12 +1,11 @@
 //! Builds heartbeat responses (protocol: "Heartbeats").
 
 use rsc_protocol::heartbeat::EPOCH_LEAVE;
-use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
+use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, ShardSet, Status};
 
 use super::txn::GroupTxn;
 use super::{correction, reconcile};
 use crate::config::{Settings, advertised_lease_ms};
-use crate::model::shard_set::ShardSet;
 
 /// Builds the response to an accepted heartbeat, issuing grants and the assignment epoch.
 pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {

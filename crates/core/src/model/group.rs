@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::{GroupResponse, GroupState};
+pub use rsc_protocol::diagnostics::{Correction, CorrectionParty, HoldCause};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::member::Member;
 use super::member_map::{Members, Targets, with_targets};
 use super::migration::Migration;
-use super::shard_set::ShardSet;
 use super::warning::Warning;
 
 /// The routing lease assumed for metadata without `maxRoutingCacheTtlMs`, in milliseconds.
@@ -111,63 +111,6 @@ pub struct Hold {
     /// shard. Only corrections set this, and the rebalance timeout bounds it.
     #[serde(rename = "moves", default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_lease: bool,
-}
-
-/// Why a hold was set.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum HoldCause {
-    /// The member was fenced by the ownership check.
-    OwnershipViolation,
-    /// The member was fenced by the rebalance timeout.
-    RebalanceTimeout,
-    /// Another incarnation took the member's place.
-    Superseded,
-    /// An operator evicted the member.
-    Evicted,
-    /// Claimed by a party that speaks from a future that Redis lost (protocol 5).
-    LostFuture,
-    /// A cause that a newer version knows.
-    #[serde(other)]
-    Other,
-}
-
-/// A metadata correction: members are being resynchronised after Redis lost writes.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct Correction {
-    /// The stored version when the correction started.
-    #[serde(default)]
-    pub target_metadata_version: u64,
-    /// The highest version seen from a client or coordinator.
-    #[serde(default)]
-    pub observed_metadata_version: u64,
-    /// When the correction last started or restarted. Also identifies it.
-    #[serde(default)]
-    pub requested_at: Timestamp,
-    /// When the correction last changed.
-    #[serde(default)]
-    pub updated_at: Timestamp,
-    /// Incarnations whose claims were put on hold. Each may set holds once per correction.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub hold_setters: Vec<CorrectionParty>,
-    /// Members that had synchronised by the last metadata change. Lease fields may be newer.
-    #[serde(default)]
-    pub acknowledged_members: Vec<String>,
-}
-
-/// An incarnation of a member, which need not belong to the group.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct CorrectionParty {
-    /// The member.
-    pub member_id: String,
-    /// The incarnation, if the client sends an `instanceId`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub instance_id: Option<String>,
 }
 
 /// An incarnation whose report started or restarted a correction.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{RevokingState, ShardProgress, Timestamp};
+pub use rsc_protocol::diagnostics::Termination;
+use rsc_protocol::{RevokingState, ShardProgress, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::Correction;
-use super::shard_set::ShardSet;
 use crate::config::millis;
 
 /// A logical consumer and the state of its accepted incarnation.
@@ -147,25 +147,6 @@ pub struct Superseded {
     pub instance_id: String,
     /// When it was replaced.
     pub superseded_at: Timestamp,
-}
-
-/// Why a member is `EXPIRED` or `FENCED`.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub enum Termination {
-    /// It left (protocol 4.1.7).
-    Left,
-    /// Its lease ran out (protocol 4.1.1).
-    LeaseExpired,
-    /// It drained for longer than its rebalance timeout (protocol 4.2).
-    RebalanceTimeout,
-    /// It did not come back to Redis's metadata within its rebalance timeout (protocol 5).
-    NotSynchronised,
-    /// It claimed shards that it could not have been given (protocol 4.1.9).
-    OwnershipViolation,
-    /// An operator evicted it (protocol 8).
-    Evicted,
 }
 
 impl Member {

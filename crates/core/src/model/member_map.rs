@@ -10,10 +10,10 @@ use std::ops::Deref;
 use foldhash::fast::RandomState;
 use indexmap::map::{Iter, IterMut, ValuesMut};
 use indexmap::{IndexMap, IndexSet};
+use rsc_protocol::ShardSet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::model::member::Member;
-use crate::model::shard_set::ShardSet;
 
 /// A set of member ids in insertion order.
 pub(crate) type MemberIds<T = String> = IndexSet<T, RandomState>;

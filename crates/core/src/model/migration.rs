@@ -3,11 +3,10 @@
 //! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
 
 use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, RollbackNote};
-use rsc_protocol::{GroupKey, ShardRef, Timestamp};
+use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::Group;
-use super::shard_set::ShardSet;
 use crate::serde_util::null_is_default;
 
 /// One group's copy of a migration.

@@ -5,6 +5,5 @@ pub(crate) mod group;
 pub(crate) mod member;
 pub(crate) mod member_map;
 pub(crate) mod migration;
-pub(crate) mod shard_set;
 pub(crate) mod tombstone;
 pub(crate) mod warning;

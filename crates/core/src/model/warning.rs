@@ -1,10 +1,9 @@
 //! Warnings about misbehaving consumers (ADR 0030). No protocol rule depends on them.
 
-use rsc_protocol::Timestamp;
+use rsc_protocol::{ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::{Group, Hold, HoldCause};
-use super::shard_set::ShardSet;
 use crate::config::{Settings, millis};
 
 /// Limits stored warnings, since clients can send arbitrary member ids.

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::Retire;
+use rsc_protocol::{ShardSet, Timestamp};
 
 use super::latest::LatestMigration;
 use super::types::{Action, Plan, StreamView};
 use crate::config::millis;
 use crate::model::migration::{Migration, MigrationStep};
-use crate::model::shard_set::ShardSet;
 
 /// The retry delay for scattered shards. The check is expensive and only external action helps.
 const SCATTERED_RETRY_MS: i64 = 10_000;

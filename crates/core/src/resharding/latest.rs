@@ -1,12 +1,11 @@
 //! Finds the migration that all groups of a stream must follow.
 
-use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
+use rsc_protocol::{ShardSet, Timestamp};
 
 use super::types::Action;
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
-use crate::model::shard_set::ShardSet;
 
 /// The newest migration in any group of a stream, with its progress merged across groups.
 pub(crate) struct LatestMigration {

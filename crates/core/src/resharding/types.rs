@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, ShardSet, Timestamp};
 
 use crate::config::Settings;
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
-use crate::model::shard_set::ShardSet;
 
 /// The result of checking whether a shard is drained.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,14 +6,15 @@ use std::collections::BTreeSet;
 
 use rsc_actors::{check_reason, check_request};
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::auth::SessionResponse;
+use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, pluralize};
-use serde::Deserialize;
 use serde_json::json;
 
 use super::migrations::predicted_blockers;
-use super::status::{Groups, has_metadata};
+use super::status::has_metadata;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Member, Members};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
@@ -114,47 +115,15 @@ pub(crate) async fn preflight(
     plan.await
 }
 
-/// `GET /monitoring/health`, which asks the servers.
-#[derive(Deserialize)]
-struct Health {
-    store: StoreHealth,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct StoreHealth {
-    #[serde(default)]
-    no_writes: Option<String>,
-}
-
-/// Who asks, as far as it matters here.
-#[derive(Deserialize)]
-struct Session {
-    #[serde(default)]
-    user: Option<String>,
-    #[serde(default)]
-    roles: Vec<String>,
-}
-
 /// Checks for write permission, since building a plan only requires read permission.
 async fn check_permissions(client: &Client) -> CommandResult {
-    let session: Session = client.fetch(&["monitoring", "session"]).await?;
+    let session: SessionResponse = client.fetch(&["monitoring", "session"]).await?;
     if session.roles.iter().any(|role| role == "ADMIN" || role == "WRITE") {
         return Ok(());
     }
     let (user, roles) = (session.user.unwrap_or_default(), session.roles.join(", "));
     let message = format!("user {user:?} has {roles}, and this needs one of ADMIN, WRITE (security.users)");
     Err(api_error(ErrorCode::Forbidden, &message))
-}
-
-/// What a coordinator says of itself in `/monitoring/compatibility`; an older one says less.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Limits {
-    #[serde(default)]
-    default_shard_count: Option<u32>,
-    #[serde(default)]
-    max_shard_count: Option<u32>,
 }
 
 /// Arguments of `rsc create`.
@@ -188,17 +157,17 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
             return Err(invalid(format!("--group names {name} twice")));
         }
     }
-    let limits: Limits = client.fetch(&["monitoring", "compatibility"]).await?;
+    let limits: Compatibility = client.fetch(&["monitoring", "compatibility"]).await?;
     let requested_count = match creation.shards {
         None => None,
         Some(count) => {
-            let max = limits.max_shard_count.unwrap_or(u32::MAX);
+            let max = limits.max_shard_count;
             let fitting = u64::try_from(count).ok().filter(|count| (1..=u64::from(max)).contains(count));
             let rejection = || invalid(format!("--shards is {count}: 1 to {max} are allowed"));
             Some(fitting.ok_or_else(rejection)?)
         }
     };
-    let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
+    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
     // `a:b` and `c` have the same key as `a` and `b:c`.
     let key = |stream: &str, group: &str| format!("{stream}:{group}");
     let has_key_of = |existing: &&GroupResponse, name: &&str| {
@@ -229,9 +198,7 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
         return Ok(rejection);
     }
     let count = existing.first().map(|group| u64::from(group.shard_count)).or(requested_count);
-    let count = count.or(limits.default_shard_count.map(u64::from));
-    let count =
-        count.map_or_else(|| "the configured number of shards".to_owned(), |count| pluralize(count, "shard"));
+    let count = pluralize(count.unwrap_or(limits.default_shard_count.into()), "shard");
     Ok(Plan::Accepted(match creation.group {
         Some(group) => format!("group {stream}/{group} would be created with {count}"),
         None => {
@@ -352,7 +319,7 @@ fn correction_in_progress() -> Plan {
 /// Plans a rollback, which affects all groups of the stream.
 pub(crate) async fn plan_rollback(client: &Client, path: &[&str], stream: &str) -> CommandResult<Plan> {
     let row: MigrationResponse = client.fetch(path).await?;
-    let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
+    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
     let of_stream: Vec<&GroupResponse> =
         list.groups.iter().filter(|group| group.stream_prefix == stream).collect();
     if let Some(rejection) = of_stream.iter().find_map(|group| mutation_conflict(group)) {

@@ -6,9 +6,9 @@ use clap::Args;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
-use serde::Deserialize;
 
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::api::views::{Assignments, Members, Reason, Shard, out_of_service};
@@ -35,14 +35,6 @@ pub(crate) struct ShowGroupArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// `GET /monitoring/groups`.
-#[derive(Deserialize)]
-pub(crate) struct Groups {
-    pub(crate) groups: Vec<GroupResponse>,
-    #[serde(default)]
-    pub(crate) missing: Vec<String>,
-}
-
 /// Returns whether the group's metadata was ever loaded. If not, its counts are placeholders.
 pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
     group.healthy || group.metadata_version > 0
@@ -61,7 +53,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    let list: Groups = response.parse()?;
+    let list: GroupList = response.parse()?;
     // HEALTHY is optional because unhealthy groups are also listed below the table.
     let mut table =
         TableBuilder::new(screen, &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
@@ -331,7 +323,7 @@ fn waits_for(shard: &Shard<'_>) -> String {
 
 /// Fetches the names of a stream's groups.
 pub(crate) async fn groups_of(client: &Client, stream: &str) -> CommandResult<Vec<String>> {
-    let list: Groups = client.fetch(&["monitoring", "groups"]).await?;
+    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
     let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
     let names: Vec<String> = of_stream.map(|group| group.consumer_group).collect();
     if names.is_empty() {

@@ -7,10 +7,10 @@ use clap::Args;
 use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
-use super::status::Groups;
 use crate::cli::admin::api::client::{Client, EventStream, all_unavailable, root_cause};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::CommandResult;
@@ -100,7 +100,7 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
 /// Returns a notice if no group matches the filter, which may indicate a typo.
 async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
-    let list: Groups = client.fetch(&["monitoring", "groups"]).await.ok()?;
+    let list: GroupList = client.fetch(&["monitoring", "groups"]).await.ok()?;
     let fits = |group: &GroupResponse| {
         group.stream_prefix == *stream
             && arguments.group.as_ref().is_none_or(|name| group.consumer_group == *name)

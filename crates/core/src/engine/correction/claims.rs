@@ -1,7 +1,7 @@
 //! Holds on shards that clients claim on the basis of lost writes.
 
 use rsc_protocol::heartbeat::EPOCH_JOIN;
-use rsc_protocol::{HeartbeatRequest, Timestamp};
+use rsc_protocol::{HeartbeatRequest, ShardSet, Timestamp};
 
 use super::has_implausible_version;
 use crate::config::millis;
@@ -10,7 +10,6 @@ use crate::engine::ownership;
 use crate::engine::txn::GroupTxn;
 use crate::model::group::{CorrectionParty, Hold, HoldCause};
 use crate::model::member::Member;
-use crate::model::shard_set::ShardSet;
 
 /// Limits correction holds to this many plus four per shard, so that bogus claims cannot grow the
 /// metadata indefinitely. No shard is granted during the grace period in any case.

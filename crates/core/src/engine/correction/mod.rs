@@ -11,7 +11,7 @@ pub(crate) mod claims;
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
-use rsc_protocol::{HeartbeatRequest, PROTOCOL_VERSION, Status, Timestamp};
+use rsc_protocol::{HeartbeatRequest, PROTOCOL_VERSION, ShardSet, Status, Timestamp};
 
 use super::command::{Command, Outcome};
 use super::event::Transition;
@@ -23,7 +23,6 @@ use crate::engine::correction::claims::{
 use crate::model::deadlines::grace_period_end;
 use crate::model::group::{Correction, CorrectionStarter, HoldCause};
 use crate::model::member::{Member, Termination};
-use crate::model::shard_set::ShardSet;
 
 /// An unknown member further ahead than this is assumed to belong to a different group.
 const MAX_PLAUSIBLE_VERSION_LEAD: u64 = 1_000_000;

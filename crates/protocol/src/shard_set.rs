@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use rsc_protocol::ShardRef;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::SmallVec;
+
+use crate::ShardRef;
 
 const MAX_LISTED_RANGES: usize = 12;
 

@@ -1,0 +1,111 @@
+//! Responses of the instance-wide monitoring endpoints (protocol: "HTTP API").
+
+use serde::{Deserialize, Serialize};
+
+use crate::ErrorCode;
+use crate::admin::GroupResponse;
+
+/// The response of `/monitoring/health`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Health {
+    /// Overall status.
+    pub status: HealthStatus,
+    /// Why the status is not `UP`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Identifies this coordinator process.
+    pub instance_id: String,
+    /// The software version.
+    pub version: String,
+    /// Milliseconds since the server started.
+    pub uptime_ms: u64,
+    /// Status of the metadata store.
+    pub store: StoreHealth,
+    /// Number of indexed groups that have metadata; `null` while the store is unavailable.
+    pub group_count: Option<usize>,
+    /// Groups that reject heartbeats until an operator repairs them.
+    pub unhealthy_groups: Vec<UnhealthyGroup>,
+    /// Metadata keys that are in the index but do not exist.
+    pub missing: Vec<String>,
+    /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
+    /// acknowledged them.
+    pub unreplicated_groups: usize,
+}
+
+/// Overall status of an instance.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum HealthStatus {
+    /// The store is available and every group is healthy.
+    Up,
+    /// The store is unavailable, or a group needs repair.
+    Degraded,
+    /// This instance is shutting down.
+    Terminating,
+}
+
+/// Status of the metadata store.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StoreHealth {
+    /// `redis` or `memory`.
+    pub kind: String,
+    /// Whether the store responds.
+    pub reachable: bool,
+    /// Why the store rejects all writes, if it does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub no_writes: Option<String>,
+}
+
+/// A group that rejects heartbeats.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UnhealthyGroup {
+    /// The stream prefix.
+    pub stream_prefix: String,
+    /// The consumer group.
+    pub consumer_group: String,
+    /// The error code that heartbeats receive.
+    pub error_code: Option<ErrorCode>,
+    /// Human-readable cause.
+    pub message: Option<String>,
+}
+
+/// Versions and limits supported by this coordinator.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Compatibility {
+    /// The software version.
+    pub version: String,
+    /// Accepted values of a heartbeat's `protocolVersion`.
+    pub protocol_versions: Vec<i64>,
+    /// The only supported `schemaVersion` of group metadata.
+    pub schema_version: u64,
+    /// The highest supported `layoutVersion` of group metadata.
+    pub layout_version: u64,
+    /// Hash by which producers choose a shard.
+    pub hash: String,
+    /// Whether heartbeats support long polling.
+    pub waiting_heartbeats: bool,
+    /// Shard count for create requests that omit it.
+    pub default_shard_count: u32,
+    /// Maximum shard count of a stream.
+    pub max_shard_count: u32,
+}
+
+/// All groups in the group index.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupList {
+    /// Groups sorted by name. Those that cannot be served have `healthy: false`.
+    pub groups: Vec<GroupResponse>,
+    /// Index entries whose metadata key does not exist.
+    pub missing: Vec<String>,
+}
