@@ -1,4 +1,16 @@
-//! Explains the state of groups and shards to operators.
+//! Derives shard states, deadlines and the reasons why a group is not stable from its metadata.
+//!
+//! The API, metrics, CLI and console all display these results instead of deriving their own.
 
-pub(crate) mod deadlines;
-pub(crate) mod reasons;
+mod assignments;
+mod deadlines;
+mod members;
+mod reasons;
+mod shard_state;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use assignments::assignments;
+pub(crate) use deadlines::{ago, due, lease_remaining};
+pub(crate) use members::members;
+pub(crate) use shard_state::{readable, shard_rows, shard_states};

@@ -1,339 +1,239 @@
-//! Why a group is not stable, in words: what `/assignments` says shard by shard, put together for people.
+//! Explains why a group is not stable, with one row per condition and member.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_actors::GroupSnapshot;
-use rsc_core::{Group, HoldCause, Member, ShardSet, WarningKind};
-use rsc_protocol::{Timestamp, pluralize};
-use serde::Serialize;
-use utoipa::ToSchema;
+use rsc_core::{Group, Member, Warning, WarningKind};
+use rsc_protocol::diagnostics::{Assignments, HoldCause, Reason, ReasonRow, ShardState, WaitsFor};
+use rsc_protocol::{ShardSet, pluralize};
 
-use crate::diagnostics::deadlines::Then;
-use crate::http::handlers::assignments::{Assignments, WaitsFor, free_at, looked_at, wait_end, why_blocked};
+use super::deadlines::{Deadlines, ago, due, hold_deadline};
 
-/// One thing that the group waits for.
-#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct ReasonRow<'a> {
-    reason: Reason,
-    /// Who is waited for, or whom a hold is about.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    member_id: Option<&'a str>,
-    /// The shards that wait; empty: all.
-    shard_indexes: Vec<u32>,
-    /// When the wait ends at the latest, as far as it is known.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    until: Option<Timestamp>,
-    /// No heartbeat has come from the member since then.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    silent_since: Option<Timestamp>,
-    /// Since when it is so, where that is on record.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    since: Option<Timestamp>,
-    /// Of `DRAINING`: records in flight in these shards, if the member has said so of each.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    in_flight: Option<u64>,
-    /// The same for people.
-    message: String,
-}
+const SLOW_DRAIN_HINT: &str = "to finish sooner, kill the consumer with SIGKILL (SIGTERM lets it finish \
+    first); evicting it helps only if it stops reading when fenced";
+const IDLE_HINT: &str = "the consumer sends heartbeats but has not started reading; check it, or evict it \
+    and stop its process";
 
-/// What a group can wait for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-pub(crate) enum Reason {
-    /// Nothing can be recorded of the group; nothing else is told then, for nothing else happens.
-    Blocked,
-    /// Redis lost writes: members are being brought back to what it still has.
-    Correction,
-    /// A group of this name was there before: nobody starts a shard until the last lease of that one is over.
-    GrantsWait,
-    /// A member has to give shards back, or to expire.
-    Draining,
-    /// Somebody outside of the membership may still be reading.
-    Hold,
-    /// The next heartbeat of a member, which will be granted the shards.
-    Heartbeat,
-    /// A member was granted shards and has not said that it reads them.
-    NotConfirmed,
-    /// There is nobody to whom the shards could be assigned.
-    NoMember,
-    /// A member has stopped sending heartbeats, and no other reason says so; also where the group is stable.
-    Silent,
-    /// A member is fenced, comes back and reports again what is not its own: nothing else is told of it, for no wait for it ends.
-    FencedAgain,
-    /// A process that is no member any more goes on reporting shards; also where the group is stable.
-    Zombie,
-    /// Processes with one member id take each other's place; also where the group is stable.
-    DuplicateId,
-    /// A member reports shards with epoch 0 each time: nothing else is told of it.
-    KeepsJoining,
-    /// A member is fenced by the rebalance timeout again and again.
-    NeverDrains,
-}
-
-/// Everything that a group waits for. A group with live members that is not stable has at least one.
-pub(crate) fn of<'a>(look: &'a GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
-    let group = &look.group;
-    if let Some(why) = why_blocked(look) {
-        return vec![blocked(why)];
+/// Lists warnings and everything the group is waiting for. Never empty for a reconciling group.
+pub(super) fn reasons(snapshot: &GroupSnapshot, assignments: &Assignments) -> Vec<ReasonRow> {
+    if let Some(cause) = &assignments.blocked {
+        return vec![row(Reason::Blocked, None, &ShardSet::new(), cause.clone())];
     }
+    let group = &snapshot.group;
     let mut rows = Vec::new();
     rows.extend(correction(group));
-    rows.extend(grants_wait(look));
-    rows.extend(draining(look, view));
-    rows.extend(holds(look, view));
-    rows.extend(heartbeats(look, view));
-    rows.extend(not_confirmed(look));
-    rows.extend(no_member(group, view));
-    let no_wait_ends = |id: &str| {
-        group.warnings.iter().any(|it| {
-            matches!(it.kind, WarningKind::FencedAgain | WarningKind::KeepsJoining) && it.member_id == id
-        })
-    };
-    rows.retain(|row| !row.member_id.is_some_and(no_wait_ends));
-    rows.splice(0..0, warnings(group));
-    let told = rows.iter().filter(|row| row.silent_since.is_some() || row.reason == Reason::FencedAgain);
-    let told: BTreeSet<&str> = told.filter_map(|row| row.member_id).collect();
-    rows.extend(silent(look, &told));
+    rows.extend(delayed_grants(snapshot));
+    rows.extend(draining(snapshot, assignments));
+    rows.extend(holds(snapshot, assignments));
+    rows.extend(pending_grants(snapshot, assignments));
+    rows.extend(group.live_members().filter_map(|(id, member)| unconfirmed(snapshot, id, member)));
+    rows.extend(no_member(group, assignments));
+
+    for Warning { kind, member_id, .. } in &group.warnings {
+        match kind {
+            // Each rejoin resets the member's deadlines, so reporting them would mislead.
+            WarningKind::FencedAgain | WarningKind::KeepsJoining => {
+                rows.retain(|row| !row.is_about(member_id))
+            }
+            // The member would rejoin, so do not suggest evicting it.
+            WarningKind::DuplicateId | WarningKind::NeverDrains => {
+                rows.iter_mut().filter(|row| row.is_about(member_id)).for_each(|row| row.hint = None);
+            }
+            WarningKind::Zombie => {}
+        }
+    }
+    rows.splice(0..0, group.warnings.iter().map(|warning| warning_row(group, warning)));
+    rows.extend(silent_members(snapshot, &rows));
     rows
 }
 
-fn blocked<'a>(why: &str) -> ReasonRow<'a> {
+fn row(reason: Reason, member_id: Option<&str>, shards: &ShardSet, message: String) -> ReasonRow {
     ReasonRow {
-        in_flight: None,
-        reason: Reason::Blocked,
-        member_id: None,
-        shard_indexes: Vec::new(),
-        until: None,
-        silent_since: None,
-        since: None,
-        message: why.to_owned(),
-    }
-}
-
-fn warnings(group: &Group) -> impl Iterator<Item = ReasonRow<'_>> {
-    group.warnings.iter().map(|warning| ReasonRow {
-        in_flight: None,
-        reason: match warning.kind {
-            WarningKind::Zombie => Reason::Zombie,
-            WarningKind::FencedAgain => Reason::FencedAgain,
-            WarningKind::DuplicateId => Reason::DuplicateId,
-            WarningKind::KeepsJoining => Reason::KeepsJoining,
-            WarningKind::NeverDrains => Reason::NeverDrains,
-        },
-        member_id: Some(&warning.member_id),
-        shard_indexes: warning.shards.iter().collect(),
-        until: None,
-        silent_since: None,
-        since: Some(warning.since),
-        message: warning.message(group),
-    })
-}
-
-fn correction(group: &Group) -> Option<ReasonRow<'_>> {
-    let round = group.metadata_correction.as_ref()?;
-    Some(ReasonRow {
-        in_flight: None,
-        reason: Reason::Correction,
-        member_id: None,
-        shard_indexes: Vec::new(),
-        until: None,
-        silent_since: None,
-        since: None,
-        message: format!(
-            "Redis lost writes: it had version {}, and somebody had seen {}. Every member is being brought back to what Redis has; \
-             until then no shard is handed out, and mutations are refused",
-            round.target_metadata_version, round.observed_metadata_version
-        ),
-    })
-}
-
-fn grants_wait(look: &GroupSnapshot) -> Option<ReasonRow<'_>> {
-    let until = look.group.grants_from.filter(|until| *until > look.read_at)?;
-    Some(ReasonRow {
-        in_flight: None,
-        reason: Reason::GrantsWait,
-        member_id: None,
-        shard_indexes: Vec::new(),
-        until: Some(until),
-        silent_since: None,
-        since: None,
-        message: format!(
-            "a group of this name was there before, and its members may be reading until {until}: no shard is handed out before"
-        ),
-    })
-}
-
-fn draining<'a>(look: &GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
-    let read_set = look.group.read_set();
-    let mut of_members: BTreeMap<(&str, Then), (ShardSet, Option<u64>)> = BTreeMap::new();
-    for row in &view.revoke_progress {
-        let then = if read_set.contains(row.shard_index) { Then::Read } else { Then::Removed };
-        let (shards, in_flight) =
-            of_members.entry((row.member_id, then)).or_insert((ShardSet::new(), Some(0)));
-        shards.insert(row.shard_index);
-        // Of what a member has not answered about nobody knows how much is in flight.
-        *in_flight = in_flight.zip(row.in_flight).map(|(sum, more)| sum.saturating_add(more));
-    }
-    let row = |((member_id, then), (shards, in_flight)): ((&'a str, Then), (ShardSet, Option<u64>))| {
-        let end = wait_end(&look.group, member_id, looked_at(look));
-        let records = match in_flight {
-            Some(records) => format!("{} in flight", pluralize(records, "record")),
-            None => "in flight: unknown".to_owned(),
-        };
-        ReasonRow {
-            in_flight,
-            reason: Reason::Draining,
-            member_id: Some(member_id),
-            message: format!(
-                "member {member_id:?} has not given back {} ({records}){}",
-                shards.describe(),
-                end.sentence(then)
-            ),
-            shard_indexes: shards.iter().collect(),
-            until: end.free_at,
-            silent_since: end.silent_since,
-            since: None,
-        }
-    };
-    of_members.into_iter().map(row).collect()
-}
-
-fn holds<'a>(look: &'a GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
-    let group = &look.group;
-    // Of the shards that wait for nothing else.
-    let pending = view.pending_shards.iter().map(|row| (row.shard_index, row.waits_for));
-    let unowned = view.unowned_shards.iter().map(|row| (row.shard_index, row.waits_for));
-    let waiting: ShardSet = pending
-        .chain(unowned)
-        .filter(|(_, waits_for)| *waits_for == WaitsFor::Hold)
-        .map(|(it, _)| it)
-        .collect();
-    let mut of_members: BTreeMap<(&str, Timestamp), (HoldCause, ShardSet)> = BTreeMap::new();
-    for hold in group.holds.iter().filter(|hold| waiting.contains(hold.shard_index)) {
-        if let Some(end) = free_at(group, hold).filter(|end| *end > look.read_at) {
-            let (_, shards) =
-                of_members.entry((&hold.member_id, end)).or_insert((hold.cause, ShardSet::new()));
-            shards.insert(hold.shard_index);
-        }
-    }
-    let row =
-        |((member_id, end), (cause, shards)): ((&'a str, Timestamp), (HoldCause, ShardSet))| ReasonRow {
-            in_flight: None,
-            reason: Reason::Hold,
-            member_id: Some(member_id),
-            message: format!(
-                "{member_id:?} {} and may still be reading {}: on hold until {end}",
-                what_happened(cause),
-                shards.describe()
-            ),
-            shard_indexes: shards.iter().collect(),
-            until: Some(end),
-            silent_since: None,
-            since: None,
-        };
-    of_members.into_iter().map(row).collect()
-}
-
-fn what_happened(cause: HoldCause) -> &'static str {
-    match cause {
-        HoldCause::OwnershipViolation => "was fenced, for it reported shards that were not its own,",
-        HoldCause::RebalanceTimeout => "was fenced, for it did not give shards back in time,",
-        HoldCause::Superseded => "was superseded by another process of the same member id",
-        HoldCause::Evicted => "was evicted by an operator",
-        HoldCause::LostFuture => "speaks from writes that Redis lost",
-        HoldCause::Other => "was fenced",
-    }
-}
-
-fn heartbeats<'a>(look: &GroupSnapshot, view: &Assignments<'a>) -> Vec<ReasonRow<'a>> {
-    let mut of_members: BTreeMap<&str, ShardSet> = BTreeMap::new();
-    for row in view.pending_shards.iter().filter(|row| row.waits_for == WaitsFor::Heartbeat) {
-        of_members.entry(row.member_id).or_default().insert(row.shard_index);
-    }
-    let row = |(member_id, shards): (&'a str, ShardSet)| {
-        let end = wait_end(&look.group, member_id, looked_at(look));
-        ReasonRow {
-            in_flight: None,
-            reason: Reason::Heartbeat,
-            member_id: Some(member_id),
-            message: format!(
-                "{} will be granted to member {member_id:?} with its next heartbeat{}",
-                shards.describe(),
-                end.silence()
-            ),
-            shard_indexes: shards.iter().collect(),
-            until: end.gone_at(),
-            silent_since: end.silent_since,
-            since: None,
-        }
-    };
-    of_members.into_iter().map(row).collect()
-}
-
-fn not_confirmed(look: &GroupSnapshot) -> Vec<ReasonRow<'_>> {
-    let group = &look.group;
-    let mut rows = Vec::new();
-    for (member_id, member) in group.live_members() {
-        let shards = member.unconfirmed_grants(&group.target(member_id));
-        if !shards.is_empty() {
-            let end = wait_end(&look.group, member_id, looked_at(look));
-            let since = member.unconfirmed.map(|unread| unread.since);
-            let lease = member.lease.member_lease_expires_at.since(member.lease.last_heartbeat_at).max(0);
-            rows.push(ReasonRow {
-                in_flight: None,
-                reason: Reason::NotConfirmed,
-                member_id: Some(member_id),
-                message: format!(
-                    "member {member_id:?} was granted {} and has not reported yet that it reads{}",
-                    shards.describe(),
-                    end.unread(since, lease, look.read_at)
-                ),
-                shard_indexes: shards.iter().collect(),
-                until: end.gone_at(),
-                silent_since: end.silent_since,
-                since,
-            });
-        }
-    }
-    rows
-}
-
-fn no_member<'a>(group: &Group, view: &Assignments<'a>) -> Option<ReasonRow<'a>> {
-    let unowned = view.unowned_shards.iter().filter(|row| row.target_member_id.is_none());
-    let shards: ShardSet = unowned.map(|row| row.shard_index).collect();
-    (!shards.is_empty()).then(|| ReasonRow {
-        in_flight: None,
-        reason: Reason::NoMember,
-        member_id: None,
-        message: match group.live_members().next() {
-            None => format!("there is no live member to own {}: start a consumer", shards.describe()),
-            Some(_) => format!(
-                "every live member is leaving, and nobody stays to own {}: start a consumer",
-                shards.describe()
-            ),
-        },
+        reason,
+        member_id: member_id.map(str::to_owned),
         shard_indexes: shards.iter().collect(),
         until: None,
         silent_since: None,
         since: None,
+        in_flight: None,
+        message,
+        hint: None,
+    }
+}
+
+/// Creates a row about a live member, including its expiry time if its heartbeats have stopped.
+fn member_row(
+    snapshot: &GroupSnapshot,
+    reason: Reason,
+    id: &str,
+    shards: &ShardSet,
+    message: String,
+) -> ReasonRow {
+    let deadlines = Deadlines::of(snapshot, id);
+    let Deadlines { silent_since: Some(since), free_at: Some(expiry), .. } = deadlines else {
+        return row(reason, Some(id), shards, message);
+    };
+    let message = format!(
+        "{message}; its last heartbeat was {} and it will expire {}{}",
+        ago(since, snapshot.read_at),
+        due(expiry, snapshot.read_at),
+        caveat(snapshot, deadlines)
+    );
+    ReasonRow { until: Some(expiry), silent_since: Some(since), ..row(reason, Some(id), shards, message) }
+}
+
+/// Qualifies a deadline that is postponed or that another coordinator enforces.
+fn caveat(snapshot: &GroupSnapshot, deadlines: Deadlines) -> &'static str {
+    match (snapshot.is_served_elsewhere, deadlines.is_delayed) {
+        (true, true) => " at the latest (another coordinator served the group and may have stopped)",
+        (true, false) => " (another coordinator serves the group and may act up to one lease later)",
+        (false, true) => " (delayed by the expiry grace period)",
+        (false, false) => "",
+    }
+}
+
+fn warning_row(group: &Group, warning: &Warning) -> ReasonRow {
+    let reason = match warning.kind {
+        WarningKind::Zombie => Reason::Zombie,
+        WarningKind::FencedAgain => Reason::FencedAgain,
+        WarningKind::DuplicateId => Reason::DuplicateId,
+        WarningKind::KeepsJoining => Reason::KeepsJoining,
+        WarningKind::NeverDrains => Reason::NeverDrains,
+    };
+    let row = row(reason, Some(&warning.member_id), &warning.shards, warning.message(group));
+    ReasonRow { since: Some(warning.since), ..row }
+}
+
+fn correction(group: &Group) -> Option<ReasonRow> {
+    let correction = group.metadata_correction.as_ref()?;
+    let message = format!(
+        "Redis lost writes (stored version {}, reported version {}); grants and admin changes are \
+         suspended until all members have resynchronised",
+        correction.target_metadata_version, correction.observed_metadata_version
+    );
+    Some(row(Reason::Correction, None, &ShardSet::new(), message))
+}
+
+fn delayed_grants(snapshot: &GroupSnapshot) -> Option<ReasonRow> {
+    let until = snapshot.group.grants_from.filter(|until| *until > snapshot.read_at)?;
+    let message = format!(
+        "members of a previous group with this name may still be reading; grants start {}",
+        due(until, snapshot.read_at)
+    );
+    Some(ReasonRow { until: Some(until), ..row(Reason::GrantsWait, None, &ShardSet::new(), message) })
+}
+
+fn draining(snapshot: &GroupSnapshot, assignments: &Assignments) -> impl Iterator<Item = ReasonRow> {
+    let read_set = snapshot.group.read_set();
+    let mut by_member = BTreeMap::new();
+    for shard in &assignments.revoke_progress {
+        let goal = if read_set.contains(shard.shard_index) { "handoff" } else { "removal" };
+        let (shards, in_flight) =
+            by_member.entry((shard.member_id.as_str(), goal)).or_insert((ShardSet::new(), Some(0_u64)));
+        shards.insert(shard.shard_index);
+        *in_flight = in_flight.zip(shard.in_flight).map(|(sum, count)| sum.saturating_add(count));
+    }
+    by_member.into_iter().map(|((id, goal), (shards, in_flight))| {
+        let deadlines = Deadlines::of(snapshot, id);
+        let work = match in_flight {
+            Some(count) => format!("{} in flight", pluralize(count, "message")),
+            None => "drain progress not reported".to_owned(),
+        };
+        let mut message = format!("member {id:?} has not released {} ({work})", shards.describe());
+        if let Deadlines { fenced_at: Some(fenced), free_at: Some(free), silent_since: None, .. } = deadlines
+        {
+            message = format!(
+                "{message}; it will be fenced {}{}, and the {goal} completes {} at the latest",
+                due(fenced, snapshot.read_at),
+                caveat(snapshot, deadlines),
+                due(free, snapshot.read_at)
+            );
+        }
+        ReasonRow {
+            in_flight,
+            until: deadlines.free_at,
+            hint: deadlines.is_drain_overdue.then(|| SLOW_DRAIN_HINT.to_owned()),
+            ..member_row(snapshot, Reason::Draining, id, &shards, message)
+        }
     })
 }
 
-/// Who has fallen silent, but for those of whom it is `told` already.
-fn silent<'a>(look: &'a GroupSnapshot, told: &BTreeSet<&str>) -> Vec<ReasonRow<'a>> {
-    let row = |(member_id, member): (&'a String, &Member)| {
-        let end = wait_end(&look.group, member_id, looked_at(look));
-        Some(ReasonRow {
-            in_flight: None,
-            reason: Reason::Silent,
-            member_id: Some(member_id),
-            message: end.silence_of(&format!("member {member_id:?}"), Then::Read)?,
-            shard_indexes: member.ownership().iter().collect(),
-            until: end.gone_at(),
-            silent_since: end.silent_since,
-            since: None,
-        })
+fn holds(snapshot: &GroupSnapshot, assignments: &Assignments) -> impl Iterator<Item = ReasonRow> {
+    let group = &snapshot.group;
+    let held = assignments.shards.iter().filter(|shard| shard.state == ShardState::Held);
+    let held: ShardSet = held.map(|shard| shard.shard_index).collect();
+    let mut by_member = BTreeMap::new();
+    for hold in group.holds.iter().filter(|hold| held.contains(hold.shard_index)) {
+        if let Some(end) = hold_deadline(group, hold).filter(|end| *end > snapshot.read_at) {
+            let (_, shards) =
+                by_member.entry((&hold.member_id, end)).or_insert((hold.cause, ShardSet::new()));
+            shards.insert(hold.shard_index);
+        }
+    }
+    by_member.into_iter().map(|((id, end), (cause, shards))| {
+        let cause = match cause {
+            HoldCause::OwnershipViolation => "was fenced for reporting shards that it was not granted",
+            HoldCause::RebalanceTimeout => "was fenced for not releasing shards in time",
+            HoldCause::Superseded => "was superseded by another process with the same member id",
+            HoldCause::Evicted => "was evicted by an operator",
+            HoldCause::LostFuture => "reported shards after metadata loss",
+            HoldCause::Other => "was fenced",
+        };
+        let message = format!(
+            "{} on hold because {id:?} {cause} and may still be reading; the hold ends {}",
+            shards.describe_with_verb(),
+            due(end, snapshot.read_at)
+        );
+        ReasonRow { until: Some(end), ..row(Reason::Hold, Some(id), &shards, message) }
+    })
+}
+
+fn pending_grants(snapshot: &GroupSnapshot, assignments: &Assignments) -> impl Iterator<Item = ReasonRow> {
+    let mut by_member: BTreeMap<&str, ShardSet> = BTreeMap::new();
+    for shard in assignments.pending_shards.iter().filter(|shard| shard.waits_for == WaitsFor::Heartbeat) {
+        by_member.entry(&shard.member_id).or_default().insert(shard.shard_index);
+    }
+    by_member.into_iter().map(|(id, shards)| {
+        let message =
+            format!("{} will be granted to member {id:?} with its next heartbeat", shards.describe());
+        member_row(snapshot, Reason::Heartbeat, id, &shards, message)
+    })
+}
+
+fn unconfirmed(snapshot: &GroupSnapshot, id: &str, member: &Member) -> Option<ReasonRow> {
+    let shards = member.unconfirmed_grants(&snapshot.group.target(id));
+    if shards.is_empty() {
+        return None;
+    }
+    let since = member.unconfirmed.map(|grants| grants.since);
+    let age = since.map(|since| format!(", granted {}", ago(since, snapshot.read_at))).unwrap_or_default();
+    let message = format!("member {id:?} has not confirmed {}{age}", shards.describe());
+    let hint = Deadlines::of(snapshot, id).is_confirmation_overdue.then(|| IDLE_HINT.to_owned());
+    Some(ReasonRow { since, hint, ..member_row(snapshot, Reason::NotConfirmed, id, &shards, message) })
+}
+
+fn no_member(group: &Group, assignments: &Assignments) -> Option<ReasonRow> {
+    let unowned = assignments.unowned_shards.iter().filter(|shard| shard.target_member_id.is_none());
+    let shards: ShardSet = unowned.map(|shard| shard.shard_index).collect();
+    let cause = match group.live_members().next() {
+        Some(_) => "every live member is leaving",
+        None => "there is no live member",
     };
-    look.group.live_members().filter(|(id, _)| !told.contains(id.as_str())).filter_map(row).collect()
+    let message = format!("{} unassigned because {cause}: start a consumer", shards.describe_with_verb());
+    (!shards.is_empty()).then(|| row(Reason::NoMember, None, &shards, message))
+}
+
+/// Reports members whose heartbeats have stopped, unless `rows` already covers them.
+fn silent_members(snapshot: &GroupSnapshot, rows: &[ReasonRow]) -> Vec<ReasonRow> {
+    let covered = rows.iter().filter(|row| row.silent_since.is_some() || row.reason == Reason::FencedAgain);
+    let covered: BTreeSet<&String> = covered.filter_map(|row| row.member_id.as_ref()).collect();
+    snapshot
+        .group
+        .live_members()
+        .filter(|(id, _)| !covered.contains(id) && Deadlines::of(snapshot, id).silent_since.is_some())
+        .map(|(id, member)| {
+            let message = format!("member {id:?} has stopped sending heartbeats");
+            member_row(snapshot, Reason::Silent, id, &member.ownership(), message)
+        })
+        .collect()
 }

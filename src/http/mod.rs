@@ -22,8 +22,6 @@ mod state;
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod view_tests;
 
 use actix_web::body::BoxBody;
 use actix_web::dev::{ServiceFactory, ServiceRequest, ServiceResponse};
@@ -31,8 +29,6 @@ use actix_web::middleware::from_fn;
 use actix_web::web::Data;
 use actix_web::{App, Error};
 
-pub(crate) use handlers::assignments::{ShardState, shard_states};
-pub(crate) use handlers::members::readable;
 pub(crate) use state::AppState;
 
 /// Builds the actix application for one worker thread.

@@ -11,9 +11,10 @@ use rsc_actors::{Coordinator, GroupOverview};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{GroupState, MemberState};
+use rsc_protocol::diagnostics::ShardState;
 use serde::Serialize;
 
-use crate::http::{ShardState, shard_states};
+use crate::diagnostics::{readable, shard_states};
 
 /// How long a reading of all groups is good enough for the next who scrapes.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -288,7 +289,7 @@ impl Families {
             set(&self.member_lease_remaining, &labels, seconds(remaining(member)));
             set(&self.member_drain_age, &labels, seconds(drain_age(member, now)));
             let target = group.target(id);
-            let readable = crate::http::readable(&target, member);
+            let readable = readable(&target, member);
             for (state, count) in [
                 ("READABLE", readable.len()),
                 ("PENDING", target.minus(&readable).len()),

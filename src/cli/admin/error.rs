@@ -96,6 +96,11 @@ pub(crate) fn should_try_next(status: u16, body: Option<&ErrorBody>) -> bool {
     }
 }
 
+/// Creates the error that an API response with this code would produce.
+pub(crate) fn api_error(code: ErrorCode, message: &str) -> CommandError {
+    CommandError::from_response(code.http_status(), Some(&ErrorBody::new(code, message)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,13 +7,13 @@ use actix_web::{HttpRequest, HttpResponse};
 use rsc_actors::MessagesQuery;
 use rsc_core::Termination;
 use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
+use rsc_protocol::diagnostics::ShardState;
 use rsc_protocol::monitoring::{EntryId, RecordOrder, ShardOffsets};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::assignments::{AssignmentRow, rows};
-use super::members::{lease_remaining, readable};
+use crate::diagnostics::{lease_remaining, readable, shard_rows};
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
 use crate::http::response::json_response;
@@ -83,6 +83,21 @@ pub(crate) struct FlatShardRow {
     undelivered: Option<u64>,
     undelivered_is_at_least: bool,
     memory_bytes: Option<u64>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct AssignmentRow {
+    stream_prefix: String,
+    consumer_group: String,
+    shard_index: u32,
+    /// The member that should own the shard.
+    target_member_id: Option<String>,
+    /// The live member that owns the shard.
+    holder_member_id: Option<String>,
+    state: ShardState,
+    /// The latest time at which the shard becomes available, if known.
+    until: Option<Timestamp>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -200,7 +215,15 @@ pub(crate) async fn assignments(
     let mut found: Vec<AssignmentRow> = Vec::new();
     for key in selected_keys(&request, &state).await? {
         let Some(snapshot) = skip_unavailable(state.coordinator.snapshot(&key).await)? else { continue };
-        found.extend(rows(&snapshot));
+        found.extend(shard_rows(&snapshot).into_iter().map(|shard| AssignmentRow {
+            stream_prefix: key.stream_prefix().to_owned(),
+            consumer_group: key.consumer_group().to_owned(),
+            shard_index: shard.shard_index,
+            target_member_id: shard.target_member_id,
+            holder_member_id: shard.holder_member_id,
+            state: shard.state,
+            until: shard.until,
+        }));
     }
     Ok(json_response(HttpResponse::Ok(), &found))
 }

@@ -1,6 +1,5 @@
 //! Request handlers, one module per resource.
 
-pub(crate) mod assignments;
 pub(crate) mod audit;
 pub(crate) mod console;
 pub(crate) mod events;
@@ -8,7 +7,6 @@ pub(crate) mod grafana;
 pub(crate) mod groups;
 pub(crate) mod heartbeat;
 pub(crate) mod login;
-pub(crate) mod members;
 pub(crate) mod migrations;
 pub(crate) mod monitoring;
 pub(crate) mod probes;

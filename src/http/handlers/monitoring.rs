@@ -11,9 +11,8 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Compatibility, Health, HealthStatus, StoreHealth, UnhealthyGroup};
 use rsc_store::StoreError;
 
-use super::assignments::Assignments;
-use super::members::Members;
 use super::probes::check_ready;
+use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
 use crate::http::response::json_response;
@@ -156,7 +155,7 @@ pub(crate) async fn members(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let snapshot = state.coordinator.snapshot(&group).await?;
-    Ok(json_response(HttpResponse::Ok(), &Members::of(&snapshot)))
+    Ok(json_response(HttpResponse::Ok(), &diagnostics::members(&snapshot)))
 }
 
 /// `GET …/assignments`.
@@ -165,7 +164,7 @@ pub(crate) async fn assignments(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let snapshot = state.coordinator.snapshot(&group).await?;
-    Ok(json_response(HttpResponse::Ok(), &Assignments::of(&snapshot)))
+    Ok(json_response(HttpResponse::Ok(), &diagnostics::assignments(&snapshot)))
 }
 
 /// `GET …/actor`.

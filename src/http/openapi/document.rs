@@ -10,6 +10,7 @@ use rsc_protocol::admin::{
 };
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
+use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::resharding::{
@@ -23,9 +24,9 @@ use utoipa::ToSchema;
 use crate::auth::Permission;
 use crate::console;
 use crate::http::extract::query;
-use crate::http::handlers::assignments::{AssignmentRow, Assignments};
-use crate::http::handlers::grafana::{FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow};
-use crate::http::handlers::members::Members;
+use crate::http::handlers::grafana::{
+    AssignmentRow, FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow,
+};
 use crate::http::handlers::probes::Up;
 use crate::http::route_spec::{Access, RouteSpec};
 

@@ -13,7 +13,7 @@ use rsc_testkit::{
 const HEALTH: &str = "/coord/v1/monitoring/health";
 
 /// Phrases that are wrong while heartbeats cannot be persisted.
-const MISLEADING: [&str; 4] = ["no heartbeat has come", "gone at", "is stable", "fenced if"];
+const MISLEADING: [&str; 4] = ["last heartbeat was", "will expire", "is stable", "will be fenced"];
 
 async fn stdout_of(cli: &Cli, arguments: &[&str]) -> String {
     cli.run(arguments).await.expect_success().stdout

@@ -32,11 +32,11 @@ async fn explains_empty_and_stable_groups() {
     expect(&cli, &[], &["orders/g is stable: 2 members read 3 shards"]).await;
     let owner = if members[0].owned.contains(&1) { "m1" } else { "m2" };
     let other = if owner == "m1" { "m2" } else { "m1" };
-    let owns = format!("member \"{owner}\" owns it");
+    let owns = format!("(owner: {owner:?}, target owner: {owner:?})");
     expect(&cli, &["--shard", "1"], &["shard 1 of orders/g is OWNED", &owns, "m1 was granted"]).await;
     expect(&cli, &["--shard", "1", "--member", owner], &[&format!("{owner:?} owns shard 1")]).await;
-    let elsewhere = format!("{other:?} does not own shard 1 and should not");
-    expect(&cli, &["--shard", "1", "--member", other], &[&elsewhere, "gives it to member"]).await;
+    let elsewhere = format!("{other:?} does not own shard 1");
+    expect(&cli, &["--shard", "1", "--member", other], &[&elsewhere, "it is not the target owner"]).await;
     expect(&cli, &["--member", "m1"], &["is ACTIVE", "of 3 shards over 2 live members", "m1 joined"]).await;
     let document = cli.run(&["explain", "orders", "g", "--shard", "1", "--output", "json"]).await.json();
     assert_eq!((&document["stable"], &document["shardIndex"]), (&true.into(), &1.into()));
@@ -65,32 +65,22 @@ async fn explains_stuck_drain() {
     stubborn.heartbeat().await;
     let shards: Vec<u32> = stubborn.draining.keys().copied().collect();
     let shard = shards[0].to_string();
-    let view = api.get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await.success();
-    let deadline = view["revokeProgress"][0]["deadline"].as_str().unwrap().to_owned();
     let named = format!("shards {}-{}", shards[0], shards[1]);
-    let free = view["revokeProgress"][0]["until"].as_str().unwrap().to_owned();
-    let parts = ["it is RECONCILING", "\"stubborn\"", &named, "2 records in flight", &deadline, &free];
-    expect(&cli, &[], &parts).await;
-    let parts = [
-        "is DRAINING",
-        "\"stubborn\" holds it",
-        "\"waiting\" should own it",
-        "1 record in flight",
-        &deadline,
-    ];
-    expect(&cli, &["--shard", &shard], &parts).await;
-    // Both shards share one line.
-    let parts = [&*format!("- {named} go to somebody else"), "2 records in flight", &deadline];
-    expect(&cli, &["--member", "stubborn"], &parts).await;
-    let parts = [&*format!("- {named} are not its own yet"), "\"stubborn\"", "waiting joined"];
+    let reason =
+        format!("\"stubborn\" has not released {named} (2 messages in flight); it will be fenced in ");
+    expect(&cli, &[], &["it is RECONCILING", &reason, "the handoff completes in "]).await;
+    let state = "is DRAINING (owner: \"stubborn\", target owner: \"waiting\")";
+    expect(&cli, &["--shard", &shard], &[state, &reason]).await;
+    expect(&cli, &["--member", "stubborn"], &[&reason]).await;
+    let parts = [&*format!("pending: {named}"), &reason, "waiting joined"];
     expect(&cli, &["--member", "waiting"], &parts).await;
-    let still = format!("\"stubborn\" still holds shard {shard} and should not");
-    expect(&cli, &["--member", "stubborn", "--shard", &shard], &[&still, &deadline]).await;
-    let not_yet = format!("\"waiting\" should own shard {shard} and does not yet");
+    let still = format!("\"stubborn\" must release shard {shard}");
+    expect(&cli, &["--member", "stubborn", "--shard", &shard], &[&still, &reason]).await;
+    let not_yet = format!("\"waiting\" is waiting for shard {shard}");
     expect(&cli, &["--member", "waiting", "--shard", &shard], &[&not_yet]).await;
     let table = cli.run(&["assignments", "orders", "g"]).await.expect_success().stdout;
     let row = table.lines().find(|line| line.starts_with(&format!("{shard} "))).unwrap();
-    for part in ["waiting", "stubborn", "DRAINING", "its holder"] {
+    for part in ["waiting", "stubborn", "DRAINING", "release"] {
         assert!(row.contains(part), "{part}: {row}");
     }
     // The deadline is the rebalance timeout plus the lease, 60 s each.
@@ -112,9 +102,8 @@ async fn explains_pending_grant() {
     m1.heartbeat().await;
     let free = (0..2).find(|shard| !m1.owned.contains(shard)).unwrap().to_string();
     expect(&cli, &[], &["\"m2\" with its next heartbeat"]).await;
-    expect(&cli, &["--shard", &free], &["PENDING", "\"m2\" with its next heartbeat; the last one came 20"])
-        .await;
-    expect(&cli, &["--member", "m2"], &[&format!("shard {free} is not its own yet")]).await;
+    expect(&cli, &["--shard", &free], &["PENDING", "\"m2\" with its next heartbeat"]).await;
+    expect(&cli, &["--member", "m2"], &[&format!("pending: shard {free}"), "last heartbeat "]).await;
 }
 
 #[tokio::test]
@@ -122,11 +111,11 @@ async fn explains_expired_member() {
     let daemon = Daemon::memory().fast().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let group = group(&api, 2).await;
-    Member::new(&api, &group, "gone").heartbeat().await;
+    Member::new(&api, &group, "crashed").heartbeat().await;
     wait_until("it expires", async || api.group(&group).await.live_members == 0).await;
-    let parts = ["is EXPIRED", "sent no heartbeat within its lease, at 20", "gone joined"];
-    expect(&cli, &["--member", "gone"], &parts).await;
-    expect(&cli, &["--member", "gone", "--shard", "0"], &["does not own shard 0: it expired"]).await;
+    let parts = ["is EXPIRED", "sent no heartbeat within its lease (", "s ago)", "crashed joined"];
+    expect(&cli, &["--member", "crashed"], &parts).await;
+    expect(&cli, &["--member", "crashed", "--shard", "0"], &["does not own shard 0: it expired"]).await;
 }
 
 /// A restarted coordinator suspends expiry for one lease (protocol: "Heartbeat processing").
@@ -143,14 +132,13 @@ async fn explains_expiry_delayed_by_grace_period() {
     let restarted_at = Timestamp::from_millis(seconds * 1_000 + micros / 1_000);
     let daemon = start();
     let cli = Cli::for_daemon(&daemon);
-    let silent = "no heartbeat has come from member \"alone\" since 20";
-    expect(&cli, &[], &["is stable: 1 member reads 2 shards", silent, "later than usual"]).await;
-    expect(&cli, &["--member", "alone"], &["no heartbeat has come from it since 20", "later than usual"])
-        .await;
+    let silent = "member \"alone\" has stopped sending heartbeats";
+    expect(&cli, &[], &["is stable: 1 member reads 2 shards", silent, "expiry grace period"]).await;
+    expect(&cli, &["--member", "alone"], &[silent, "expiry grace period"]).await;
     let view = daemon.api().get(&format!("{}/assignments", rsc_testkit::monitoring_path(&group))).await;
     let until: Timestamp = serde_json::from_value(view.success()["reasons"][0]["until"].clone()).unwrap();
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
-    assert!(members.contains("it expires and fences nobody before 20"), "{members}");
+    assert!(members.contains("resumes expiry and fencing in "), "{members}");
     wait_until("the member expires", async || daemon.api().group(&group).await.live_members == 0).await;
 }

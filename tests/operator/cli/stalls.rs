@@ -16,15 +16,15 @@ async fn reports_unconfirmed_grant() {
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut lazy = Member::new(&api, stream.group(), "lazy");
-    let granted = "member \"lazy\" was granted shards 0-3 and has not reported yet that it reads, since 20";
+    let granted = "member \"lazy\" has not confirmed shards 0-3, granted ";
     let mut explained = String::new();
     wait_until("the grant is overdue", async || {
         heartbeat_without_reading(&mut lazy).await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
-        explained.contains("though it sends heartbeats")
+        explained.contains("has not started reading")
     })
     .await;
-    for part in [granted, "look at that consumer, or evict it", "  rsc evict orders g lazy --reason TEXT"] {
+    for part in [granted, "check it, or evict it", "  rsc evict orders g lazy --reason TEXT"] {
         assert!(explained.contains(part), "{part} is missing in {explained}");
     }
     heartbeat_without_reading(&mut lazy).await;
@@ -37,16 +37,10 @@ async fn reports_unconfirmed_grant() {
     let row: Vec<&str> =
         members.lines().find(|line| line.starts_with("lazy ")).unwrap().split_whitespace().collect();
     assert_eq!(row[3], "-", "it reads nothing: {members}");
-    assert!(
-        members.contains("member \"lazy\" does not read shards 0-3, which it was granted since 20"),
-        "{members}"
-    );
+    assert!(members.contains("member \"lazy\" has not started reading shards 0-3"), "{members}");
     heartbeat_without_reading(&mut lazy).await;
     let of_member = cli.run(&["explain", "orders", "g", "--member", "lazy"]).await.expect_success().stdout;
-    assert!(
-        of_member.contains("- it was granted shards 0-3 and has not reported yet that it reads, since 20"),
-        "{of_member}"
-    );
+    assert!(of_member.contains(granted), "{of_member}");
     // Heartbeats must not add history entries.
     let history = api.get(&format!("{}/history?limit=100", monitoring_path(stream.group()))).await.success();
     let entries = history["entries"].as_array().unwrap();

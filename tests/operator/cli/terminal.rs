@@ -203,7 +203,7 @@ async fn keeps_drain_columns_by_abbreviating_names() {
     let row = shown.lines().find(|line| line.contains("DRAINING")).unwrap();
     let columns: Vec<&str> = row.split_whitespace().collect();
     assert!(columns[1].contains('…') && columns[1].ends_with("-p4tzw"), "the target: {shown}");
-    assert!(columns[2].contains('…') && columns[2].ends_with("-xk2lq"), "the holder: {shown}");
+    assert!(columns[2].contains('…') && columns[2].ends_with("-xk2lq"), "the owner: {shown}");
     // The members table has enough space for the full names.
     let (shown, _) = PtyCommand::run(&Cli::for_daemon(&daemon), &["members", "orders", "g"], 80).end();
     let shown = plain(&shown);
@@ -233,7 +233,7 @@ async fn fits_tables_with_very_long_names() {
     for (arguments, needed) in [
         (&["groups"][..], &["STATE", "MIGRATION"][..]),
         (&["members", stream, group], &["STATE", "LEASE LEFT"]),
-        (&["assignments", stream, group], &["HOLDER", "WAITS FOR", "IN FLIGHT", "TIME LEFT"]),
+        (&["assignments", stream, group], &["OWNER", "WAITS FOR", "IN FLIGHT", "TIME LEFT"]),
         (&["migrations", stream], &["STATE", "DRAINING"]),
         (&["history", stream, group], &["EVENTS"]),
     ] {

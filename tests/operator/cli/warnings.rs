@@ -81,7 +81,7 @@ async fn all_commands_warn_about_zombie() {
     assert!(evicted.contains("may end the hold early"), "{evicted}");
     let two = "shards 0-5 are granted to \"good\", so two consumers may be reading";
     for (command, part) in [
-        ("explain orders g", "is stable, but needs a person"),
+        ("explain orders g", "is stable but needs attention"),
         ("explain orders g --shard 3", two),
         ("explain orders g --member deaf", two),
         ("groups", two),

@@ -9,10 +9,9 @@ use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
 use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
-use crate::cli::admin::api::client::{Client, monitoring_path};
-use crate::cli::admin::api::views::{Assignments, Members};
+use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
-use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::error::CommandResult;
 use crate::cli::admin::output::format::{escaped, migration_state, wire_name};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
@@ -237,7 +236,7 @@ pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArg
     let id = arguments.member.as_str();
     let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the member is evicted");
-    let plan = plan_eviction(client, stream, group, id);
+    let plan = dry_run::plan_eviction(client, stream, group, id);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
@@ -266,28 +265,4 @@ pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArg
         format!("member {id:?} was already {}: nothing was changed", wire_name(evicted.state))
     };
     screen.print(&escaped(&text))
-}
-
-async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> CommandResult<Plan> {
-    let summary: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
-    let members: Members = client.fetch(&monitoring_path(stream, group, &["members"])).await?;
-    let member = members.members.iter().find(|member| member.member_id == id);
-    let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
-    let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
-    Ok(match (dry_run::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
-        // The member alternates between active and fenced, so its state is unpredictable.
-        (Plan::Accepted(_), Some(reason)) => {
-            Plan::Accepted(format!("evicting member {id:?} would have no lasting effect: {reason}"))
-        }
-        (Plan::Accepted(summary), None) => Plan::Accepted(summary + &assignments.warnings_of(id)),
-        (plan, _) => plan,
-    })
-}
-
-pub(crate) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> CommandError {
-    // A process can keep running after its member has been pruned.
-    let warnings = escaped(&assignments.warnings_of(id));
-    let see = shell_command("members", &[stream, group], "");
-    let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");
-    CommandError { code: Some(ErrorCode::NotFound), ..CommandError::new(Exit::NotFound, message) }
 }

@@ -7,17 +7,17 @@ use std::collections::BTreeSet;
 use rsc_actors::{check_reason, check_request};
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::auth::SessionResponse;
+use rsc_protocol::diagnostics::{Assignments, Members, Reason};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState};
-use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, pluralize};
+use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use serde_json::json;
 
 use super::migrations::predicted_blockers;
-use super::status::has_metadata;
+use super::status::{find_member, has_metadata, warning_suffix};
 use crate::cli::admin::api::client::{Client, monitoring_path};
-use crate::cli::admin::api::views::{Member, Members};
-use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::cli::admin::output::format::{duration, escaped, migration_state, wire_name};
 use crate::cli::admin::output::screen::Screen;
 
@@ -55,10 +55,6 @@ impl Plan {
             }
         }
     }
-}
-
-fn api_error(code: ErrorCode, message: &str) -> CommandError {
-    CommandError::from_response(code.http_status(), Some(&ErrorBody::new(code, message)))
 }
 
 /// Prints a dry run's result. Unusable metadata or a read-only store counts as a rejection.
@@ -262,7 +258,7 @@ fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
     if let Some(rejection) = deletion_conflict(existing, is_forced) {
         return rejection;
     }
-    let what = if has_metadata(existing) {
+    let details = if has_metadata(existing) {
         let live = u64::try_from(existing.live_members).unwrap_or(u64::MAX);
         let (shards, members) = (pluralize(existing.shard_count, "shard"), pluralize(live, "live member"));
         format!("{}, {shards}, {members}", wire_name(existing.state))
@@ -270,7 +266,7 @@ fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
         "state, shards and members unknown".to_owned()
     };
     Plan::Accepted(format!(
-        "group {}/{} ({what}) would be deleted; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}",
+        "group {}/{} ({details}) would be deleted; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}",
         existing.stream_prefix, existing.consumer_group
     ))
 }
@@ -340,43 +336,48 @@ fn roll_back(row: &MigrationResponse) -> Plan {
         );
         return Plan::rejected(ErrorCode::RollbackNotAllowed, &message);
     }
-    let mut sentences = vec![format!(
+    let mut parts = vec![format!(
         "migration {id} of stream {} ({state}) would be rolled back from {} to {} in all groups",
         row.stream_prefix,
         row.to_shard_count,
         pluralize(row.from_shard_count, "shard")
     )];
-    sentences.extend(predicted_blockers(&row.way_back_held_up_by));
-    Plan::Accepted(sentences.join("; "))
+    parts.extend(predicted_blockers(&row.way_back_held_up_by));
+    Plan::Accepted(parts.join("; "))
 }
 
-pub(crate) fn describe_eviction(group: &GroupResponse, members: &Members, member: &Member) -> Plan {
-    if let Some(rejection) = mutation_conflict(group) {
-        return rejection;
+pub(crate) async fn plan_eviction(
+    client: &Client,
+    stream: &str,
+    group: &str,
+    id: &str,
+) -> CommandResult<Plan> {
+    let summary: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, group, &["members"])).await?;
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
+    let member = find_member(&members, &assignments, id)?;
+    if let Some(rejection) = mutation_conflict(&summary) {
+        return Ok(rejection);
     }
-    let as_of = members.now();
-    let id = &member.member_id;
-    if !member.is_live() {
-        return Plan::Accepted(format!(
-            "member {id:?} is already {}: nothing would be changed",
-            member.state
-        ));
-    }
-    let holding = member.holding();
-    let held = match holding.is_empty() {
-        true => "it owns no shards".to_owned(),
-        false => format!(
-            "{} would be held until {} (its lease had {} left at {as_of}), {}",
-            holding.describe(),
-            member.member_lease_expires_at,
+    let (state, owned) = (wire_name(member.state), member.ownership());
+    let keeps_rejoining =
+        assignments.warnings().any(|row| row.reason == Reason::FencedAgain && row.is_about(id));
+    let effect = if keeps_rejoining {
+        format!("evicting member {id:?} would have no lasting effect")
+    } else if !member.state.is_live() {
+        format!("member {id:?} is already {state}: nothing would be changed")
+    } else if owned.is_empty() {
+        format!("member {id:?} ({state}) would be fenced; it owns no shards and can rejoin")
+    } else {
+        let has_successor = members.live().any(|other| other.member_id != id && other.state.is_assignable());
+        format!(
+            "member {id:?} ({state}) would be fenced; {} would be on hold for {}, then {}; {REJOIN_NOTE}",
+            owned.describe(),
             duration(member.lease_remaining_ms),
-            match members.members.iter().any(|other| other.member_id != *id && other.is_assignable()) {
-                true => "then reassigned",
-                false => "then unowned until a consumer joins",
-            }
-        ),
+            if has_successor { "reassigned" } else { "unowned until a consumer joins" }
+        )
     };
-    Plan::Accepted(format!("member {id:?} ({}) would be fenced; {held}; {REJOIN_NOTE}", member.state))
+    Ok(Plan::Accepted(effect + &warning_suffix(&assignments, id)))
 }
 
 /// See protocol: "Holds".

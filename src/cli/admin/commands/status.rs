@@ -4,22 +4,24 @@ use std::fmt;
 
 use clap::Args;
 use rsc_core::ShardSet;
-use rsc_protocol::Timestamp;
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState};
 use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
+use rsc_protocol::{ErrorCode, Timestamp};
 
 use crate::cli::admin::api::client::{Client, monitoring_path};
-use crate::cli::admin::api::views::{Assignments, Members, Reason, Shard, out_of_service};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
-use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::cli::admin::output::format::{
     NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges, state,
     wire_name,
 };
 use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::output::table::TableBuilder;
+use crate::diagnostics::{ago, due};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct GroupsArguments {
@@ -101,13 +103,13 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     let (undelivered, pending) = fetch_backlog(client, stream, name).await;
     let migrations: MigrationsResponse =
         client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
-    let live = members.members.iter().filter(|member| member.is_live()).count();
-    let owned = assignments.shards().values().filter(|shard| shard.state() == "OWNED").count();
+    let live = members.live().count();
+    let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
     let title = escaped(&format!("{stream}/{name}"));
     let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
-    table.row([plain("state"), state(&assignments.state)]);
+    table.row([plain("state"), state(&wire_name(assignments.state))]);
     table.row([plain("healthy"), state(health(&group))]);
-    let total = assignments.shards().len();
+    let total = assignments.shards.len();
     let shards = match total == assignments.shard_count as usize {
         true => format!("{total}, {owned} of them owned"),
         false => format!("{}, consumers read {total}, {owned} of them owned", assignments.shard_count),
@@ -128,13 +130,14 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         format!("{}: {} -> {}, {state}", row.resharding_id, row.from_shard_count, row.to_shard_count)
     });
     table.row([plain("migration"), or_none(migration)]);
-    table.row([plain("last write"), plain(group.updated_at)]);
+    table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
     table.print()?;
     // A BLOCKED reason repeats `group.message`, which is printed below.
-    let is_distinct = |reason: &&Reason| Some(&reason.message) != group.message.as_ref();
-    for reason in assignments.reasons.iter().flatten().filter(is_distinct) {
-        let kind = if reason.is_warning() { "warning" } else { "waiting" };
-        screen.print(&escaped(&format!("{kind}: {}", reason.message)))?;
+    let is_distinct = |row: &&ReasonRow| row.reason != Reason::Blocked || group.message.is_none();
+    for row in assignments.reasons.iter().filter(is_distinct) {
+        let kind = if row.reason.is_warning() { "warning" } else { "waiting" };
+        let hint = row.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+        screen.print(&escaped(&format!("{kind}: {}{hint}", row.message)))?;
     }
     if let Some(message) = &group.message {
         screen.print(&escaped(&format!("unhealthy: {message}")))?;
@@ -222,41 +225,39 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         .wrappable(&[("ASSIGNED", 16), ("PENDING", 16), ("REVOKING", 16)])
         .optional(&["PENDING", "NAME", "LAST HEARTBEAT", "EPOCH"]);
     let mut rows: Vec<_> = members.members.iter().collect();
-    rows.sort_by_key(|member| !member.is_live());
+    rows.sort_by_key(|member| !member.state.is_live());
     for member in rows {
         let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
-        revoking.extend(member.holding().iter().filter(|shard| !member.target_shards.contains(*shard)));
+        revoking.extend(member.ownership().iter().filter(|shard| !member.target_shards.contains(*shard)));
         // Include revoked shards that the member still reports as owned.
         let mut assigned = member.assigned_shards.minus(&member.unread_shards);
         assigned.extend(member.current_shards.iter());
-        let is_live = member.is_live();
+        let is_live = member.state.is_live();
         table.row([
             field(&member.member_id),
-            state(&member.state),
+            state(&wire_name(member.state)),
             plain(member.member_epoch),
             plain(ranges(&assigned)),
             plain(ranges(&member.pending_shards)),
             plain(if is_live { ranges(&revoking) } else { NONE.to_owned() }),
             plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
-            plain(member.last_heartbeat_at),
+            plain(ago(member.last_heartbeat_at, members.read_at)),
             or_none(member.member_name.as_ref()),
         ]);
     }
     table.print()?;
-    for member in members.members.iter().filter(|member| member.idle_since(members.now()).is_some()) {
+    for member in members.live().filter(|member| member.idle) {
         let (id, shards) = (&member.member_id, member.unread_shards.describe());
-        let since = member.unread_since.map(|since| format!(" since {since}")).unwrap_or_default();
-        let message = format!(
-            "member {id:?} does not read {shards}, which it was granted{since}: rsc explain says more"
-        );
-        screen.print(&escaped(&message))?;
+        print_warnings(screen, [format!("member {id:?} has not started reading {shards}: see rsc explain")])?;
     }
-    // Mention the grace period only if it delays an expiry.
-    let is_late = |before: &Timestamp| {
-        members.members.iter().any(|member| member.is_live() && member.member_lease_expires_at < *before)
-    };
-    let note = out_of_service(members.expires_nobody_before.filter(is_late), members.served_elsewhere);
-    note.map_or(Ok(()), |note| screen.print(&note))
+    let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);
+    print_grace_period(screen, members.expiry_suspended_until.filter(delays_expiry), members.read_at)
+}
+
+fn print_grace_period(screen: &Screen, end: Option<Timestamp>, now: Timestamp) -> CommandResult {
+    let Some(end) = end else { return Ok(()) };
+    screen
+        .print(&format!("expiry grace period: this coordinator resumes expiry and fencing {}", due(end, now)))
 }
 
 pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
@@ -266,36 +267,29 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
     }
     let assignments: Assignments = response.parse()?;
     let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
-    screen.print(&escaped(&format!(
-        "{} at {}, group epoch {group}, assignment epoch {epoch}",
-        assignments.state,
-        assignments.now()
-    )))?;
-    let names = ["SHARD", "TARGET", "HOLDER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
+    let now = assignments.read_at;
+    screen
+        .print(&format!("{}, group epoch {group}, assignment epoch {epoch}", wire_name(assignments.state)))?;
+    let names = ["SHARD", "TARGET", "OWNER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
     let mut table = TableBuilder::new(screen, &names)
-        .abbreviated(&["TARGET", "HOLDER"])
+        .abbreviated(&["TARGET", "OWNER"])
         .wrappable(&[("WAITS FOR", 14)])
         .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
         .required_if_filled(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
-    for (index, shard) in assignments.shards() {
+    for shard in &assignments.shards {
         table.row([
-            plain(index),
-            or_none(shard.target),
-            or_none(shard.holder),
-            state(shard.state()),
-            field(waits_for(&shard)),
-            shard.revoke.map_or_else(|| plain(NONE), |revoke| or_unknown(revoke.in_flight)),
-            shard
-                .until
-                .map_or_else(|| plain(NONE), |until| plain(duration(until.since(assignments.now()).max(0)))),
+            plain(shard.shard_index),
+            or_none(shard.target_member_id.as_ref()),
+            or_none(shard.holder_member_id.as_ref()),
+            state(&wire_name(shard.state)),
+            or_none(waits_for(shard)),
+            if shard.state == ShardState::Draining { or_unknown(shard.in_flight) } else { plain(NONE) },
+            or_none(shard.until.map(|until| duration(until.since(now).max(0)))),
         ]);
     }
     table.print()?;
-    // Mention the grace period only if it affects a displayed deadline.
-    let is_waited_for = |shard: &Shard<'_>| shard.holder.is_some() && shard.until.is_some();
-    let note = out_of_service(assignments.expires_nobody_before, assignments.served_elsewhere);
-    if let Some(note) = note.filter(|_| assignments.shards().values().any(is_waited_for)) {
-        screen.print(&note)?;
+    if assignments.revoke_progress.iter().any(|shard| shard.until.is_some()) {
+        print_grace_period(screen, assignments.expiry_suspended_until, now)?;
     }
     print_blocked(screen, assignments.blocked.as_deref())?;
     print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
@@ -306,19 +300,35 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
     Ok(())
 }
 
-/// Whom the columns beside it name is not named again: names are long.
-fn waits_for(shard: &Shard<'_>) -> String {
-    let text = match shard.waits_for {
-        Some("MEMBER") => "a member",
-        Some("HOLDER") => "its holder",
-        Some("HOLD") => return format!("the hold for {}", shard.held_by.unwrap_or("somebody")),
-        Some("HEARTBEAT") => "a heartbeat",
-        Some(other) => other,
-        None if shard.revoke.is_some() => "its holder",
-        None if shard.holder.is_some() && !shard.is_reported => "a report",
-        None => NONE,
-    };
-    text.to_owned()
+fn waits_for(shard: &ShardRow) -> Option<String> {
+    Some(match shard.reason? {
+        Reason::NoMember => "a member".to_owned(),
+        Reason::Draining => "release".to_owned(),
+        Reason::Hold => format!("hold on {}", shard.held_by.as_ref()?),
+        Reason::Heartbeat => "heartbeat".to_owned(),
+        Reason::NotConfirmed => "confirmation".to_owned(),
+        other => wire_name(other),
+    })
+}
+
+/// Looks up a member. The error includes warnings, because a process can outlive its membership.
+pub(crate) fn find_member<'a>(
+    members: &'a Members,
+    assignments: &Assignments,
+    id: &str,
+) -> CommandResult<&'a MemberRow> {
+    members.members.iter().find(|member| member.member_id == id).ok_or_else(|| {
+        let (stream, group) = (&members.stream_prefix, &members.consumer_group);
+        let (see, warnings) =
+            (shell_command("members", &[stream, group], ""), warning_suffix(assignments, id));
+        let message = format!("group {stream}/{group} has no member {id:?}: see {see}{warnings}");
+        api_error(ErrorCode::NotFound, &escaped(&message))
+    })
+}
+
+/// Returns the warnings about a member, each prefixed with "; ".
+pub(crate) fn warning_suffix(assignments: &Assignments, id: &str) -> String {
+    assignments.warnings().filter(|row| row.is_about(id)).map(|row| format!("; {}", row.message)).collect()
 }
 
 /// Fetches the names of a stream's groups.

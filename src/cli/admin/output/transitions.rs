@@ -1,5 +1,6 @@
 //! Formats history entries. Unrecognised entries from newer coordinators are printed as JSON.
 
+use rsc_protocol::diagnostics::Termination;
 use rsc_protocol::pluralize;
 use rsc_protocol::resharding::MigrationState;
 use serde::Deserialize;
@@ -23,9 +24,9 @@ pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
 fn describe_transition(transition: &Value) -> String {
     let text = |name: &str| transition[name].as_str().unwrap_or_default();
     let number = |name: &str| transition[name].as_u64().map_or_else(|| "?".to_owned(), |it| it.to_string());
-    let counted_in = |name: &str, what: &str| match transition[name].as_u64() {
-        Some(number) => pluralize(number, what),
-        None => format!("? {what}s"),
+    let count_of = |name: &str, noun: &str| match transition[name].as_u64() {
+        Some(number) => pluralize(number, noun),
+        None => format!("? {noun}s"),
     };
     let member = text("memberId");
     let held = match text("held") {
@@ -33,18 +34,21 @@ fn describe_transition(transition: &Value) -> String {
         shards => format!("; it owned {}", shards_named(shards)),
     };
     match text("type") {
-        "GROUP_CREATED" => format!("the group was created with {}", counted_in("shardCount", "shard")),
+        "GROUP_CREATED" => format!("the group was created with {}", count_of("shardCount", "shard")),
         "MEMBER_JOINED" => format!("{member} joined"),
         "MEMBER_REJOINED" => format!("{member} rejoined"),
         "MEMBER_RESTARTED" => format!("{member} restarted"),
         "MEMBER_SUPERSEDED" => format!("{member} was superseded by another process with the same id{held}"),
         "MEMBER_LEAVING" => format!("{member} started leaving"),
-        "MEMBER_GONE" => format!("{member} {}{held}", describe_termination(text("cause"))),
+        "MEMBER_GONE" => format!(
+            "{member} {}{held}",
+            describe_termination(Termination::deserialize(&transition["cause"]).ok())
+        ),
         "TARGET_CHANGED" if transition["members"] == 0 => "no members are left to own shards".to_owned(),
         "TARGET_CHANGED" => format!(
             "new target assignment: {} moved across {}",
-            counted_in("moved", "shard"),
-            counted_in("members", "member")
+            count_of("moved", "shard"),
+            count_of("members", "member")
         ),
         "GRANTED" => format!("{member} was granted {}", shards_named(text("shards"))),
         "RELEASED" => format!("{member} released {}", shards_named(text("shards"))),
@@ -61,7 +65,7 @@ fn describe_transition(transition: &Value) -> String {
             text("reshardingId"),
             text("step"),
             MigrationState::deserialize(&transition["state"]).map(migration_state).unwrap_or(text("state")),
-            counted_in("shardCount", "shard")
+            count_of("shardCount", "shard")
         ),
         "GROUP_STABLE" => "rebalance completed".to_owned(),
         "WARNING" => format!("warning: {}", text("message")),
@@ -71,15 +75,15 @@ fn describe_transition(transition: &Value) -> String {
 }
 
 /// Describes a termination cause as a phrase that follows the member's name.
-pub(crate) fn describe_termination(cause: &str) -> &str {
+pub(crate) fn describe_termination(cause: Option<Termination>) -> &'static str {
     match cause {
-        "LEFT" => "left",
-        "LEASE_EXPIRED" => "expired: it sent no heartbeat within its lease",
-        "REBALANCE_TIMEOUT" => "was fenced: it did not release shards in time",
-        "NOT_SYNCHRONISED" => "was fenced: it did not resynchronise in time",
-        "OWNERSHIP_VIOLATION" => "was fenced: it reported shards that it was not granted",
-        "EVICTED" => "was evicted by an operator",
-        other => other,
+        Some(Termination::Left) => "left",
+        Some(Termination::LeaseExpired) => "expired: it sent no heartbeat within its lease",
+        Some(Termination::RebalanceTimeout) => "was fenced: it did not release shards in time",
+        Some(Termination::NotSynchronised) => "was fenced: it did not resynchronise in time",
+        Some(Termination::OwnershipViolation) => "was fenced: it reported shards that it was not granted",
+        Some(Termination::Evicted) => "was evicted by an operator",
+        None => "was terminated",
     }
 }
 

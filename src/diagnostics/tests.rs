@@ -6,11 +6,11 @@ use rsc_core::{
     Warning, WarningKind, lifecycle,
 };
 use rsc_protocol::admin::{GroupState, MemberState};
+use rsc_protocol::diagnostics::ShardState;
 use rsc_protocol::{GroupKey, RevokingState, Timestamp};
 use serde_json::{Value, json};
 
-use super::handlers::assignments::{Assignments, rows};
-use super::handlers::members::Members;
+use super::{shard_rows, shard_states};
 
 const NOW: Timestamp = Timestamp::MIN;
 
@@ -54,7 +54,7 @@ fn member<'a>(group: &'a mut Group, id: &str) -> &'a mut Member {
 fn hold(shard_index: u32, until: Timestamp) -> Hold {
     Hold {
         shard_index,
-        member_id: "gone".to_owned(),
+        member_id: "former".to_owned(),
         instance_id: None,
         sequence: None,
         cause: HoldCause::RebalanceTimeout,
@@ -76,11 +76,11 @@ fn snapshot(group: &Group) -> GroupSnapshot {
 }
 
 fn assignments(group: &Group) -> Value {
-    serde_json::to_value(Assignments::of(&snapshot(group))).unwrap()
+    serde_json::to_value(super::assignments(&snapshot(group))).unwrap()
 }
 
 fn first_member(group: &Group) -> Value {
-    serde_json::to_value(Members::of(&snapshot(group))).unwrap()["members"][0].clone()
+    serde_json::to_value(super::members(&snapshot(group))).unwrap()["members"][0].clone()
 }
 
 #[test]
@@ -103,6 +103,8 @@ fn shard_reassigned_to_draining_member_waits_for_heartbeat() {
     assert_eq!(view["pendingShards"], json!([{"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"}]));
     assert_eq!(view["unownedShards"], json!([]));
     // The shard is back in the member's target but still draining.
+    assert_eq!([&view["shards"][1]["state"], &view["shards"][1]["reason"]], ["DRAINING"; 2]);
+    assert!(shard_states(&group, NOW).eq([ShardState::Owned, ShardState::Draining]));
     assert_eq!(
         view["revokeProgress"],
         json!([{"memberId": "a", "shardIndex": 1, "state": "DRAINING", "inFlight": 3, "deadline": null, "until": null}])
@@ -127,7 +129,7 @@ fn longest_hold_sets_deadline() {
     assert_eq!(
         view["pendingShards"],
         json!([
-            {"shardIndex": 0, "memberId": "a", "waitsFor": "HOLD", "heldBy": "gone", "until": until},
+            {"shardIndex": 0, "memberId": "a", "waitsFor": "HOLD", "heldBy": "former", "until": until},
             // This shard's hold has expired.
             {"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"},
         ])
@@ -159,7 +161,7 @@ fn handoff_deadline_includes_lease_after_fencing() {
     let drains = json!({"memberId": "a", "shardIndex": 1, "state": null, "inFlight": null, "deadline": NOW.plus(60_000), "until": until});
     assert_eq!(view["revokeProgress"], json!([drains]));
     assert_eq!(view["reasons"][0]["until"], json!(until));
-    assert_eq!(serde_json::to_value(&rows(&snapshot(&group))[1]).unwrap()["until"], json!(until));
+    assert_eq!(serde_json::to_value(&shard_rows(&snapshot(&group))[1]).unwrap()["until"], json!(until));
 
     // Without heartbeats, the wait ends when the lease expires.
     group.updated_at = NOW.plus(751);
@@ -177,7 +179,7 @@ fn remaining_lease_counts_from_read_time() {
     join(&mut group, "a", &[0, 1]);
     let left = |group: &Group, after| {
         let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(group) };
-        serde_json::to_value(Members::of(&snapshot)).unwrap()["members"][0]["leaseRemainingMs"].clone()
+        serde_json::to_value(super::members(&snapshot)).unwrap()["members"][0]["leaseRemainingMs"].clone()
     };
     assert_eq!([0, 1_000, 2_000].map(|after| left(&group, after)), [1_500, 500, 0]);
     member(&mut group, "a").state = MemberState::Fenced;
@@ -198,11 +200,11 @@ fn grace_period_delays_deadlines() {
             expiry_suspended_until: Some(NOW.plus(before)),
             ..snapshot(&group)
         };
-        let flat = serde_json::to_value(&rows(&snapshot)[1]).unwrap()["until"].clone();
-        let view = serde_json::to_value(Assignments::of(&snapshot)).unwrap();
+        let flat = serde_json::to_value(&shard_rows(&snapshot)[1]).unwrap()["until"].clone();
+        let view = serde_json::to_value(super::assignments(&snapshot)).unwrap();
         let of_shard = view["revokeProgress"][0]["until"].clone();
         assert_eq!([&flat, &view["pendingShards"][0]["until"], &view["reasons"][0]["until"]], [&of_shard; 3]);
-        (of_shard, view["reasons"][0]["message"].as_str().unwrap().contains("later than usual"))
+        (of_shard, view["reasons"][0]["message"].as_str().unwrap().contains("expiry grace period"))
     };
     // No heartbeats: the lease ends at 1.5 s, but expiry waits for the grace period.
     assert_eq!(seen(1_600, 9_000), (json!(NOW.plus(9_000)), true));
@@ -219,16 +221,15 @@ fn reports_silent_member_in_stable_group() {
     member(&mut group, "a").current.extend([0, 1]);
     let reported = |after| {
         let snapshot = GroupSnapshot { read_at: NOW.plus(after), ..snapshot(&group) };
-        serde_json::to_value(Assignments::of(&snapshot)).unwrap()["reasons"].clone()
+        serde_json::to_value(super::assignments(&snapshot)).unwrap()["reasons"].clone()
     };
     assert_eq!(reported(750), json!([]));
-    let gone = NOW.plus(1_500);
-    let message = format!(
-        "no heartbeat has come from member \"a\" since {NOW}: if none does, it is gone at {gone}, and its shards go to others"
-    );
+    let expiry = NOW.plus(1_500);
+    let message = "member \"a\" has stopped sending heartbeats; its last heartbeat was 0s ago and it will \
+         expire in 1s";
     assert_eq!(
         reported(751),
-        json!([{"reason": "SILENT", "memberId": "a", "shardIndexes": [0, 1], "until": gone, "silentSince": NOW, "message": message}])
+        json!([{"reason": "SILENT", "memberId": "a", "shardIndexes": [0, 1], "until": expiry, "silentSince": NOW, "message": message}])
     );
 }
 
@@ -264,18 +265,16 @@ fn draining_reason_includes_in_flight_count_and_deadline() {
     let a = member(&mut group, "a");
     a.current.extend([0, 1]);
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
-    let deadline = NOW.plus(60_000);
-    let reported = |records: &str| {
+    let reported = |work: &str| {
         let message = format!(
-            "member \"a\" has not given back shard 1 ({records}); it is fenced if it has not by {deadline}, and others may read \
-             when its lease has run out, too, at {} at the latest",
-            NOW.plus(61_500)
+            "member \"a\" has not released shard 1 ({work}); it will be fenced in 1m, and the handoff \
+             completes in 1m 2s at the latest"
         );
         vec![("DRAINING".to_owned(), "a".to_owned(), vec![1], message)]
     };
-    assert_eq!(reasons(&group), reported("in flight: unknown"));
+    assert_eq!(reasons(&group), reported("drain progress not reported"));
     member(&mut group, "a").revoking.insert(1, Revoking { state: RevokingState::Draining, in_flight: 1 });
-    assert_eq!(reasons(&group), reported("1 record in flight"));
+    assert_eq!(reasons(&group), reported("1 message in flight"));
 }
 
 #[test]
@@ -287,8 +286,8 @@ fn removed_shard_is_not_described_as_handoff() {
     a.rebalance_deadline_at = Some(NOW.plus(60_000));
     let reported = reasons(&group);
     assert_eq!((reported.len(), &reported[0].2[..]), (1, &[5][..]), "{reported:?}");
-    assert!(reported[0].3.ends_with("; what was removed is read by nobody then"), "{reported:?}");
-    assert!(!reported[0].3.contains("others may read"), "{reported:?}");
+    assert!(reported[0].3.ends_with("the removal completes in 1m 2s at the latest"), "{reported:?}");
+    assert!(!reported[0].3.contains("handoff"), "{reported:?}");
 }
 
 #[test]
@@ -304,13 +303,33 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
         (live.last_heartbeat_at, live.member_lease_expires_at) = (at, at.plus(1_500));
         group.updated_at = at;
         assert_eq!(first_member(group)["unreadSince"], json!(NOW));
-        reasons(group)[0].3.clone()
+        let row = &assignments(group)["reasons"][0];
+        assert_eq!(row["message"], "member \"a\" has not confirmed shards 0-1, granted 1s ago");
+        assert_eq!(first_member(group)["idle"] == true, row["hint"].is_string());
+        row["hint"].as_str().map(str::to_owned)
     };
-    let granted =
-        format!("member \"a\" was granted shards 0-1 and has not reported yet that it reads, since {NOW}");
-    assert_eq!(reported(&mut group, 1_499), granted);
-    let idle = reported(&mut group, 1_500);
-    assert!(idle.starts_with(&granted) && idle.contains("look at that consumer, or evict it"), "{idle}");
+    assert_eq!(reported(&mut group, 1_499), None);
+    assert!(reported(&mut group, 1_500).unwrap().contains("check it, or evict it"));
+}
+
+#[test]
+fn slow_drain_gets_hint_in_last_third_unless_member_is_silent() {
+    let hints = |now, heartbeat| {
+        let mut group = group();
+        group.updated_at = NOW.plus(now);
+        for (id, shard) in [("a", 0), ("b", 1)] {
+            join(&mut group, id, &[]);
+            let member = member(&mut group, id);
+            member.current.insert(shard);
+            member.rebalance_deadline_at = Some(NOW.plus(60_000));
+            member.lease.last_heartbeat_at = NOW.plus(heartbeat);
+            member.lease.member_lease_expires_at = NOW.plus(heartbeat + 15_000);
+        }
+        member(&mut group, "a").revoking.insert(0, Revoking { state: RevokingState::Draining, in_flight: 1 });
+        super::assignments(&snapshot(&group)).reasons.iter().filter(|row| row.hint.is_some()).count()
+    };
+    assert_eq!([hints(40_000, 40_000), hints(41_000, 41_000)], [0, 2]);
+    assert_eq!([hints(43_000, 36_000), hints(43_000, 35_000)], [2, 0]);
 }
 
 #[test]
@@ -353,13 +372,10 @@ fn reasons_mention_missing_heartbeats() {
     let a = member(&mut group, "a");
     a.granted.insert(1, Grant { metadata_version: 1, revoked: false });
     group.updated_at = NOW.plus(800);
-    let silence = format!(
-        "; no heartbeat has come from it since {NOW}: if none does, it is gone at {}, and its shards go to others",
-        NOW.plus(1_500)
-    );
+    let silence = "; its last heartbeat was 0s ago and it will expire in 1s";
     let reported = reasons(&group);
     assert_eq!(reported.iter().map(|row| row.0.as_str()).collect::<Vec<_>>(), ["HEARTBEAT", "NOT_CONFIRMED"]);
-    assert!(reported.iter().all(|row| row.3.ends_with(&silence)), "{reported:?}");
+    assert!(reported.iter().all(|row| row.3.ends_with(silence)), "{reported:?}");
 }
 
 #[test]
@@ -373,8 +389,8 @@ fn reports_holds_and_pending_grants() {
         ["HOLD", "HEARTBEAT"],
         "{reported:?}"
     );
-    assert_eq!((reported[0].1.as_str(), &reported[0].2[..]), ("gone", &[0][..]));
-    assert!(reported[0].3.contains("did not give shards back in time"), "{reported:?}");
+    assert_eq!((reported[0].1.as_str(), &reported[0].2[..]), ("former", &[0][..]));
+    assert!(reported[0].3.contains("not releasing shards in time"), "{reported:?}");
     assert_eq!((reported[1].1.as_str(), &reported[1].2[..]), ("a", &[1][..]));
 
     group.holds.clear();

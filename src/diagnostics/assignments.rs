@@ -1,0 +1,118 @@
+//! Builds the `/assignments` response.
+
+use std::collections::BTreeMap;
+
+use rsc_actors::GroupSnapshot;
+use rsc_core::{Group, Hold, Member, Violation};
+use rsc_protocol::ShardSet;
+use rsc_protocol::diagnostics::{
+    Assignments, HoldRow, PendingRow, RevokeRow, ShardRow, ShardState, UnownedRow, ViolationRow, WaitsFor,
+};
+
+use super::deadlines::{Deadlines, hold_deadline};
+use super::reasons::reasons;
+use super::shard_state::{may_read, shard_rows};
+
+pub(crate) fn assignments(snapshot: &GroupSnapshot) -> Assignments {
+    let group = &snapshot.group;
+    let shards = shard_rows(snapshot);
+    let mut response = Assignments {
+        stream_prefix: group.key.stream_prefix().to_owned(),
+        consumer_group: group.key.consumer_group().to_owned(),
+        metadata_version: group.metadata_version,
+        updated_at: group.updated_at,
+        read_at: snapshot.read_at,
+        expiry_suspended_until: snapshot.expiry_suspended_until,
+        blocked: snapshot.blocked.as_ref().map(|error| error.message.clone()),
+        served_elsewhere: snapshot.is_served_elsewhere,
+        state: group.state,
+        group_epoch: group.group_epoch,
+        assignment_epoch: group.assignment_epoch,
+        shard_count: group.shard_count,
+        target_assignment: group.targets.iter().map(|(id, target)| (id.clone(), target.clone())).collect(),
+        current_assignments: per_live_member(group, |member| member.current.clone()),
+        granted_assignments: per_live_member(group, |member| member.granted.keys().copied().collect()),
+        holds: group.holds.iter().map(|hold| hold_row(group, hold)).collect(),
+        metadata_correction: group.metadata_correction.clone(),
+        revoke_progress: revoke_progress(snapshot),
+        pending_shards: shards.iter().filter_map(|shard| pending_row(group, shard)).collect(),
+        unowned_shards: shards.iter().filter_map(unowned_row).collect(),
+        shards,
+        reasons: Vec::new(),
+        invariant_violations: group.validate().into_iter().map(violation_row).collect(),
+    };
+    response.reasons = reasons(snapshot, &response);
+    response
+}
+
+fn per_live_member(group: &Group, shards: fn(&Member) -> ShardSet) -> BTreeMap<String, ShardSet> {
+    group.live_members().map(|(id, member)| (id.clone(), shards(member))).collect()
+}
+
+fn waits_for(shard: &ShardRow) -> WaitsFor {
+    match shard.state {
+        ShardState::Draining if shard.holder_member_id != shard.target_member_id => WaitsFor::Holder,
+        ShardState::Held => WaitsFor::Hold,
+        ShardState::Unowned => WaitsFor::Member,
+        _ => WaitsFor::Heartbeat,
+    }
+}
+
+fn pending_row(group: &Group, shard: &ShardRow) -> Option<PendingRow> {
+    let target = shard.target_member_id.as_ref()?;
+    if group.members.get(target).is_some_and(|member| may_read(member, shard.shard_index)) {
+        return None;
+    }
+    let waits_for = waits_for(shard);
+    let (held_by, until) = match waits_for {
+        WaitsFor::Holder => (shard.holder_member_id.clone(), shard.until),
+        WaitsFor::Hold => (shard.held_by.clone(), shard.until),
+        WaitsFor::Member | WaitsFor::Heartbeat => (None, None),
+    };
+    Some(PendingRow { shard_index: shard.shard_index, member_id: target.clone(), waits_for, held_by, until })
+}
+
+fn unowned_row(shard: &ShardRow) -> Option<UnownedRow> {
+    shard.holder_member_id.is_none().then(|| UnownedRow {
+        shard_index: shard.shard_index,
+        target_member_id: shard.target_member_id.clone(),
+        waits_for: waits_for(shard),
+        until: shard.until,
+    })
+}
+
+fn hold_row(group: &Group, hold: &Hold) -> HoldRow {
+    HoldRow {
+        shard_index: hold.shard_index,
+        member_id: hold.member_id.clone(),
+        cause: hold.cause,
+        until: group.hold_end(hold),
+        renewed: hold_deadline(group, hold).is_none(),
+    }
+}
+
+fn revoke_progress(snapshot: &GroupSnapshot) -> Vec<RevokeRow> {
+    let mut rows = Vec::new();
+    for (id, member) in snapshot.group.live_members() {
+        let mut draining = member.ownership().minus(&snapshot.group.target(id));
+        draining.extend(member.revoking.keys().copied());
+        let deadlines = Deadlines::of(snapshot, id);
+        for shard_index in draining.iter() {
+            let reported = member.revoking.get(&shard_index);
+            rows.push(RevokeRow {
+                member_id: id.clone(),
+                shard_index,
+                state: reported.map(|revoking| revoking.state),
+                in_flight: reported.map(|revoking| revoking.in_flight),
+                deadline: deadlines.fenced_at,
+                until: deadlines.free_at,
+                silent_since: deadlines.silent_since,
+            });
+        }
+    }
+    rows
+}
+
+fn violation_row(violation: Violation) -> ViolationRow {
+    ViolationRow { invariant: violation.invariant.to_owned(), detail: violation.detail }
+}

@@ -1,0 +1,69 @@
+//! Builds the `/members` response.
+
+use rsc_actors::GroupSnapshot;
+use rsc_core::Member;
+use rsc_protocol::diagnostics::{GrantRow, MemberRow, Members, RevokingRow};
+
+use super::deadlines::{Deadlines, lease_remaining};
+use super::shard_state::readable;
+
+pub(crate) fn members(snapshot: &GroupSnapshot) -> Members {
+    let group = &snapshot.group;
+    Members {
+        stream_prefix: group.key.stream_prefix().to_owned(),
+        consumer_group: group.key.consumer_group().to_owned(),
+        metadata_version: group.metadata_version,
+        updated_at: group.updated_at,
+        read_at: snapshot.read_at,
+        expiry_suspended_until: snapshot.expiry_suspended_until,
+        blocked: snapshot.blocked.as_ref().map(|error| error.message.clone()),
+        served_elsewhere: snapshot.is_served_elsewhere,
+        warnings: group.warnings.iter().map(|warning| warning.message(group)).collect(),
+        members: group.members.iter().map(|(id, member)| member_row(snapshot, id, member)).collect(),
+    }
+}
+
+fn member_row(snapshot: &GroupSnapshot, id: &str, member: &Member) -> MemberRow {
+    let lease = &member.lease;
+    let target = snapshot.group.target(id);
+    let assigned = readable(&target, member);
+    let unconfirmed = member.unconfirmed_grants(&target);
+    let granted = member.granted.iter().map(|(&shard_index, grant)| GrantRow {
+        shard_index,
+        metadata_version: grant.metadata_version,
+        left_out: grant.revoked,
+    });
+    let revoking = member.revoking.iter().map(|(&shard_index, revoking)| RevokingRow {
+        shard_index,
+        state: revoking.state,
+        in_flight: revoking.in_flight,
+    });
+    MemberRow {
+        member_id: id.to_owned(),
+        member_name: member.member_name.clone(),
+        state: member.state,
+        member_epoch: lease.member_epoch,
+        confirmed_member_epoch: lease.confirmed_member_epoch,
+        metadata_version: lease.metadata_version,
+        runtime_max_concurrency: lease.runtime_max_concurrency,
+        active_consumer_workers: lease.active_consumer_workers,
+        instance_id: member.instance_id.clone(),
+        pending_shards: target.minus(&assigned),
+        assigned_shards: assigned,
+        target_shards: target,
+        current_shards: member.current.clone(),
+        idle: !unconfirmed.is_empty() && Deadlines::of(snapshot, id).is_confirmation_overdue,
+        unread_since: member.unconfirmed.filter(|_| !unconfirmed.is_empty()).map(|grants| grants.since),
+        unread_shards: unconfirmed,
+        granted_shards: granted.collect(),
+        revoking_shards: revoking.collect(),
+        last_heartbeat_at: lease.last_heartbeat_at,
+        member_lease_expires_at: lease.member_lease_expires_at,
+        lease_remaining_ms: lease_remaining(member, snapshot.read_at),
+        rebalance_timeout_ms: member.rebalance_timeout_ms,
+        rebalance_deadline_at: member.rebalance_deadline_at,
+        terminated_at: member.terminated_at,
+        termination: member.termination,
+        shard_progress: lease.shard_progress.to_vec(),
+    }
+}

@@ -1,0 +1,92 @@
+//! Computes the state of each shard.
+
+use std::collections::BTreeMap;
+
+use rsc_actors::GroupSnapshot;
+use rsc_core::{Group, Hold, Member};
+use rsc_protocol::diagnostics::{Reason, ShardRow, ShardState};
+use rsc_protocol::{ShardSet, Timestamp};
+
+use super::deadlines::{Deadlines, hold_deadline};
+
+/// Returns a row for every shard that is being consumed or is still owned, in index order.
+pub(crate) fn shard_rows(snapshot: &GroupSnapshot) -> Vec<ShardRow> {
+    classify(&snapshot.group, snapshot.read_at, |owner| Deadlines::of(snapshot, owner).free_at)
+}
+
+/// Like [`shard_rows`], but returns only the states.
+pub(crate) fn shard_states(group: &Group, now: Timestamp) -> impl Iterator<Item = ShardState> {
+    classify(group, now, |_| None).into_iter().map(|row| row.state)
+}
+
+fn classify(
+    group: &Group,
+    now: Timestamp,
+    drain_deadline: impl Fn(&str) -> Option<Timestamp>,
+) -> Vec<ShardRow> {
+    let owners = group.owners();
+    let holds = longest_holds(group, now);
+    let targets: BTreeMap<u32, &str> = group
+        .targets
+        .iter()
+        .flat_map(|(id, target)| target.iter().map(|shard| (shard, id.as_str())))
+        .collect();
+    let mut shards = group.read_set().to_set();
+    shards.extend(owners.keys().copied());
+
+    let row = |shard| {
+        let target = targets.get(&shard).copied();
+        let owner_id = owners.get(&shard).copied();
+        let owner = owner_id.and_then(|id| group.members.get(id));
+        let revoking = owner.and_then(|owner| owner.revoking.get(&shard));
+        let hold = holds.get(&shard).filter(|_| owner.is_none());
+        let (state, reason) = match owner {
+            // A shard can return to its owner's target while the owner is still draining it.
+            Some(_) if owner_id != target || revoking.is_some() => {
+                (ShardState::Draining, Some(Reason::Draining))
+            }
+            Some(owner) if may_read(owner, shard) => {
+                (ShardState::Owned, (!owner.current.contains(shard)).then_some(Reason::NotConfirmed))
+            }
+            None if hold.is_some() => (ShardState::Held, Some(Reason::Hold)),
+            None if target.is_none() => (ShardState::Unowned, Some(Reason::NoMember)),
+            _ => (ShardState::Pending, Some(Reason::Heartbeat)),
+        };
+        ShardRow {
+            shard_index: shard,
+            state,
+            reason,
+            target_member_id: target.map(str::to_owned),
+            holder_member_id: owner_id.map(str::to_owned),
+            held_by: hold.map(|hold| hold.member_id.clone()),
+            hold_cause: hold.map(|hold| hold.cause),
+            in_flight: revoking.map(|revoking| revoking.in_flight),
+            until: match state {
+                ShardState::Draining => owner_id.and_then(&drain_deadline),
+                _ => hold.and_then(|hold| hold_deadline(group, hold)),
+            },
+        }
+    };
+    shards.iter().map(row).collect()
+}
+
+/// Returns the unexpired hold that ends last for each shard.
+fn longest_holds(group: &Group, now: Timestamp) -> BTreeMap<u32, &Hold> {
+    let mut holds = BTreeMap::new();
+    for hold in group.holds.iter().filter(|hold| group.hold_end(hold) > now) {
+        let longest = holds.entry(hold.shard_index).or_insert(hold);
+        if group.hold_end(hold) > group.hold_end(longest) {
+            *longest = hold;
+        }
+    }
+    holds
+}
+
+/// Returns the shards of `target` that the member owns and that have not been revoked.
+pub(crate) fn readable(target: &ShardSet, member: &Member) -> ShardSet {
+    target.iter().filter(|shard| may_read(member, *shard)).collect()
+}
+
+pub(super) fn may_read(member: &Member, shard: u32) -> bool {
+    member.granted.get(&shard).map_or_else(|| member.current.contains(shard), |grant| !grant.revoked)
+}
