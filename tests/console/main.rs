@@ -61,6 +61,21 @@ async fn run_without_requests(case: &str, url: &str) {
     run(case, url, async |request| panic!("unexpected request from {case}: {request}")).await;
 }
 
+/// Runs a script that may request `XADD <key>` to append a message.
+async fn run_with_xadd(case: &str, url: &str, redis: &RedisServer) {
+    run(case, url, async |request| {
+        let key = request.strip_prefix("XADD ").unwrap_or_else(|| panic!("{request}"));
+        redis.command::<String>(&["XADD", key, "*", "a", "b"]).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn agrees_with_api_on_shard_returned_to_draining_owner() {
+    let daemon = Daemon::memory().long_lease().start();
+    run_without_requests("returned_shard", &daemon.url()).await;
+}
+
 #[tokio::test]
 async fn follows_rebalance_without_reload() {
     let redis = RedisServer::start();
@@ -91,33 +106,21 @@ async fn scales_rolls_back_evicts_and_deletes() {
 async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run("handover", &daemon.url(), async |request| {
-        let key = request.strip_prefix("a record in ").unwrap_or_else(|| panic!("{request}"));
-        redis.command::<String>(&["XADD", key, "*", "a", "b"]).await;
-    })
-    .await;
+    run_with_xadd("handover", &daemon.url(), &redis).await;
 }
 
 #[tokio::test]
 async fn reports_idle_consumer() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(10_000, 20_000).short_routing_ttl().start();
-    run("idle", &daemon.url(), async |request| {
-        let key = request.strip_prefix("a record in ").unwrap_or_else(|| panic!("{request}"));
-        redis.command::<String>(&["XADD", key, "*", "a", "b"]).await;
-    })
-    .await;
+    run_with_xadd("idle", &daemon.url(), &redis).await;
 }
 
 #[tokio::test]
 async fn reports_migration_blocked_by_other_group() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run("unread", &daemon.url(), async |request| {
-        let key = request.strip_prefix("a record in ").unwrap_or_else(|| panic!("{request}"));
-        redis.command::<String>(&["XADD", key, "*", "a", "b"]).await;
-    })
-    .await;
+    run_with_xadd("unread", &daemon.url(), &redis).await;
 }
 
 #[tokio::test]
@@ -188,7 +191,7 @@ async fn lists_unhealthy_groups_first() {
         let key = keys.metadata(&GroupKey::new("orders", request).unwrap());
         match request {
             "lost" => drop(redis.command::<i64>(&["DEL", &key]).await),
-            "spoilt" => drop(redis.command::<i64>(&["HSET", &key, "aggregate", "{"]).await),
+            "corrupt" => drop(redis.command::<i64>(&["HSET", &key, "aggregate", "{"]).await),
             other => panic!("{other}"),
         }
     })

@@ -1,17 +1,17 @@
-// `node run.mjs CASE URL`: runs one case against a running daemon. What a case cannot do itself it asks of who started it:
-// a line `ASK …` on standard output, the answer is a line of standard input.
+// `node run.mjs CASE URL` runs one case against a running coordinator.
+// To request an action from the Rust harness, a case prints `ASK …` and waits for a line of input.
 
 import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { Browser, until } from "./lib/browser.mjs";
 
 const [name, url] = process.argv.slice(2);
-const answers = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+const replies = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 
-async function ask(what) {
-  process.stdout.write(`ASK ${what}\n`);
-  const { value, done } = await answers.next();
-  if (done) throw new Error(`nobody answered ${what}`);
+async function ask(request) {
+  process.stdout.write(`ASK ${request}\n`);
+  const { value, done } = await replies.next();
+  if (done) throw new Error(`no reply to ${request}`);
   return value;
 }
 
@@ -22,12 +22,12 @@ try {
   const { default: run, options } = await import(`./cases/${name}.mjs`);
   page = await browser.page(options);
   await run({ page, url, ask, browser, until });
-  assert.deepEqual(browser.troubles, [], "nothing goes wrong in the browser");
+  assert.deepEqual(browser.errors, [], "browser errors");
 } catch (error) {
   code = 1;
-  console.error(error.stack, "\n", browser.troubles);
+  console.error(error.stack, "\n", browser.errors);
   const text = await page?.locator("body").innerText({ timeout: 2_000 }).catch(() => "");
-  console.error("the page says:\n", text);
+  console.error("page text:\n", text);
   if (process.env.RSC_CONSOLE_FAILED) await page?.screenshot({ path: process.env.RSC_CONSOLE_FAILED, fullPage: true }).catch(() => {});
 } finally {
   await browser.stop().catch((error) => console.error(error));

@@ -1,42 +1,41 @@
-// What changes something. Every dialog says what will happen, and asks who wants it and why.
+// Confirmation dialogs for scaling, rollback, eviction and deletion.
 
-import { h, badge, named, replace, visible } from "./dom.js";
-import { administered, path, post, remove } from "./api.js";
+import { h, badge, isolated, replace, escapeInvisible } from "./dom.js";
+import { adminPath, path, post, remove } from "./api.js";
 import { count, duration, plural, ranges, shards } from "./format.js";
 import { checkField, Dialog, field, textField } from "./dialog.js";
 import { chip } from "./map.js";
-import { plainly } from "./words.js";
 
-const NAME = "rsc-requested-by";
-const MOST_MEMBERS = 20;
+const REQUESTER_KEY = "rsc-requested-by";
+const MAX_MEMBERS = 20;
 
-function who(session) {
-  const known = session.user || sessionStorage.getItem(NAME) || "";
-  const name = textField("Requested by", known, { required: true, maxlength: 200 });
-  const reason = textField("Reason, for the record", "", { required: true, maxlength: 1000 });
+function auditFields(session) {
+  const defaultName = session.user || sessionStorage.getItem(REQUESTER_KEY) || "";
+  const name = textField("Requested by", defaultName, { required: true, maxlength: 200 });
+  const reason = textField("Reason", "", { required: true, maxlength: 1000 });
   const body = () => {
-    sessionStorage.setItem(NAME, name.input.value.trim());
+    sessionStorage.setItem(REQUESTER_KEY, name.input.value.trim());
     return { requestedBy: name.input.value.trim(), reason: reason.input.value.trim() };
   };
   return { fields: [name.element, reason.element], reason: reason.input, body };
 }
 
-/** Changes the stream's shard count: the plan first. */
+/** Opens the scale dialog. The user must preview the plan before confirming. */
 export function scale({ group, shardCount, session, tags, onDone }) {
-  const target = field("New shard count", (id) => h("input", { id, type: "number", min: 1, step: 1, value: shardCount, required: true, inputmode: "numeric" }), ["The stream ", named(group.stream), ` has ${plural(shardCount, "shard")} now. All of its groups change together.`]);
-  const retire = field("Shards that go, once they are proven empty", (id) => h("select", { id }, h("option", { value: "KEEP" }, "keep their keys"), h("option", { value: "DELETE" }, "delete their keys")));
-  const asked = who(session);
+  const target = field("New shard count", (id) => h("input", { id, type: "number", min: 1, step: 1, value: shardCount, required: true, inputmode: "numeric" }), ["The stream ", isolated(group.stream), ` has ${plural(shardCount, "shard")} now. All of its groups change together.`]);
+  const retire = field("After removed shards are drained", (id) => h("select", { id }, h("option", { value: "KEEP" }, "keep their keys"), h("option", { value: "DELETE" }, "delete their keys")));
+  const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
-  const where = `streams/${path(group.stream)}/scale`;
-  const request = () => ({ targetShardCount: Number(target.input.value), retire: retire.input.value, ...asked.body() });
+  const endpoint = `streams/${path(group.stream)}/scale`;
+  const request = () => ({ targetShardCount: Number(target.input.value), retire: retire.input.value, ...audit.body() });
   let planned = null;
-  const look = {
-    text: "Show the plan",
+  const preview = {
+    text: "Show plan",
     run: async () => {
       const body = request();
-      const found = await post(where, { ...body, dryRun: true });
-      planned = found.refusals?.length || found.fromShardCount === found.targetShardCount ? null : body;
-      replace(plan, showPlan(found, tags));
+      const result = await post(endpoint, { ...body, dryRun: true });
+      planned = result.refusals?.length || result.fromShardCount === result.targetShardCount ? null : body;
+      replace(plan, showPlan(result, tags));
       change.hidden = !planned;
       if (planned) {
         change.textContent = `Change to ${plural(planned.targetShardCount, "shard")}`;
@@ -44,19 +43,19 @@ export function scale({ group, shardCount, session, tags, onDone }) {
       }
     },
   };
-  const act = {
+  const confirm = {
     text: "Change",
     danger: true,
     run: async (dialog) => {
       const body = request();
-      if (!planned || body.targetShardCount !== planned.targetShardCount || body.retire !== planned.retire) throw new Error("This is not what the plan shows: look at the plan again.");
-      await post(where, body);
+      if (!planned || body.targetShardCount !== planned.targetShardCount || body.retire !== planned.retire) throw new Error("The inputs have changed. Preview the plan again.");
+      await post(endpoint, body);
       dialog.close();
       onDone();
     },
   };
-  const dialog = new Dialog(["Change the shard count of ", named(group.stream)],
-    [h("p", {}, "Nothing changes before you have seen the plan and confirmed it."), target.element, retire.element, asked.fields, plan], [look, act]);
+  const dialog = new Dialog(["Scale stream ", isolated(group.stream)],
+    [h("p", {}, "Review the plan, then confirm the change."), target.element, retire.element, audit.fields, plan], [preview, confirm]);
   const change = dialog.buttons[1];
   change.hidden = true;
   for (const input of [target.input, retire.input]) {
@@ -69,80 +68,80 @@ export function scale({ group, shardCount, session, tags, onDone }) {
   target.input.select();
 }
 
-/** Why a change would not come to its end: consumer groups that nobody reads for. */
-function heldUp(rows) {
+/** Renders the consumer groups that would block a migration. */
+function blockers(rows) {
   if (!rows?.length) return null;
-  return h("div", { class: "refusal" }, rows.map((row) => {
-    const left = `${row.recordsIsAtLeast ? "at least " : ""}${plural(row.records, "record")} left in ${shards(row.shards.map((one) => one.shardIndex))}`;
+  return h("div", { class: "error" }, rows.map((row) => {
+    const backlog = `${row.recordsIsAtLeast ? "at least " : ""}${plural(row.records, "message")} left in ${shards(row.shards.map((item) => item.shardIndex))}`;
     return h("p", {}, row.coordinated
-      ? ["It would not end by itself: nobody reads for ", named(row.consumerGroup), `, which has ${left}. Start a consumer, or delete the group if nobody needs it, and then remove it from these shards with XGROUP DESTROY.`]
-      : ["It would end only after ", named(row.consumerGroup), `, which no coordinator knows, has read the ${left}. If it has no readers, remove it from these shards with XGROUP DESTROY.`]);
+      ? ["The migration would stall: ", isolated(row.consumerGroup), ` has no consumers and ${backlog}. Start a consumer, or delete the group and run XGROUP DESTROY on these shards.`]
+      : ["The migration would wait for the unmanaged group ", isolated(row.consumerGroup), ` to read the ${backlog}. If it has no consumers, run XGROUP DESTROY on these shards.`]);
   }));
 }
 
-function showPlan(found, tags) {
-  const indexes = (list) => list.map((one) => one.shardIndex);
-  const same = found.fromShardCount === found.targetShardCount;
+function showPlan(result, tags) {
+  const indexes = (list) => list.map((item) => item.shardIndex);
+  const same = result.fromShardCount === result.targetShardCount;
   const rows = [
-    ["Shards", `${count(found.fromShardCount)} → ${count(found.targetShardCount)}`],
-    found.addedShards.length ? ["Created", ranges(indexes(found.addedShards))] : null,
-    found.shardsToDrain.length ? ["Drained, then gone", `${ranges(indexes(found.shardsToDrain))} (${found.retire === "DELETE" ? "keys are deleted" : "keys stay"})`] : null,
-    ["Partition keys in another shard", `${Math.round(found.keysChangingShard * 1000) / 10} %: the order of their records is not kept across the change`],
-    ["Producers may use the old count for", duration(found.producerCacheWaitMs)],
-    ["Groups", found.affectedConsumerGroups.map((one, at) => [at ? ", " : "", named(one)])],
+    ["Shards", `${count(result.fromShardCount)} → ${count(result.targetShardCount)}`],
+    result.addedShards.length ? ["Created", ranges(indexes(result.addedShards))] : null,
+    result.shardsToDrain.length ? ["Drained and removed", `${ranges(indexes(result.shardsToDrain))} (${result.retire === "DELETE" ? "keys are deleted" : "keys are kept"})`] : null,
+    ["Partition keys moved", `${Math.round(result.keysChangingShard * 1000) / 10} %: message order is not preserved for these keys`],
+    ["Producers may use the old count for", duration(result.producerCacheWaitMs)],
+    ["Groups", result.affectedConsumerGroups.map((item, at) => [at ? ", " : "", isolated(item)])],
   ].filter(Boolean);
-  const groups = found.groups.map((one) => {
-    const members = Object.entries(one.shardsPerMember);
-    return h("div", {}, h("p", {}, h("span", { class: "name" }, one.consumerGroup), `: ${plural(one.moves.length, "shard moves", "shards move")}; in the end `, members.length ? "" : "nobody reads"),
-      h("ul", { class: "inline" }, members.slice(0, MOST_MEMBERS).map(([id, number]) => h("li", {}, chip(tags, id), " ", named(id), ` ${count(number)}`)), members.length > MOST_MEMBERS ? h("li", {}, `and ${plural(members.length - MOST_MEMBERS, "more member")}`) : null));
+  const groups = result.groups.map((item) => {
+    const members = Object.entries(item.shardsPerMember);
+    return h("div", {}, h("p", {}, h("span", { class: "name" }, item.consumerGroup), `: ${plural(item.moves.length, "shard moves", "shards move")}`, members.length ? "; shards per member afterwards:" : "; no consumers"),
+      h("ul", { class: "inline" }, members.slice(0, MAX_MEMBERS).map(([id, number]) => h("li", {}, chip(tags, id), " ", isolated(id), ` ${count(number)}`)), members.length > MAX_MEMBERS ? h("li", {}, `and ${plural(members.length - MAX_MEMBERS, "more member")}`) : null));
   });
   return [
-    h("h3", {}, "The plan"),
-    found.refusals?.length ? h("div", { class: "refusal" }, h("p", {}, "It would be refused now:"), h("ul", {}, found.refusals.map((text) => h("li", {}, plainly(text))))) : null,
-    same ? h("p", { class: "refusal" }, "That is the present count: nothing would change.") : [heldUp(found.heldUpBy), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
+    h("h3", {}, "Plan"),
+    result.refusals?.length ? h("div", { class: "error" }, h("p", {}, "The request would be rejected:"), h("ul", {}, result.refusals.map((text) => h("li", {}, text)))) : null,
+    same ? h("p", { class: "error" }, "The stream already has this many shards.") : [blockers(result.heldUpBy), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
   ];
 }
 
 export function rollBack({ group, migration, session, onDone }) {
-  const asked = who(session);
-  new Dialog(["Roll the migration of ", named(group.stream), " back"], [
-    h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, named(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the shards that were added are drained before they go" : "the shards that were to go stay, and are read as before"}. No record is lost.`),
-    h("p", { class: "quiet" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` from ${count(migration.fromShardCount)} to ${count(migration.toShardCount)}. Once a removed shard's key is deleted, or the migration is over, it cannot be taken back.`),
-    heldUp(migration.wayBackHeldUpBy),
-    asked.fields,
+  const audit = auditFields(session);
+  new Dialog(["Roll back the migration of ", isolated(group.stream)], [
+    h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, isolated(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`),
+    h("p", { class: "muted" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` from ${count(migration.fromShardCount)} to ${count(migration.toShardCount)}. Rollback is possible until a shard key is deleted or the migration completes.`),
+    blockers(migration.wayBackHeldUpBy),
+    audit.fields,
   ], [{ text: "Roll back", danger: true, run: async (dialog) => {
-    await post(administered(group, "migrations", migration.reshardingId, "rollback"), asked.body());
+    await post(adminPath(group, "migrations", migration.reshardingId, "rollback"), audit.body());
     dialog.close();
     onDone();
   } }]);
 }
 
 export function evict({ group, member, readersLeft, session, tags, onDone }) {
-  const asked = who(session);
-  const holds = [...new Set([...member.reads, ...member.draining])].sort((a, b) => a - b);
-  new Dialog(["Evict a member of ", named(group.name), " of ", named(group.stream)], [
-    h("p", {}, chip(tags, member.id), " ", h("strong", { class: "name" }, member.id), " is fenced at once. ", holds.length ? `It may still be reading: ${plural(holds.length, "shard")} (${ranges(holds)}), on hold until its lease would have run out; then ${readersLeft ? "others read" : "nobody reads until a consumer joins: no other is live"}.` : "It holds no shard."),
-    h("p", { class: "quiet" }, "A client that works hears of it and may join again, which can end the hold at once: eviction ends a membership and bans nobody. If it does not stop reading when it is told, or has to stay away, end its process."),
-    asked.fields,
+  const audit = auditFields(session);
+  const owned = [...new Set([...member.reads, ...member.draining])].sort((a, b) => a - b);
+  new Dialog(["Evict a member of ", isolated(group.name), " of ", isolated(group.stream)], [
+    h("p", {}, chip(tags, member.id), " ", h("strong", { class: "name" }, member.id), " is fenced immediately. ", owned.length ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be on hold until its lease expires, then ${readersLeft ? "reassigned" : "unowned until a consumer joins"}.` : "It owns no shards."),
+    h("p", { class: "muted" }, "The member can rejoin, which may end the hold early. Stop its process if it ignores fencing or must not rejoin."),
+    audit.fields,
   ], [{ text: "Evict", danger: true, run: async (dialog) => {
-    await remove(administered(group, "members", member.id), asked.body());
+    await remove(adminPath(group, "members", member.id), audit.body());
     dialog.close();
     onDone();
   } }]);
 }
 
 export function removeGroup({ group, liveMembers, session, onDone }) {
-  const asked = who(session);
-  const name = textField(["Write the group's name, ", named(group.name)], "", { required: true, spellcheck: "false" });
-  const force = checkField(liveMembers ? `Delete although ${plural(liveMembers, "member is", "members are")} live` : "Delete although members are live, a migration runs, or the record cannot be read");
-  new Dialog(["Delete the group ", named(group.name), " of ", named(group.stream)], [
-    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), " is forgotten: its members are told to stop, and its shards are read by nobody. The records stay in Redis. So does its Redis consumer group, and a scale-in waits for what that has not read: if nobody will, remove it with XGROUP DESTROY."),
-    liveMembers ? h("p", {}, badge(plural(liveMembers, "live member"), "bad"), " They are told with their next heartbeat.") : null,
-    name.element, force.element, asked.fields,
-  ], [{ text: "Delete the group", danger: true, run: async (dialog) => {
-    // As it is shown, too: what hides cannot be typed.
-    if (visible(name.input.value) !== visible(group.name)) throw new Error("That is not the group's name: nothing was done.");
-    await remove(administered(group), { ...asked.body(), force: force.input.checked });
+  const audit = auditFields(session);
+  const name = textField(["Type the group name, ", isolated(group.name)], "", { required: true, spellcheck: "false" });
+  const force = checkField("Force deletion despite live members, a running migration or corrupt metadata");
+  new Dialog(["Delete the group ", isolated(group.name), " of ", isolated(group.stream)], [
+    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), "  is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed."),
+    liveMembers ? h("p", {}, badge(plural(liveMembers, "live member"), "bad"), " They stop after their next heartbeat.") : null,
+    name.element, force.element, audit.fields,
+  ], [{ text: "Delete group", danger: true, run: async (dialog) => {
+    // Compare escaped names, because invisible characters cannot be typed.
+    if (escapeInvisible(name.input.value) !== escapeInvisible(group.name)) throw new Error("The name does not match the group.");
+    await remove(adminPath(group), { ...audit.body(), force: force.input.checked });
     dialog.close();
     onDone();
   } }]);

@@ -1,16 +1,15 @@
-// The API, as the user who is logged in.
+// Client for the coordinator's HTTP API.
 
-import { noteHeader } from "./clock.js";
-import { plainly } from "./words.js";
+import { observeDateHeader } from "./clock.js";
 
 const BASE = new URL("coord/v1/", document.baseURI.split("#")[0]);
-const TOKEN = "rsc-token";
-const LONGEST_MS = 20_000;
+const TOKEN_KEY = "rsc-token";
+const TIMEOUT_MS = 20_000;
 
-/** What was refused, or did not come to an answer. */
+/** A failed request. `status` is 0 if no response arrived. */
 export class ApiError extends Error {
   constructor(status, body, requestId) {
-    super(plainly(body.message));
+    super(body.message);
     this.status = status;
     this.code = body.errorCode;
     this.inDoubt = Boolean(body.inDoubt);
@@ -18,99 +17,99 @@ export class ApiError extends Error {
   }
 }
 
-let whenUnauthorized = () => {};
+let unauthorizedHandler = () => {};
 
-/** Who is told that a user is needed. */
+/** Sets the handler for 401 responses. */
 export function onUnauthorized(handler) {
-  whenUnauthorized = handler;
+  unauthorizedHandler = handler;
 }
 
 export function setToken(token) {
-  if (token) sessionStorage.setItem(TOKEN, token);
-  else sessionStorage.removeItem(TOKEN);
+  if (token) sessionStorage.setItem(TOKEN_KEY, token);
+  else sessionStorage.removeItem(TOKEN_KEY);
 }
 
 export function hasToken() {
-  return sessionStorage.getItem(TOKEN) !== null;
+  return sessionStorage.getItem(TOKEN_KEY) !== null;
 }
 
 export function headers() {
-  const token = sessionStorage.getItem(TOKEN);
+  const token = sessionStorage.getItem(TOKEN_KEY);
   return token ? { authorization: `Bearer ${token}` } : {};
 }
 
-/** A path of the API from names: each is one segment. */
+/** Joins path segments, percent-encoding each. */
 export function path(...segments) {
   return segments.map((segment) => encodeURIComponent(segment)).join("/");
 }
 
-export function monitored(group, ...rest) {
+export function monitoringPath(group, ...rest) {
   return `monitoring/streams/${path(group.stream)}/groups/${path(group.name)}${rest.length ? `/${path(...rest)}` : ""}`;
 }
 
-export function administered(group, ...rest) {
+export function adminPath(group, ...rest) {
   return `streams/${path(group.stream)}/groups/${path(group.name)}${rest.length ? `/${path(...rest)}` : ""}`;
 }
 
-export function url(where) {
-  return new URL(where, BASE);
+export function url(endpoint) {
+  return new URL(endpoint, BASE);
 }
 
-const DOUBT = "; what was asked for may have been done all the same: look before you ask again";
+const UNKNOWN_OUTCOME = "; the change may have been applied, so check before retrying";
 
-/** Why there is no answer that could be used; `method`: what was asked. */
-export async function refusal(answer, method) {
-  const requestId = answer.headers.get("x-request-id");
+/** Converts an error response to an `ApiError`. */
+export async function responseError(response, method) {
+  const requestId = response.headers.get("x-request-id");
   let body = null;
   try {
-    body = await answer.json();
+    body = await response.json();
   } catch {
-    // Something in between has answered.
+    // The body is not JSON, so it probably came from a proxy.
   }
   if (!body || typeof body.message !== "string") {
-    const inDoubt = method !== "GET" && answer.status >= 500;
-    const message = "something between this page and the coordinator has answered in its place: try again, and if it stays so ask whoever runs the proxy";
-    body = { errorCode: "NO_ANSWER", message: message + (inDoubt ? DOUBT : ""), inDoubt };
+    const inDoubt = method !== "GET" && response.status >= 500;
+    const message = "a proxy responded instead of the coordinator";
+    body = { errorCode: "NO_ANSWER", message: message + (inDoubt ? UNKNOWN_OUTCOME : ""), inDoubt };
   }
-  return new ApiError(answer.status, body, requestId);
+  return new ApiError(response.status, body, requestId);
 }
 
-async function send(method, where, body, { signal, timeout = LONGEST_MS, open = false } = {}) {
-  const limits = [AbortSignal.timeout(timeout)];
-  if (signal) limits.push(signal);
-  let answer;
+async function send(method, endpoint, body, { signal, timeout = TIMEOUT_MS, ignoreUnauthorized = false } = {}) {
+  const signals = [AbortSignal.timeout(timeout)];
+  if (signal) signals.push(signal);
+  let response;
   try {
-    answer = await fetch(url(where), {
+    response = await fetch(url(endpoint), {
       method,
       headers: { ...headers(), accept: "application/json", ...(body ? { "content-type": "application/json" } : {}) },
       body: body ? JSON.stringify(body) : undefined,
       cache: "no-store",
       credentials: "omit",
-      signal: AbortSignal.any(limits),
+      signal: AbortSignal.any(signals),
     });
-    noteHeader(answer.headers.get("date"));
-    if (!answer.ok) throw await refusal(answer, method);
-    return await answer.json();
+    observeDateHeader(response.headers.get("date"));
+    if (!response.ok) throw await responseError(response, method);
+    return await response.json();
   } catch (error) {
     if (signal?.aborted) throw error;
     if (error instanceof ApiError) {
-      if (error.status === 401 && !open) whenUnauthorized();
+      if (error.status === 401 && !ignoreUnauthorized) unauthorizedHandler();
       throw error;
     }
-    const message = error.name === "TimeoutError" ? `no answer within ${timeout / 1000} s` : "the coordinator does not answer";
-    const doubt = method === "GET" ? "" : DOUBT;
-    throw new ApiError(0, { errorCode: "NO_ANSWER", message: message + doubt, inDoubt: method !== "GET" }, null);
+    const message = error.name === "TimeoutError" ? `timed out after ${timeout / 1000} s` : "the coordinator is unreachable";
+    const suffix = method === "GET" ? "" : UNKNOWN_OUTCOME;
+    throw new ApiError(0, { errorCode: "NO_ANSWER", message: message + suffix, inDoubt: method !== "GET" }, null);
   }
 }
 
-export function get(where, options) {
-  return send("GET", where, null, options);
+export function get(endpoint, options) {
+  return send("GET", endpoint, null, options);
 }
 
-export function post(where, body, options) {
-  return send("POST", where, body, options);
+export function post(endpoint, body, options) {
+  return send("POST", endpoint, body, options);
 }
 
-export function remove(where, body, options) {
-  return send("DELETE", where, body, options);
+export function remove(endpoint, body, options) {
+  return send("DELETE", endpoint, body, options);
 }

@@ -1,23 +1,23 @@
-// Who changed what, newest first.
+// The audit log page.
 
 import { h, badge, button, replace, table } from "./dom.js";
 import { get } from "./api.js";
 import { count, time } from "./format.js";
-import { Reads } from "./live.js";
+import { PollStatus } from "./live.js";
 
-const PAGE = 50;
+const PAGE_SIZE = 50;
 const KINDS = { DONE: "good", PLANNED: "", REFUSED: "bad", FAILED: "bad", UNKNOWN: "busy", UNANSWERED: "busy" };
 const REFRESH_MS = 5_000;
 
 export class AuditPage {
   constructor() {
     this.title = "Audit";
-    this.note = h("p", { class: "quiet" });
+    this.note = h("p", { class: "muted" });
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
     this.element = h("div", {}, h("div", { class: "page-head" }, h("h1", {}, "Audit")), this.note, this.list, this.pager);
     this.pages = [null];
-    this.reads = new Reads();
+    this.polling = new PollStatus();
   }
 
   start() {
@@ -32,41 +32,41 @@ export class AuditPage {
 
   async load() {
     const before = this.pages[this.pages.length - 1];
-    this.reads.begins();
+    this.polling.started();
     try {
-      const found = await get(`monitoring/audit?limit=${PAGE}${before ? `&before=${before}` : ""}`);
-      this.reads.succeeded();
-      if (!this.stopped) this.show(found);
+      const response = await get(`monitoring/audit?limit=${PAGE_SIZE}${before ? `&before=${before}` : ""}`);
+      this.polling.succeeded();
+      if (!this.stopped) this.show(response);
     } catch (error) {
-      // Whatever comes next takes its place.
-      this.facts = null;
-      this.reads.failed(error);
-      replace(this.note, h("span", { class: "refusal", role: "alert" }, error.message));
+      // Force the next successful load to replace the error.
+      this.renderKey = null;
+      this.polling.failed(error);
+      replace(this.note, h("span", { class: "error", role: "alert" }, error.message));
     }
   }
 
-  show(found) {
-    const facts = JSON.stringify(found);
-    if (facts === this.facts) return;
-    this.facts = facts;
-    replace(this.note, found.sink === "redis" ? "Entries of all instances, from Redis." : "The newest entries of this instance alone; the rest is on the logs (audit.sink).");
-    const rows = found.entries.map((row) => (row.entry ? this.row(row.entry) : [row.id, "", "", h("span", { class: "refusal" }, `cannot be read: ${row.unreadable ?? ""}`), "", ""]));
-    replace(this.list, rows.length ? table("Audit trail", ["Time", "Who", "What", "Reason", "Outcome", "Change"], rows, { class: "cards audit" }) : h("p", { class: "nothing" }, found.sink === "redis" ? "Nothing has been changed." : "Nothing has been changed through this instance."));
+  show(response) {
+    const renderKey = JSON.stringify(response);
+    if (renderKey === this.renderKey) return;
+    this.renderKey = renderKey;
+    replace(this.note, response.sink === "redis" ? "Entries of all instances, from Redis." : "Recent entries of this instance only; see the logs for the rest (audit.sink).");
+    const rows = response.entries.map((row) => (row.entry ? this.row(row.entry) : [row.id, "", "", h("span", { class: "error" }, `cannot be read: ${row.unreadable ?? ""}`), "", ""]));
+    replace(this.list, rows.length ? table("Audit trail", ["Time", "User", "Action", "Reason", "Outcome", "Change"], rows, { class: "cards audit" }) : h("p", { class: "placeholder" }, response.sink === "redis" ? "Nothing has been changed." : "Nothing has been changed through this instance."));
     replace(this.pager, [
       button("Newest", () => { this.pages = [null]; this.load(); }, { disabled: this.pages.length === 1, "data-key": "audit-newest" }),
       h("span", {}, `page ${count(this.pages.length)}`),
-      button("Older", () => { this.pages.push(found.next); this.load(); }, { disabled: !found.next, "data-key": "audit-older" }),
+      button("Older", () => { this.pages.push(response.next); this.load(); }, { disabled: !response.next, "data-key": "audit-older" }),
     ]);
   }
 
   row(entry) {
-    const who = entry.user ?? (entry.requestedBy ? null : "nobody said");
+    const user = entry.user ?? (entry.requestedBy ? null : "anonymous");
     return [
       time(entry.at),
-      [who ? h("strong", { class: "name" }, who) : null, entry.requestedBy && entry.requestedBy !== entry.user ? h("small", {}, entry.user ? "for " : "", entry.requestedBy) : null, entry.address ? h("small", { class: "address" }, entry.address) : null],
+      [user ? h("strong", { class: "name" }, user) : null, entry.requestedBy && entry.requestedBy !== entry.user ? h("small", {}, entry.user ? "for " : "", entry.requestedBy) : null, entry.address ? h("small", { class: "address" }, entry.address) : null],
       [h("strong", {}, entry.action.replaceAll("_", " ")), entry.dryRun ? [" ", badge("dry run")] : null, h("small", { class: "name path", title: `${entry.method} ${entry.path}` }, readable(entry.path))],
-      entry.reason ?? h("span", { class: "quiet" }, "none given"),
-      [badge(entry.outcome, KINDS[entry.outcome]), entry.message ? h("small", { class: "why" }, entry.message) : null, h("small", { title: `request ${entry.requestId}, instance ${entry.instanceId}` }, entry.status ? `HTTP ${entry.status}` : "no answer")],
+      entry.reason ?? h("span", { class: "muted" }, "none given"),
+      [badge(entry.outcome, KINDS[entry.outcome]), entry.message ? h("small", { class: "why" }, entry.message) : null, h("small", { title: `request ${entry.requestId}, instance ${entry.instanceId}` }, entry.status ? `HTTP ${entry.status}` : "no response")],
       [entry.before !== null && entry.before !== undefined ? change("before", entry.before) : null, entry.after !== null && entry.after !== undefined ? change("after", entry.after) : null],
     ];
   }
@@ -75,8 +75,8 @@ export class AuditPage {
 
   event() {
     if (this.pages.length > 1) return;
-    clearTimeout(this.soon);
-    this.soon = setTimeout(() => this.load(), 400);
+    clearTimeout(this.reloadTimer);
+    this.reloadTimer = setTimeout(() => this.load(), 400);
   }
 }
 
@@ -88,8 +88,8 @@ function readable(path) {
   }
 }
 
-function change(word, value) {
+function change(label, value) {
   const text = JSON.stringify(value);
-  if (text.length <= 80) return h("small", {}, `${word} `, h("code", {}, text));
-  return h("details", {}, h("summary", {}, word), h("code", {}, text));
+  if (text.length <= 80) return h("small", {}, `${label} `, h("code", {}, text));
+  return h("details", {}, h("summary", {}, label), h("code", {}, text));
 }

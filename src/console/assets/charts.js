@@ -1,4 +1,4 @@
-// Lag and throughput since the page was opened, as small drawings.
+// Lag and throughput charts, sampled since the page was opened.
 
 import { h, svg, replace, setText } from "./dom.js";
 import { count, duration, UNKNOWN } from "./format.js";
@@ -6,9 +6,9 @@ import { totals } from "./model.js";
 
 const WIDTH = 320;
 const HEIGHT = 72;
-const MOST = 240;
+const MAX_POINTS = 240;
 
-/** One line over time; a gap where nothing is known. */
+/** A time series chart. Unknown values leave a gap. */
 class Chart {
   constructor(title, series, unit) {
     this.unit = unit;
@@ -20,9 +20,9 @@ class Chart {
   }
 
   add(at, values, text) {
-    this.series.forEach((one, number) => {
-      one.points.push({ at, value: values[number] });
-      if (one.points.length > MOST) one.points.shift();
+    this.series.forEach((item, number) => {
+      item.points.push({ at, value: values[number] });
+      if (item.points.length > MAX_POINTS) item.points.shift();
     });
     setText(this.value, text);
     this.draw();
@@ -32,39 +32,39 @@ class Chart {
     const points = this.series[0].points;
     const first = points[0].at;
     const span = Math.max(30_000, points[points.length - 1].at - first);
-    const known = this.series.flatMap((one) => one.points.map((point) => point.value)).filter((value) => value !== null);
-    const most = Math.max(0, ...known);
-    // An axis needs a height, also where everything is 0.
-    const top = Math.max(1, most);
+    const known = this.series.flatMap((item) => item.points.map((point) => point.value)).filter((value) => value !== null);
+    const max = Math.max(0, ...known);
+    // Avoid a zero-height scale when all values are 0.
+    const top = Math.max(1, max);
     const x = (at) => ((at - first) / span) * WIDTH;
     const y = (value) => HEIGHT - 4 - (value / top) * (HEIGHT - 10);
     const drawn = [svg("line", { x1: 0, x2: WIDTH, y1: HEIGHT - 4, y2: HEIGHT - 4, class: "axis" })];
-    this.series.forEach((one, number) => {
+    this.series.forEach((item, number) => {
       let path = "";
-      let before = null;
-      for (const point of one.points) {
-        if (point.value !== null) path += `${before === null ? "M" : "L"}${x(point.at).toFixed(1)} ${y(point.value).toFixed(1)}`;
-        before = point.value;
+      let previous = null;
+      for (const point of item.points) {
+        if (point.value !== null) path += `${previous === null ? "M" : "L"}${x(point.at).toFixed(1)} ${y(point.value).toFixed(1)}`;
+        previous = point.value;
       }
-      const last = one.points[one.points.length - 1];
+      const last = item.points[item.points.length - 1];
       drawn.push(svg("path", { d: path, class: `line line-${number}` }));
       if (last.value !== null) drawn.push(svg("circle", { cx: x(last.at).toFixed(1), cy: y(last.value).toFixed(1), r: 2.5, class: `dot dot-${number}` }));
     });
     replace(this.drawing, drawn);
-    const rounded = most >= 10 ? Math.round(most) : Math.round(most * 10) / 10;
-    const words = !known.length ? "nothing is known" : most === 0 ? "always 0" : `up to ${count(rounded)}${this.unit}`;
-    const passed = points[points.length - 1].at - first;
-    setText(this.scale, passed ? `${words} in the last ${duration(passed)}` : "measured from now on");
+    const rounded = max >= 10 ? Math.round(max) : Math.round(max * 10) / 10;
+    const label = !known.length ? "no data" : max === 0 ? "always 0" : `up to ${count(rounded)}${this.unit}`;
+    const elapsed = points[points.length - 1].at - first;
+    setText(this.scale, elapsed ? `${label} in the last ${duration(elapsed)}` : "collecting data");
   }
 }
 
 export class Charts {
   constructor() {
-    this.lag = new Chart("Lag, records", ["lag"], "");
-    this.rate = new Chart("Records a second", ["written", "read"], "/s");
-    this.pending = new Chart("Delivered and not acknowledged", ["pending"], "");
+    this.lag = new Chart("Lag (messages)", ["lag"], "");
+    this.rate = new Chart("Messages per second", ["written", "read"], "/s");
+    this.pending = new Chart("Pending (not acknowledged)", ["pending"], "");
     this.element = h("div", { class: "charts" }, this.lag.element, this.rate.element, this.pending.element);
-    this.before = null;
+    this.previous = null;
   }
 
   update(offsets) {
@@ -73,11 +73,11 @@ export class Charts {
     const value = (number, atLeast) => (number === null ? UNKNOWN : `${atLeast ? "≥ " : ""}${count(number)}`);
     this.lag.add(at, [sum.lag], value(sum.lag, sum.atLeast));
     this.pending.add(at, [sum.pending], value(sum.pending));
-    const { before } = this;
-    const rate = (name) => (before && sum.shards === before.sum.shards && sum[name] !== null && before.sum[name] !== null && sum[name] >= before.sum[name] ? (sum[name] - before.sum[name]) / ((at - before.at) / 1000) : null);
+    const { previous } = this;
+    const rate = (name) => (previous && sum.shards === previous.sum.shards && sum[name] !== null && previous.sum[name] !== null && sum[name] >= previous.sum[name] ? (sum[name] - previous.sum[name]) / ((at - previous.at) / 1000) : null);
     const rates = [rate("added"), rate("read")];
     const shown = (number) => (number === null ? UNKNOWN : count(number >= 10 ? Math.round(number) : Math.round(number * 10) / 10));
-    if (before) this.rate.add(at, rates, `${shown(rates[0])} written, ${shown(rates[1])} read`);
-    this.before = { at, sum };
+    if (previous) this.rate.add(at, rates, `${shown(rates[0])} written, ${shown(rates[1])} read`);
+    this.previous = { at, sum };
   }
 }

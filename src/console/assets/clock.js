@@ -1,26 +1,26 @@
-// The store's clock, in which leases and deadlines are written. The browser's may be another one.
+// Estimates the store's clock, which leases and deadlines use. The browser's clock may differ.
 
-/** How far it is ahead of ours, as answers of the last minute tell: a lower bound each. */
-let sightings = [];
-/** The same by the header `Date`, which has whole seconds and is the coordinator's clock. */
-let byHeader = 0;
-const KEPT_MS = 60_000;
+/** Recent offsets from the browser's clock. Latency makes each one a lower bound. */
+let samples = [];
+/** Fallback offset from the coordinator's `Date` header, which has one-second resolution. */
+let headerOffset = 0;
+const SAMPLE_TTL_MS = 60_000;
 
-/** The store's clock was there a moment ago. */
-export function noteNow(at) {
+/** Records a store timestamp from a response that just arrived. */
+export function observeStoreTime(at) {
   if (!Number.isFinite(at)) return;
   const now = Date.now();
-  sightings = sightings.filter((one) => now - one.seen < KEPT_MS);
-  sightings.push({ seen: now, ahead: at - now });
-  if (sightings.length > 200) sightings.shift();
+  samples = samples.filter((item) => now - item.takenAt < SAMPLE_TTL_MS);
+  samples.push({ takenAt: now, offset: at - now });
+  if (samples.length > 200) samples.shift();
 }
 
-export function noteHeader(text) {
+export function observeDateHeader(text) {
   const at = Date.parse(text || "");
-  if (!Number.isNaN(at)) byHeader = Math.abs(at + 500 - Date.now()) > 1500 ? at + 500 - Date.now() : 0;
+  if (!Number.isNaN(at)) headerOffset = Math.abs(at + 500 - Date.now()) > 1500 ? at + 500 - Date.now() : 0;
 }
 
 export function storeNow() {
-  const ahead = sightings.length ? Math.max(...sightings.map((one) => one.ahead)) : byHeader;
-  return Date.now() + ahead;
+  const offset = samples.length ? Math.max(...samples.map((item) => item.offset)) : headerOffset;
+  return Date.now() + offset;
 }

@@ -1,13 +1,13 @@
-// A dialog: says what will happen, asks for a reason, shows a refusal as it is. The browser keeps the focus in it and closes it on Escape.
+// Modal form dialogs. The native `<dialog>` element handles focus trapping and Escape.
 
 import { h, button, replace } from "./dom.js";
 
-let last = 0;
+let lastId = 0;
 
-/** A field with its label. `make(id)` makes the input. */
-export function field(label, make, hint) {
-  const id = `field-${(last += 1)}`;
-  const input = make(id);
+/** Creates a labelled form field. */
+export function field(label, createInput, hint) {
+  const id = `field-${(lastId += 1)}`;
+  const input = createInput(id);
   return { input, element: h("div", { class: "field" }, h("label", { for: id }, label), input, hint ? h("small", {}, hint) : null) };
 }
 
@@ -16,15 +16,15 @@ export function textField(label, value, properties, hint) {
 }
 
 export function checkField(label, checked) {
-  const id = `field-${(last += 1)}`;
+  const id = `field-${(lastId += 1)}`;
   const input = h("input", { id, type: "checkbox", checked });
   return { input, element: h("div", { class: "field check" }, input, h("label", { for: id }, label)) };
 }
 
 export class Dialog {
-  /** `actions`: buttons `{text, danger, run}`; what `run` throws is shown. */
+  /** Opens the dialog with a button for each `{text, danger, run}`. Errors from `run` are shown. */
   constructor(title, content, actions) {
-    const id = `dialog-${(last += 1)}`;
+    const id = `dialog-${(lastId += 1)}`;
     this.opener = document.activeElement;
     this.message = h("div", { class: "dialog-message", role: "alert" });
     this.buttons = actions.map((action) => {
@@ -32,13 +32,13 @@ export class Dialog {
       element.addEventListener("click", () => this.run(action, element));
       return element;
     });
-    // Without a button that submits, Enter in one of several fields does nothing.
+    // A form with several fields only submits on Enter if it has a submit button.
     const submit = h("button", { type: "submit", hidden: true });
     this.element = h("dialog", { "aria-labelledby": id },
       h("form", { method: "dialog", novalidate: true }, submit, h("h2", { id }, title), content, this.message,
         h("div", { class: "dialog-buttons" }, button("Cancel", () => this.close(), { class: "cancel" }), this.buttons)));
     this.element.querySelector("form").addEventListener("submit", (event) => {
-      // Enter in a field: the first of the actions that can be done.
+      // Enter triggers the first available action.
       event.preventDefault();
       this.buttons.find((element) => !element.disabled && !element.hidden)?.click();
     });
@@ -53,17 +53,17 @@ export class Dialog {
   }
 
   close() {
-    // It has gone with its page when that was left meanwhile.
+    // Navigation may already have removed the dialog.
     if (this.element.isConnected) this.element.close();
   }
 
   async run(action, element) {
-    this.say();
+    this.setMessage();
     const fields = [...this.element.querySelectorAll("input, select, textarea")];
-    const bad = fields.find((one) => !one.checkValidity());
-    if (bad) {
-      this.say(h("p", { class: "refusal" }, `${this.element.querySelector(`label[for="${bad.id}"]`)?.textContent ?? "A field"}: ${bad.validationMessage}`));
-      bad.focus();
+    const invalid = fields.find((item) => !item.checkValidity());
+    if (invalid) {
+      this.setMessage(h("p", { class: "error" }, `${this.element.querySelector(`label[for="${invalid.id}"]`)?.textContent ?? "A field"}: ${invalid.validationMessage}`));
+      invalid.focus();
       return;
     }
     element.disabled = true;
@@ -71,18 +71,18 @@ export class Dialog {
     try {
       await action.run(this);
     } catch (error) {
-      this.refuse(error);
+      this.showError(error);
     } finally {
       element.disabled = action.disabled?.() ?? false;
       element.removeAttribute("aria-busy");
     }
   }
 
-  refuse(error) {
-    this.say(h("p", { class: "refusal" }, error.message), error.code ? h("p", { class: "quiet" }, error.code, error.inDoubt ? " · nobody knows whether it was done" : "", error.requestId ? ` · request ${error.requestId}` : "") : null);
+  showError(error) {
+    this.setMessage(h("p", { class: "error" }, error.message), error.code ? h("p", { class: "muted" }, error.code, error.inDoubt ? " · outcome unknown" : "", error.requestId ? ` · request ${error.requestId}` : "") : null);
   }
 
-  say(...content) {
+  setMessage(...content) {
     replace(this.message, content);
   }
 }

@@ -1,9 +1,9 @@
-// Numbers and times as people read them; the exact value is in the title. What is not known is never 0.
+// Formats numbers and times. Unknown values are shown as "unknown", never as 0.
 
 import { h } from "./dom.js";
 import { storeNow } from "./clock.js";
 
-const whole = new Intl.NumberFormat();
+const numberFormat = new Intl.NumberFormat();
 const clockTime = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit" });
 const dayAndTime = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
 
@@ -14,17 +14,17 @@ export function isKnown(value) {
 }
 
 export function count(value) {
-  return isKnown(value) ? whole.format(value) : UNKNOWN;
+  return isKnown(value) ? numberFormat.format(value) : UNKNOWN;
 }
 
-/** The same as an element: what is not known looks like that. */
-export function amount(value, { atLeast = false, why } = {}) {
-  if (!isKnown(value)) return h("span", { class: "unknown", title: why || "Redis does not say" }, UNKNOWN);
-  return h("span", { class: "number", title: String(value) }, (atLeast ? "≥ " : "") + whole.format(value));
+/** Renders a number. If it is unknown, `reason` becomes the tooltip. */
+export function amount(value, { atLeast = false, reason } = {}) {
+  if (!isKnown(value)) return h("span", { class: "unknown", title: reason || "not reported by Redis" }, UNKNOWN);
+  return h("span", { class: "number", title: String(value) }, (atLeast ? "≥ " : "") + numberFormat.format(value));
 }
 
-export function plural(number, one, many) {
-  return `${count(number)} ${number === 1 ? one : many || `${one}s`}`;
+export function plural(number, item, many) {
+  return `${count(number)} ${number === 1 ? item : many || `${item}s`}`;
 }
 
 /** `4 s`, `2 min 5 s`, `3 h 10 min`, `2 d 4 h`. */
@@ -44,7 +44,7 @@ export function millis(text) {
   return Number.isNaN(value) ? null : value;
 }
 
-/** The time of day; with the date where it is another day. */
+/** Formats the time of day, adding the date if it is 20 hours or more from now. */
 export function timeText(at) {
   const date = new Date(at);
   return Math.abs(Date.now() - at) < 20 * 3600e3 ? clockTime.format(date) : dayAndTime.format(date);
@@ -57,7 +57,7 @@ export function time(text) {
   return h("time", { datetime: exact, title: exact }, timeText(at));
 }
 
-/** How long ago that was, by the store's clock. */
+/** Renders a relative time that `tick` keeps current. */
 export function ago(text) {
   const at = typeof text === "number" ? text : millis(text);
   if (at === null) return h("span", { class: "unknown" }, UNKNOWN);
@@ -65,27 +65,27 @@ export function ago(text) {
   return h("time", { datetime: exact, title: exact, "data-ago": at }, `${duration(storeNow() - at)} ago`);
 }
 
-/** Something that is counted down, by the store's clock. */
+/** Renders a countdown that shows `after` once it has elapsed. */
 export function countdown(until, after = "now") {
   const at = typeof until === "number" ? until : millis(until);
   if (at === null) return h("span", { class: "unknown" }, UNKNOWN);
   const exact = new Date(at).toISOString();
-  return h("time", { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" }, left(at, after));
+  return h("time", { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" }, remaining(at, after));
 }
 
-function left(at, after) {
+function remaining(at, after) {
   const rest = at - storeNow();
   return rest > 0 ? duration(Math.ceil(rest / 1000) * 1000) : after;
 }
 
-/** Brings everything below `root` that counts up or down to now. */
+/** Updates all relative times and countdowns under `root`. */
 export function tick(root) {
   for (const element of root.querySelectorAll("[data-ago]")) {
     const text = `${duration(storeNow() - Number(element.dataset.ago))} ago`;
     if (element.textContent !== text) element.textContent = text;
   }
   for (const element of root.querySelectorAll("[data-until]")) {
-    const text = left(Number(element.dataset.until), element.dataset.after);
+    const text = remaining(Number(element.dataset.until), element.dataset.after);
     if (element.textContent !== text) element.textContent = text;
   }
   for (const element of root.querySelectorAll("[data-since]")) {
@@ -94,27 +94,16 @@ export function tick(root) {
   }
 }
 
-export function bytes(value) {
-  if (!isKnown(value)) return UNKNOWN;
-  const units = ["B", "KiB", "MiB", "GiB", "TiB"];
-  let unit = 0;
-  while (value >= 1024 && unit < units.length - 1) {
-    value /= 1024;
-    unit += 1;
-  }
-  return `${value < 10 && unit ? value.toFixed(1) : Math.round(value)} ${units[unit]}`;
-}
-
-/** `0-3, 7` of ascending numbers; where there are many, how many more. */
-export function ranges(numbers, most = 8) {
+/** Formats ascending numbers as `0–3, 7`, truncated after `limit` ranges. */
+export function ranges(numbers, limit = 8) {
   const found = [];
   for (const number of numbers) {
     const last = found[found.length - 1];
     if (last && last[1] + 1 === number) last[1] = number;
     else found.push([number, number]);
   }
-  const shown = found.slice(0, most).map(([first, last]) => (first === last ? `${first}` : last === first + 1 ? `${first}, ${last}` : `${first}–${last}`));
-  const rest = found.slice(most).reduce((sum, [first, last]) => sum + last - first + 1, 0);
+  const shown = found.slice(0, limit).map(([first, last]) => (first === last ? `${first}` : last === first + 1 ? `${first}, ${last}` : `${first}–${last}`));
+  const rest = found.slice(limit).reduce((sum, [first, last]) => sum + last - first + 1, 0);
   return shown.join(", ") + (rest ? ` and ${count(rest)} more` : "");
 }
 

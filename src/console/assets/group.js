@@ -1,32 +1,31 @@
-// One group, worth watching: the map of its shards, its members, why it is not stable, and what was decided.
+// The group page: shards, members, status, history, charts, migrations and messages.
 
 import { h, badge, button, panel, replace } from "./dom.js";
-import { ApiError, get, monitored } from "./api.js";
-import { noteNow } from "./clock.js";
+import { ApiError, get, monitoringPath } from "./api.js";
+import { observeStoreTime } from "./clock.js";
 import { ago, amount, count, duration, millis, plural, tick } from "./format.js";
-import { groupModel, Tags } from "./model.js";
+import { groupModel, MemberTags } from "./model.js";
 import { ShardMap } from "./map.js";
 import { leaseSummary, Members } from "./members.js";
 import { Reasons } from "./reasons.js";
 import { History, stateKind } from "./history.js";
 import { Migrations } from "./migrations.js";
 import { Charts } from "./charts.js";
-import { Reads } from "./live.js";
+import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
-import { mayWrite } from "./login.js";
-import { plainly } from "./words.js";
+import { canWrite } from "./login.js";
 import * as actions from "./actions.js";
 
-/** After an event; events within that time are one refresh. */
+/** Minimum time between refreshes. */
 const COALESCE_MS = 500;
-/** What comes without events, such as how far a drain is, while something is going on; and while nothing is. */
-const BUSY_MS = 1_000;
-const CALM_MS = 3_000;
-const OFFSETS_MS = 2_000;
-/** Large groups are read less often: after a refresh it rests that many times as long as the refresh took, within limits. */
-const REST = 2;
-const LONGEST_REST_MS = 4_000;
-const MOST_TRIES = 3;
+/** Some data, such as drain progress, changes without events and has to be polled. */
+const BUSY_POLL_MS = 1_000;
+const IDLE_POLL_MS = 3_000;
+const OFFSETS_POLL_MS = 2_000;
+/** Waits this multiple of the last refresh time, so that large groups are polled less often. */
+const BACKOFF_FACTOR = 2;
+const MAX_BACKOFF_MS = 4_000;
+const MAX_ATTEMPTS = 3;
 
 export class GroupPage {
   constructor({ stream, name, session }) {
@@ -34,37 +33,37 @@ export class GroupPage {
     this.title = `${name} of ${stream}`;
     this.session = session;
     this.abort = new AbortController();
-    this.tags = new Tags();
-    const write = mayWrite(session);
+    this.tags = new MemberTags();
+    const write = canWrite(session);
     this.head = h("div", { class: "group-head" });
-    this.trouble = h("div", { role: "alert" });
+    this.errorBox = h("div", { role: "alert" });
     this.messages = new Messages(this.group);
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
-    this.reasons = new Reasons(this.tags, { mayWrite: write });
-    this.members = new Members(this.tags, { mayWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, readersLeft: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
+    this.reasons = new Reasons(this.tags);
+    this.members = new Members(this.tags, { canWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, readersLeft: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
     this.history = new History(this.group, this.tags);
-    this.migrations = new Migrations(this.group, this.tags, { mayWrite: write, onRollback: (migration) => actions.rollBack({ ...this.context(), migration }) });
+    this.migrations = new Migrations(this.group, this.tags, { canWrite: write, onRollback: (migration) => actions.rollBack({ ...this.context(), migration }) });
     this.charts = new Charts();
-    this.reads = new Reads();
-    this.memberNote = h("span", { class: "quiet" });
+    this.polling = new PollStatus();
+    this.memberNote = h("span", { class: "muted" });
     this.tools = h("div", { class: "tools" }, write ? [
-      button("Change the shard count", () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }), { "data-key": "scale" }),
-      button("Delete the group", () => actions.removeGroup({ ...this.context(), liveMembers: this.summary?.liveMembers ?? 0, onDone: () => { if (!this.abort.signal.aborted) location.hash = "#/"; } }), { class: "quiet-button", "data-key": "delete" }),
+      button("Change shard count", () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }), { "data-key": "scale" }),
+      button("Delete group", () => actions.removeGroup({ ...this.context(), liveMembers: this.summary?.liveMembers ?? 0, onDone: () => { if (!this.abort.signal.aborted) location.hash = "#/"; } }), { class: "danger-text", "data-key": "delete" }),
     ] : null);
-    this.stands = h("p", { class: "quiet", hidden: true }, "Below is what was recorded last. It stands until something can be recorded again.");
-    this.body = h("div", { class: "group-body", hidden: true }, this.stands,
-      h("div", { class: "watch" }, panel("Shards", this.map.element, null, { class: "panel shards" }), panel("Why", this.reasons.element, null, { class: "panel why" })),
-      h("div", { class: "watch" }, panel("Members", this.members.element, [this.memberNote, this.members.search], { class: "panel members-panel" }), panel("Decisions", this.history.element, null, { class: "panel history" })),
+    this.staleNotice = h("p", { class: "muted", hidden: true }, "Showing the last persisted state. It cannot change until writes succeed again.");
+    this.body = h("div", { class: "group-body", hidden: true }, this.staleNotice,
+      h("div", { class: "watch" }, panel("Shards", this.map.element, null, { class: "panel shards" }), panel("Status", this.reasons.element, null, { class: "panel why" })),
+      h("div", { class: "watch" }, panel("Members", this.members.element, [this.memberNote, this.members.search], { class: "panel members-panel" }), panel("History", this.history.element, null, { class: "panel history" })),
       panel("Lag and throughput", this.charts.element),
       panel("Migrations", this.migrations.element),
-      panel("Records", this.messages.element));
+      panel("Messages", this.messages.element));
     this.element = h("div", { class: "group-page" },
       h("div", { class: "page-head" }, h("h1", {}, h("span", { class: "name" }, name), h("small", {}, " of ", stream)), this.tools),
-      this.head, this.trouble, this.body);
+      this.head, this.errorBox, this.body);
   }
 
   context() {
-    return { group: this.group, session: this.session, tags: this.tags, onDone: () => this.soon() };
+    return { group: this.group, session: this.session, tags: this.tags, onDone: () => this.requestRefresh() };
   }
 
   start() {
@@ -78,40 +77,39 @@ export class GroupPage {
   }
 
   event(event) {
-    if (event.data.streamPrefix === this.group.stream && event.data.consumerGroup === this.group.name) this.soon();
+    if (event.data.streamPrefix === this.group.stream && event.data.consumerGroup === this.group.name) this.requestRefresh();
   }
 
-  /** Reads again, at most every half second. */
-  soon() {
-    this.asked = true;
+  requestRefresh() {
+    this.refreshRequested = true;
     this.wake?.();
   }
 
   async watch() {
     const { signal } = this.abort;
     while (!signal.aborted) {
-      this.asked = false;
-      const begun = performance.now();
+      this.refreshRequested = false;
+      const startedAt = performance.now();
       if (!document.hidden) await this.refresh().catch((error) => this.failed(error));
-      const took = performance.now() - begun;
-      await this.pause(Math.max(COALESCE_MS, Math.min(took * REST, LONGEST_REST_MS)), false);
-      if (!this.asked) await this.pause(Math.max((this.isBusy ? BUSY_MS : CALM_MS) - COALESCE_MS, 0), true);
+      const elapsed = performance.now() - startedAt;
+      await this.sleep(Math.max(COALESCE_MS, Math.min(elapsed * BACKOFF_FACTOR, MAX_BACKOFF_MS)), false);
+      if (!this.refreshRequested) await this.sleep(Math.max((this.isBusy ? BUSY_POLL_MS : IDLE_POLL_MS) - COALESCE_MS, 0), true);
     }
   }
 
   async watchOffsets() {
     const { signal } = this.abort;
     while (!signal.aborted) {
-      const begun = performance.now();
+      const startedAt = performance.now();
       if (!document.hidden) {
-        const offsets = await get(monitored(this.group, "offsets"), { signal }).catch(() => null);
+        const offsets = await get(monitoringPath(this.group, "offsets"), { signal }).catch(() => null);
         if (offsets && !signal.aborted) this.charts.update(offsets);
       }
-      await new Promise((resolve) => setTimeout(resolve, Math.max(OFFSETS_MS, (performance.now() - begun) * 10)));
+      await new Promise((resolve) => setTimeout(resolve, Math.max(OFFSETS_POLL_MS, (performance.now() - startedAt) * 10)));
     }
   }
 
-  pause(ms, interruptible) {
+  sleep(ms, interruptible) {
     return new Promise((resolve) => {
       const timer = setTimeout(resolve, ms);
       this.wake = interruptible || this.abort.signal.aborted ? () => { clearTimeout(timer); resolve(); } : null;
@@ -120,65 +118,65 @@ export class GroupPage {
 
   async refresh() {
     const { signal } = this.abort;
-    this.reads.begins();
-    const read = (what) => get(monitored(this.group, ...what), { signal });
+    this.polling.started();
+    const read = (segments) => get(monitoringPath(this.group, ...segments), { signal });
     const summary = await read([]);
     if (signal.aborted) return;
     this.summary = summary;
     this.tools.hidden = false;
-    const last = summary.healthy ? null : await this.lastRecorded(read);
+    const blockedState = summary.healthy ? null : await this.readIfBlocked(read);
     if (signal.aborted) return;
-    if (!summary.healthy && !last) {
-      // What was known of it is no longer so.
+    if (!summary.healthy && !blockedState) {
+      // Hide the previously loaded state, which is no longer valid.
       this.body.hidden = true;
-      this.reads.succeeded();
+      this.polling.succeeded();
       this.showHead(null);
       throw unhealthy(summary);
     }
-    const [[assignments, members], actor] = await Promise.all([last ?? this.readState(read), read(["actor"])]);
+    const [[assignments, members], actor] = await Promise.all([blockedState ?? this.readState(read), read(["actor"])]);
     if (signal.aborted) return;
-    noteNow(millis(members.readAt));
+    observeStoreTime(millis(members.readAt));
     this.model = groupModel(assignments, members);
     for (const member of this.model.members) this.tags.of(member.id);
     this.isBusy = assignments.state !== "STABLE" || this.model.counts.DRAINING > 0 || Boolean(summary.activeMigration);
-    if (!last) replace(this.trouble);
-    this.stands.hidden = !this.model.isBlocked;
+    if (!blockedState) replace(this.errorBox);
+    this.staleNotice.hidden = !this.model.isBlocked;
     this.body.hidden = false;
     this.showHead(actor, assignments);
     this.map.update(this.model);
-    this.reasons.update(assignments, this.model, undefined, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : []);
+    this.reasons.update(assignments, this.model, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : []);
     this.members.update(this.model, { reasons: assignments.reasons });
     replace(this.memberNote, leaseSummary(this.model));
     this.members.tick();
     const more = Promise.all([
-      this.history.upTo(assignments, { signal }),
+      this.history.catchUp(assignments, { signal }),
       this.migrationsDue(summary) ? this.migrations.refresh({ signal }) : null,
     ]);
-    // What is the matter is said already.
-    await (last ? more.catch(() => { this.migrationFacts = null; }) : more);
-    this.reads.succeeded();
-    if (last) throw unhealthy(summary);
+    // For a blocked group, report the health error below instead of these failures.
+    await (blockedState ? more.catch(() => { this.migrationKey = null; }) : more);
+    this.polling.succeeded();
+    if (blockedState) throw unhealthy(summary);
   }
 
-  /** What stands of a group of which only nothing can be recorded; `null`: its record cannot be used. */
-  async lastRecorded(read) {
+  /** Returns the persisted state of a write-blocked group, or null if its metadata is unusable. */
+  async readIfBlocked(read) {
     const state = await this.readState(read).catch(() => null);
-    return state?.[0].reasons?.some((row) => row.reason === "BLOCKED") ? state : null;
+    return state?.[0].blocked ? state : null;
   }
 
-  /** Shards and members are two answers: read again while something has changed in between. */
+  /** Fetches assignments and members, retrying if their metadata versions differ. */
   async readState(read) {
     for (let tries = 1; ; tries += 1) {
       const [assignments, members] = await Promise.all([read(["assignments"]), read(["members"])]);
-      if (assignments.metadataVersion === members.metadataVersion || tries === MOST_TRIES) return [assignments, members];
+      if (assignments.metadataVersion === members.metadataVersion || tries === MAX_ATTEMPTS) return [assignments, members];
     }
   }
 
-  /** While one runs, and when something has changed. */
+  /** Migrations are refreshed while one is running and after each metadata change. */
   migrationsDue(summary) {
-    const facts = `${summary.metadataVersion}|${summary.activeMigration}`;
-    if (!summary.activeMigration && facts === this.migrationFacts) return false;
-    this.migrationFacts = facts;
+    const renderKey = `${summary.metadataVersion}|${summary.activeMigration}`;
+    if (!summary.activeMigration && renderKey === this.migrationKey) return false;
+    this.migrationKey = renderKey;
     return true;
   }
 
@@ -187,39 +185,38 @@ export class GroupPage {
     if (error.status === 404) {
       this.body.hidden = true;
       this.tools.hidden = true;
-      this.headFacts = null;
+      this.headKey = null;
       replace(this.head);
-      this.reads.succeeded();
-    } else if (error instanceof ApiError) this.reads.failed(error);
+      this.polling.succeeded();
+    } else if (error instanceof ApiError) this.polling.failed(error);
     const text = error.code ? `${error.message} (${error.code})` : error.message;
-    if (this.trouble.textContent !== text) replace(this.trouble, h("p", { class: "refusal" }, text));
+    if (this.errorBox.textContent !== text) replace(this.errorBox, h("p", { class: "error" }, text));
   }
 
-  /** What can be in `assignments` is taken from there, as the map and the reasons are: they must not contradict each other. */
+  /** Prefers values from `assignments`, so that the header agrees with the shard map. */
   showHead(actor, assignments) {
-    const { model } = this;
     const summary = assignments ? { ...this.summary, ...headOf(assignments) } : this.summary;
     const fact = (key, ...value) => h("div", {}, h("dt", {}, key), h("dd", {}, value));
-    const facts = JSON.stringify([summary, actor]);
-    if (facts === this.headFacts) return;
-    this.headFacts = facts;
-    const read = model ? model.shards.filter((shard) => shard.reads).length : null;
+    const renderKey = JSON.stringify([summary, actor]);
+    if (renderKey === this.headKey) return;
+    this.headKey = renderKey;
+    const read = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
     replace(this.head,
       summary.healthy ? badge(summary.state, `big ${stateKind(summary.state)}`) : badge(summary.errorCode || "UNHEALTHY", "big bad"),
-      summary.metadataSyncInProgress ? badge("correction round", "big bad") : null,
-      summary.warnings?.length ? badge("needs a person", "big bad") : null,
-      summary.activeMigration ? badge("migration runs", "big busy") : null,
+      summary.metadataSyncInProgress ? badge("metadata correction", "big bad") : null,
+      summary.warnings?.length ? badge("needs attention", "big bad") : null,
+      summary.activeMigration ? badge("migration running", "big busy") : null,
       summary.healthy || assignments ? h("dl", { class: "facts" },
         fact("Shards", amount(summary.shardCount)), fact("Read", amount(read)), fact("Members", amount(summary.liveMembers)),
         fact("Version", h("span", { class: "number", title: `token ${summary.metadataToken}` }, String(summary.metadataVersion))),
         fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),
-        fact("Written", ago(summary.updatedAt)),
-        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} turns, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, mailbox ${count(actor.mailboxDepth)}, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last turn ${count(actor.lastTurnMs)} ms`}`)) : null,
-        actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the record`) : null,
-        actor && actor.running && !actor.inService && !assignments?.servedElsewhere ? fact("This instance", "has just begun, or was interrupted: it expires nobody for one lease") : null) : null);
+        fact("Updated", ago(summary.updatedAt)),
+        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, mailbox ${count(actor.mailboxDepth)}, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last transaction ${count(actor.lastTurnMs)} ms`}`)) : null,
+        actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`) : null,
+        actor && actor.running && !actor.inService && !assignments?.servedElsewhere ? fact("This instance", "expiry grace period") : null) : null);
   }
 
-  /** Once a second. */
+  /** Called once per second. */
   tick() {
     if (!this.model) return;
     this.members.tick();
@@ -233,7 +230,7 @@ export class GroupPage {
 }
 
 function unhealthy({ message }) {
-  return new Error(plainly(message || "the record cannot be used"));
+  return new Error(message || "the group metadata is unusable");
 }
 
 function headOf({ state, shardCount, metadataVersion, groupEpoch, assignmentEpoch, updatedAt, metadataCorrection, grantedAssignments }) {

@@ -1,49 +1,50 @@
-// What happens to groups, told as it happens. `EventSource` cannot send a token, so the stream is read by hand.
+// Tracks the freshness of polled data and subscribes to group events.
+// The stream is parsed manually because `EventSource` cannot send an Authorization header.
 
-import { headers, refusal, url, ApiError } from "./api.js";
-import { noteNow } from "./clock.js";
+import { headers, responseError, url, ApiError } from "./api.js";
+import { observeStoreTime } from "./clock.js";
 
-/** The server says something every 15 s. */
-const SILENCE_MS = 35_000;
-/** A read that takes longer is told. */
+/** The server sends a keep-alive comment every 15 s. */
+const IDLE_TIMEOUT_MS = 35_000;
+/** A slower request counts as an outage. */
 const SLOW_MS = 5_000;
-const FIRST_PAUSE_MS = 500;
-const LONGEST_PAUSE_MS = 5_000;
+const MIN_BACKOFF_MS = 500;
+const MAX_BACKOFF_MS = 5_000;
 
-/** Whether what a page shows can still be read: the stream of events goes on while Redis is gone. */
-export class Reads {
+/** Detects failing polls. The event stream cannot, since it stays open during a Redis outage. */
+export class PollStatus {
   last = Date.now();
-  begun = null;
+  startedAt = null;
   failure = null;
 
-  /** `{since, why}` while it cannot. */
+  /** `{since, reason}` during an outage, otherwise null. */
   get outage() {
-    if (this.failure) return { since: this.last, why: this.failure };
-    return this.begun !== null && Date.now() - this.begun > SLOW_MS ? { since: this.last, why: "no answer yet" } : null;
+    if (this.failure) return { since: this.last, reason: this.failure };
+    return this.startedAt !== null && Date.now() - this.startedAt > SLOW_MS ? { since: this.last, reason: "no response yet" } : null;
   }
 
-  begins() {
-    this.begun = Date.now();
+  started() {
+    this.startedAt = Date.now();
   }
 
   succeeded() {
     this.last = Date.now();
-    this.begun = this.failure = null;
+    this.startedAt = this.failure = null;
   }
 
   failed(error) {
-    this.begun = null;
+    this.startedAt = null;
     this.failure = error.message;
   }
 }
 
-/** Calls `onEvent({id, data})`, `onState({live, since, why})` and `onUnauthorized()` until `stop()`. */
-export class Live {
+/** Reconnects and calls `onEvent({id, data})` and `onState({live, since, reason})` until stopped. */
+export class EventStream {
   constructor({ onEvent, onState, onUnauthorized }) {
     this.handlers = { onEvent, onState, onUnauthorized };
     this.last = null;
-    this.state = { live: false, since: Date.now(), why: "" };
-    this.pause = FIRST_PAUSE_MS;
+    this.state = { live: false, since: Date.now(), reason: "" };
+    this.backoff = MIN_BACKOFF_MS;
     this.stopped = false;
     this.wake = null;
     addEventListener("online", () => this.wake?.());
@@ -56,82 +57,82 @@ export class Live {
     this.wake?.();
   }
 
-  /** A browser has few connections to one server: a page that nobody looks at gives its own back. */
-  rest() {
-    this.resting = true;
+  /** Closes the connection of a hidden tab, because browsers limit connections per host. */
+  suspend() {
+    this.suspended = true;
     this.abort?.abort();
   }
 
   resume() {
-    if (!this.resting) return;
-    this.resting = false;
+    if (!this.suspended) return;
+    this.suspended = false;
     this.wake?.();
   }
 
   async run() {
     while (!this.stopped) {
-      const why = await this.listen();
+      const reason = await this.listen();
       if (this.stopped) return;
-      this.set(false, this.resting ? "nobody looked at this page" : why);
+      this.set(false, this.suspended ? "the tab was hidden" : reason);
       await new Promise((resolve) => {
         this.wake = resolve;
-        if (!this.resting) setTimeout(resolve, this.pause);
+        if (!this.suspended) setTimeout(resolve, this.backoff);
       });
-      this.pause = Math.min(this.pause * 2, LONGEST_PAUSE_MS);
+      this.backoff = Math.min(this.backoff * 2, MAX_BACKOFF_MS);
     }
   }
 
-  set(live, why) {
+  set(live, reason) {
     const since = live === this.state.live ? this.state.since : Date.now();
-    this.state = { live, since, why };
+    this.state = { live, since, reason };
     this.handlers.onState(this.state);
   }
 
-  /** Until the stream ends; returns why it did. */
+  /** Reads events until the stream ends and returns the reason. */
   async listen() {
     this.abort = new AbortController();
     let watchdog = null;
-    const heard = () => {
+    const resetWatchdog = () => {
       clearTimeout(watchdog);
-      watchdog = setTimeout(() => this.abort.abort(), SILENCE_MS);
+      watchdog = setTimeout(() => this.abort.abort(), IDLE_TIMEOUT_MS);
     };
-    heard();
+    resetWatchdog();
     try {
       const extra = this.last ? { "last-event-id": this.last } : {};
-      const answer = await fetch(url("monitoring/events"), {
+      const response = await fetch(url("monitoring/events"), {
         headers: { ...headers(), ...extra, accept: "text/event-stream" },
         cache: "no-store",
         credentials: "omit",
         signal: this.abort.signal,
       });
-      if (answer.status === 401) {
+      if (response.status === 401) {
         this.stopped = true;
         this.handlers.onUnauthorized();
-        return "a user is needed";
+        return "login required";
       }
-      if (!answer.ok) throw await refusal(answer, "GET");
-      const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+      if (!response.ok) throw await responseError(response, "GET");
+      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
       let text = "";
       for (;;) {
         const { value, done } = await reader.read();
         if (done) return "the coordinator ended the stream";
-        heard();
+        resetWatchdog();
         if (!this.state.live) {
-          this.pause = FIRST_PAUSE_MS;
+          this.backoff = MIN_BACKOFF_MS;
           this.set(true, "");
         }
-        text = this.take(text + value);
+        text = this.dispatch(text + value);
       }
     } catch (error) {
       if (error instanceof ApiError) return error.message;
-      return error.name === "AbortError" ? "nothing was heard any more" : "the coordinator does not answer";
+      return error.name === "AbortError" ? "the event stream timed out" : "the coordinator is unreachable";
     } finally {
       clearTimeout(watchdog);
     }
   }
 
-  /** Tells what is complete; returns the rest. */
-  take(text) {
+  /** Dispatches all complete events in `text` and returns the remainder. */
+  dispatch(text) {
     const blocks = text.split("\n\n");
     const rest = blocks.pop();
     for (const block of blocks) {
@@ -142,13 +143,13 @@ export class Live {
       }
       if (fields.id) {
         this.last = fields.id;
-        noteNow(Number(fields.id.split("-")[0]));
+        observeStoreTime(Number(fields.id.split("-")[0]));
       }
       if (!fields.data) continue;
       try {
         this.handlers.onEvent({ id: fields.id, data: JSON.parse(fields.data) });
       } catch (error) {
-        console.error("an event cannot be used", error);
+        console.error("failed to handle an event", error);
       }
     }
     return rest;

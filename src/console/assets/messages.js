@@ -1,11 +1,11 @@
-// The records of one shard, page by page.
+// A paginated browser for the messages of one shard.
 
 import { h, button, replace, setText, table } from "./dom.js";
-import { get, monitored } from "./api.js";
+import { get, monitoringPath } from "./api.js";
 import { time } from "./format.js";
 
 const LIMIT = 20;
-const LONGEST = 400;
+const PREVIEW_LENGTH = 400;
 
 function text(part) {
   if (typeof part === "string") return part;
@@ -13,11 +13,11 @@ function text(part) {
 }
 
 function value(part) {
-  const whole = text(part);
-  const element = h("span", { class: typeof part === "string" ? "" : "bytes" }, whole.length > LONGEST ? `${whole.slice(0, LONGEST)}…` : whole);
-  if (whole.length <= LONGEST) return element;
-  const more = button(`all ${whole.length} characters`, () => {
-    setText(element, whole);
+  const full = text(part);
+  const element = h("span", { class: typeof part === "string" ? "" : "bytes" }, full.length > PREVIEW_LENGTH ? `${full.slice(0, PREVIEW_LENGTH)}…` : full);
+  if (full.length <= PREVIEW_LENGTH) return element;
+  const more = button(`all ${full.length} characters`, () => {
+    setText(element, full);
     more.remove();
   }, { class: "small" });
   return [element, " ", more];
@@ -29,7 +29,7 @@ export class Messages {
     this.shard = h("input", { id: "messages-shard", type: "number", min: 0, step: 1, value: 0, required: true });
     this.order = h("select", { id: "messages-order" }, h("option", { value: "desc" }, "newest first"), h("option", { value: "asc" }, "oldest first"));
     this.from = h("input", { id: "messages-from", type: "text", placeholder: "id or milliseconds", autocomplete: "off" });
-    this.result = h("div", { "aria-live": "polite" }, h("p", { class: "nothing" }, "Choose a shard."));
+    this.result = h("div", { "aria-live": "polite" }, h("p", { class: "placeholder" }, "Choose a shard."));
     const form = h("form", { class: "line" },
       h("label", {}, "Shard ", this.shard), h("label", {}, "Order ", this.order), h("label", {}, "From ", this.from),
       h("button", { type: "submit" }, "Show"));
@@ -51,25 +51,25 @@ export class Messages {
   async load(next) {
     const order = this.order.value;
     const query = new URLSearchParams({ limit: LIMIT, order });
-    const begin = next ?? this.from.value.trim();
-    if (begin) query.set(order === "asc" ? "from" : "to", begin);
+    const start = next ?? this.from.value.trim();
+    if (start) query.set(order === "asc" ? "from" : "to", start);
     try {
-      const found = await get(`${monitored(this.group, "shards", this.shard.value, "messages")}?${query}`);
-      this.show(found);
+      const page = await get(`${monitoringPath(this.group, "shards", this.shard.value, "messages")}?${query}`);
+      this.show(page);
     } catch (error) {
-      replace(this.result, h("p", { class: "refusal", role: "alert" }, error.message));
+      replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
     }
   }
 
-  show(found) {
-    const rows = found.messages.map((message) => [
+  show(page) {
+    const rows = page.messages.map((message) => [
       h("span", { class: "name" }, message.id), time(Number(message.id.split("-")[0])),
       h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
     ]);
-    const nothing = found.exists ? found.keyType === "stream" ? "No record there." : `The key holds a ${found.keyType}, not a stream.` : `The key ${found.streamKey} does not exist.`;
+    const emptyText = page.exists ? page.keyType === "stream" ? "No messages." : `The key holds a ${page.keyType}, not a stream.` : `The key ${page.streamKey} does not exist.`;
     replace(this.result,
-      h("p", { class: "quiet" }, "key ", h("span", { class: "name" }, found.streamKey)),
-      rows.length ? table("Records", ["Id", "Time", "Fields"], rows, { class: "cards records" }) : h("p", { class: "nothing" }, nothing),
-      found.next ? h("div", { class: "pager" }, button("Next page", () => this.load(found.next), { "data-key": "messages-next" })) : null);
+      h("p", { class: "muted" }, "key ", h("span", { class: "name" }, page.streamKey)),
+      rows.length ? table("Messages", ["Id", "Time", "Fields"], rows, { class: "cards messages" }) : h("p", { class: "placeholder" }, emptyText),
+      page.next ? h("div", { class: "pager" }, button("Next page", () => this.load(page.next), { "data-key": "messages-next" })) : null);
   }
 }

@@ -1,20 +1,53 @@
-// One group as the pages show it: what `/assignments` and `/members` say, shard by shard and member by member.
+// View models and labels. Shard states and reasons come from the API and are not derived here.
 
 import { millis } from "./format.js";
 
-/** How it is with a shard. */
 export const STATES = {
   OWNED: "owned",
   DRAINING: "draining",
   HELD: "on hold",
-  PENDING: "waiting to be read",
+  PENDING: "pending",
   UNOWNED: "unowned",
 };
 
+export const REASONS = {
+  BLOCKED: "writes blocked",
+  CORRECTION: "metadata correction",
+  GRANTS_WAIT: "former members' leases",
+  DRAINING: "draining",
+  HOLD: "on hold",
+  HEARTBEAT: "next heartbeat",
+  NOT_CONFIRMED: "not confirmed",
+  NO_MEMBER: "no member",
+  SILENT: "missing heartbeats",
+  FENCED_AGAIN: "repeatedly fenced",
+  ZOMBIE: "fenced but still reading",
+  DUPLICATE_ID: "duplicate member id",
+  KEEPS_JOINING: "rejoins on every heartbeat",
+  NEVER_DRAINS: "never releases shards",
+};
+
+/** Causes of member terminations and of holds. */
+export const CAUSES = {
+  LEFT: "left the group",
+  LEASE_EXPIRED: "lease expired",
+  REBALANCE_TIMEOUT: "did not release shards in time",
+  NOT_SYNCHRONISED: "did not resynchronise in time",
+  OWNERSHIP_VIOLATION: "reported shards that it was not granted",
+  EVICTED: "evicted by an operator",
+  SUPERSEDED: "replaced by another process with the same id",
+  LOST_FUTURE: "reported shards after metadata loss",
+};
+
+/** The API calls a completed migration DEPRECATED, which refers to the old shard count. */
+export function migrationState(state) {
+  return state === "DEPRECATED" ? "COMPLETED" : state;
+}
+
 const COLOURS = 12;
 
-/** A short name and a colour for each member: the same as long as the page is open, whoever comes and goes. */
-export class Tags {
+/** Assigns each member a letter and a colour that stay fixed while the page is open. */
+export class MemberTags {
   constructor() {
     this.tags = new Map();
   }
@@ -39,80 +72,45 @@ function letters(number) {
 const index = (shard) => shard.shardIndex;
 
 export function groupModel(assignments, members) {
-  const live = new Map();
-  for (const row of members.members) if (row.state === "STARTING" || row.state === "ACTIVE" || row.state === "LEAVING") live.set(row.memberId, row);
-  const shards = new Map();
-  const shard = (number) => {
-    let found = shards.get(number);
-    if (!found) {
-      found = { index: number, state: "UNOWNED", holder: null, target: null, reads: false, inFlight: null, since: null, until: null };
-      shards.set(number, found);
-    }
-    return found;
-  };
-  for (let number = 0; number < assignments.shardCount; number += 1) shard(number);
-  for (const [id, list] of Object.entries(assignments.targetAssignment)) for (const row of list) shard(row.shardIndex).target = id;
-  for (const [id, list] of Object.entries(assignments.grantedAssignments)) for (const row of list) shard(row.shardIndex).holder = id;
-  for (const [id, list] of Object.entries(assignments.currentAssignments)) {
-    for (const row of list) {
-      const one = shard(row.shardIndex);
-      one.holder = id;
-      one.reads = true;
-    }
-  }
-  for (const row of assignments.revokeProgress) {
-    const one = shard(row.shardIndex);
-    const member = live.get(row.memberId);
-    one.holder = row.memberId;
-    one.state = "DRAINING";
-    one.inFlight = row.inFlight;
-    one.reported = row.state;
-    one.fencedAt = millis(row.deadline);
-    one.until = millis(row.until ?? row.deadline);
-    one.silentSince = millis(row.silentSince);
-    // The time a member has begins when it is first told to give something back.
-    one.since = member ? drainsSince(member) : null;
-  }
-  const holds = new Map();
-  for (const row of assignments.holds) {
-    const known = holds.get(row.shardIndex);
-    if (!known || millis(row.until) > millis(known.until)) holds.set(row.shardIndex, row);
-  }
-  const waits = new Map(assignments.pendingShards.map((row) => [row.shardIndex, row]));
-  const now = millis(assignments.readAt ?? assignments.updatedAt);
-  for (const one of shards.values()) {
-    const wait = waits.get(one.index);
-    if (wait) one.waitsFor = wait.waitsFor;
-    if (one.state === "DRAINING") continue;
-    const hold = holds.get(one.index);
-    if (one.holder !== null) one.state = "OWNED";
-    else if (hold && millis(hold.until) > now) Object.assign(one, { state: "HELD", heldFor: hold.memberId, cause: hold.cause, until: hold.renewed ? null : millis(hold.until) });
-    else if (one.target !== null) one.state = "PENDING";
-  }
-  // Nothing can be recorded: what was recorded last stands, and no time runs that it names.
-  const isBlocked = Boolean(assignments.reasons?.some((row) => row.reason === "BLOCKED"));
-  for (const one of shards.values()) one.isRemoved = one.index >= assignments.shardCount;
-  if (isBlocked) for (const one of shards.values()) Object.assign(one, { since: null, until: null, fencedAt: null, silentSince: null });
-  const all = [...shards.values()].sort((a, b) => a.index - b.index);
+  // Deadlines are not enforced while writes are blocked, so no timers are shown.
+  const isBlocked = Boolean(assignments.blocked);
+  const withoutDeadlines = isBlocked ? { isBlocked, unreadSince: null, drainingSince: null, leaseEndsAt: null } : {};
+  const byId = new Map(members.members.map((row) => [row.memberId, { ...memberModel(row, assignments), ...withoutDeadlines }]));
+  const shards = assignments.shards.map((row) => {
+    const holder = byId.get(row.holderMemberId);
+    return {
+      index: row.shardIndex,
+      state: row.state,
+      reason: row.reason,
+      holder: row.holderMemberId ?? null,
+      target: row.targetMemberId ?? null,
+      heldFor: row.heldBy,
+      cause: row.holdCause,
+      inFlight: row.inFlight ?? null,
+      until: isBlocked ? null : millis(row.until),
+      since: holder?.drainingSince ?? null,
+      fencedAt: holder?.fencedAt ?? null,
+      silentSince: holder?.silentSince ?? null,
+      isRemoved: row.shardIndex >= assignments.shardCount,
+    };
+  });
   const counts = Object.fromEntries(Object.keys(STATES).map((state) => [state, 0]));
-  for (const one of all) counts[one.state] += 1;
-  const timeless = isBlocked ? { isBlocked, unreadSince: null, drainsSince: null, fencedAt: null, freeAt: null, silentSince: null, leaseEndsAt: null } : {};
-  const rows = members.members.map((row) => ({ ...memberModel(row, live.has(row.memberId), assignments), ...timeless }));
-  return { shards: all, counts, isBlocked, members: rows };
+  for (const shard of shards) counts[shard.state] += 1;
+  return { shards, counts, isBlocked, members: [...byId.values()] };
 }
 
-function drainsSince(row) {
+function drainingSince(row) {
   const deadline = millis(row.rebalanceDeadlineAt);
   return deadline === null ? null : deadline - row.rebalanceTimeoutMs;
 }
 
-function memberModel(row, live, assignments) {
-  const draining = assignments.revokeProgress.filter((one) => one.memberId === row.memberId);
+function memberModel(row, assignments) {
+  const draining = assignments.revokeProgress.filter((item) => item.memberId === row.memberId);
   return {
     id: row.memberId,
     name: row.memberName,
     state: row.state,
-    live,
+    live: ["STARTING", "ACTIVE", "LEAVING"].includes(row.state),
     termination: row.termination,
     endedAt: millis(row.terminatedAt),
     epoch: row.memberEpoch,
@@ -120,29 +118,21 @@ function memberModel(row, live, assignments) {
     version: row.metadataVersion,
     reads: row.currentShards.map(index),
     target: row.targetShards.map(index),
-    pending: row.pendingShards.map(index),
-    // Granted, and not reported as read.
-    unread: (row.unreadShards ?? []).map(index),
+    unconfirmed: row.unreadShards.map(index),
     unreadSince: millis(row.unreadSince),
     draining: draining.map(index),
-    // What is not reported about one shard makes the sum unknown.
-    inFlight: draining.some((one) => one.inFlight === null) ? null : draining.reduce((sum, one) => sum + one.inFlight, 0),
-    drainsSince: drainsSince(row),
-    timeout: row.rebalanceTimeoutMs,
-    // When it is fenced: later than its deadline while the coordinator is out of service.
+    // The sum is unknown if any shard's count is.
+    inFlight: draining.some((item) => item.inFlight === null) ? null : draining.reduce((sum, item) => sum + item.inFlight, 0),
+    drainingSince: drainingSince(row),
     fencedAt: millis(draining[0]?.deadline),
-    // When others may read what it drains at the latest, and since when it has sent no heartbeat.
     freeAt: millis(draining[0]?.until),
     silentSince: millis(draining[0]?.silentSince),
-    heardAt: millis(row.lastHeartbeatAt),
+    lastHeartbeatAt: millis(row.lastHeartbeatAt),
     leaseEndsAt: millis(row.memberLeaseExpiresAt),
-    workers: row.activeConsumerWorkers,
-    concurrency: row.runtimeMaxConcurrency,
-    instance: row.instanceId,
   };
 }
 
-/** Lag and read records over a group's shards. `null`: not known of any. */
+/** Sums the offsets of a group's shards. Unknown totals are null. */
 export function totals(offsets) {
   const sum = { lag: null, atLeast: false, unknown: 0, pending: null, added: null, read: null, shards: offsets.shards.length };
   const add = (name, value) => {
@@ -152,7 +142,7 @@ export function totals(offsets) {
   let readUnknown = false;
   for (const row of offsets.shards) {
     if (!row.routed && !row.consumed) continue;
-    // What was counted is certain up to its limit; beyond it what Redis says is the better hint.
+    // The coordinator's count is exact up to a limit. Beyond it, prefer Redis's lag estimate.
     const lag = row.undelivered !== null && !row.undeliveredIsAtLeast ? row.undelivered : row.lag ?? row.undelivered;
     if (lag === null) sum.unknown += 1;
     else if (row.lag === null && row.undeliveredIsAtLeast) sum.atLeast = true;
@@ -170,7 +160,7 @@ export function totals(offsets) {
   return sum;
 }
 
-/** Redis does not count for a group that has not read, or whose cursor was set; what it says of the lag is the same number. */
+/** Redis omits `entries-read` before the first read and after XGROUP SETID, so derive it. */
 function entriesRead(row) {
   if (Number.isInteger(row.entriesRead)) return row.entriesRead;
   if (Number.isInteger(row.entriesAdded) && Number.isInteger(row.lag)) return row.entriesAdded - row.lag;

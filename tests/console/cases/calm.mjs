@@ -1,4 +1,4 @@
-// A group in which nothing happens: what is shown of it agrees with itself.
+// Charts and lease countdowns of a stable group.
 
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
@@ -12,17 +12,17 @@ export default async function ({ page, url, until }) {
   await until("the lag is known", async () => /^always 0 in the last \d+ s$/.test(await captions.first().innerText()));
   assert.match(await captions.last().innerText(), /^always 0 in the last \d+ s$/);
 
-  // The first lease that ends is counted down, as its own bar is.
+  // The summary's countdown matches the earliest lease in the table.
   const seconds = () => page.evaluate(() => {
     const left = (element) => Number(/(\d+) s/.exec(element.textContent)[1]);
     const bars = [...document.querySelectorAll(".members .lease time")].map(left);
     return { first: left(document.querySelector(".members-panel .tools")), bars: Math.min(...bars) };
   });
-  const begun = await seconds();
-  assert.equal(begun.first, begun.bars);
+  const initial = await seconds();
+  assert.equal(initial.first, initial.bars);
   await until("it is counted down", async () => {
     const now = await seconds();
     assert.equal(now.first, now.bars);
-    return now.first <= begun.first - 3;
+    return now.first <= initial.first - 3;
   });
 }

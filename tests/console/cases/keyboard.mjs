@@ -1,4 +1,4 @@
-// Everything without a mouse.
+// Keyboard-only navigation.
 
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
@@ -14,25 +14,25 @@ export default async function ({ page, url, until }) {
     const style = getComputedStyle(element);
     return { text: (element.getAttribute("aria-label") ?? element.textContent).trim(), id: element.id, outline: style.outlineStyle !== "none" && parseFloat(style.outlineWidth) >= 2, visible: box.bottom > 0 && box.top < innerHeight && box.width > 0, inDialog: Boolean(element.closest("dialog")) };
   });
-  const tabTo = async (what, condition) => {
+  const tabTo = async (description, condition) => {
     for (let step = 0; step < 60; step += 1) {
       await page.keyboard.press("Tab");
       const found = await focused();
       if (condition(found)) return found;
     }
-    throw new Error(`no way to ${what} with the Tab key`);
+    throw new Error(`no way to ${description} with the Tab key`);
   };
-  const skip = await tabTo("the skip link", (one) => one.id === "skip");
+  const skip = await tabTo("the skip link", (item) => item.id === "skip");
   assert.ok(skip.visible && skip.outline, "the skip link is seen");
   await page.keyboard.press("Enter");
   assert.equal((await focused()).id, "main");
-  const link = await tabTo("the group", (one) => one.text.startsWith("billing"));
+  const link = await tabTo("the group", (item) => item.text.startsWith("billing"));
   assert.ok(link.outline && link.visible, JSON.stringify(link));
   await page.keyboard.press("Enter");
   await page.locator(".cells .cell").first().waitFor();
-  await until("the new page is read from its top", async () => (await focused()).id === "main");
+  await until("focus moves to the new page", async () => (await focused()).id === "main");
 
-  const scale = await tabTo("the button", (one) => one.text === "Change the shard count");
+  const scale = await tabTo("the button", (item) => item.text === "Change shard count");
   assert.ok(scale.outline && scale.visible);
   await page.keyboard.press("Enter");
   await page.locator("dialog[open]").waitFor();
@@ -43,21 +43,21 @@ export default async function ({ page, url, until }) {
   }
   await page.keyboard.press("Escape");
   await page.locator("dialog").waitFor({ state: "detached" });
-  assert.equal((await focused()).text, "Change the shard count", "the focus is where it was");
+  assert.equal((await focused()).text, "Change shard count", "the focus is where it was");
 
-  await tabTo("the map", (one) => one.text === "Shards");
+  await tabTo("the map", (item) => item.text === "Shards");
   await page.keyboard.press("ArrowRight");
   await page.keyboard.press("ArrowRight");
   await until("the second shard is chosen", async () => (await page.locator(".detail strong").innerText()) === "Shard 1");
   await page.keyboard.press("End");
   await until("the last shard is chosen", async () => (await page.locator(".detail strong").innerText()) === "Shard 5");
   await page.keyboard.press("Enter");
-  await until("its records are shown", async () => (await page.locator("#messages-shard").inputValue()) === "5" && (await page.getByText("orders:5").count()) > 0);
-  // A button keeps the focus while everything around it is drawn again.
-  await tabTo("eviction", (one) => one.text === "Evict worker-a").catch(async () => {
+  await until("its messages are shown", async () => (await page.locator("#messages-shard").inputValue()) === "5" && (await page.getByText("orders:5").count()) > 0);
+  // A button keeps focus when its table is re-rendered.
+  await tabTo("eviction", (item) => item.text === "Evict worker-a").catch(async () => {
     await page.keyboard.press("Home");
     await page.evaluate(() => document.activeElement.blur());
-    await tabTo("eviction", (one) => one.text === "Evict worker-a");
+    await tabTo("eviction", (item) => item.text === "Evict worker-a");
   });
   await settle(url, [new Member(url, "worker-b")]).catch(() => {});
   await until("another one is shown", async () => (await page.locator(".members").innerText()).includes("worker-b"));

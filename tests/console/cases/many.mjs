@@ -1,4 +1,4 @@
-// 10,000 shards and 1,000 members: the page stays light and answers.
+// The page stays responsive with 10,000 shards and 1,000 members.
 
 import assert from "node:assert/strict";
 import { createStream, Member } from "../lib/member.mjs";
@@ -6,8 +6,8 @@ import { createStream, Member } from "../lib/member.mjs";
 export default async function ({ page, url, until }) {
   await createStream(url, "orders", 10_000);
   const members = Array.from({ length: 1_000 }, (_, number) => new Member(url, `worker-${String(number).padStart(4, "0")}`));
-  // Some at a time, and again where a busy machine was too slow for the server's patience.
-  const joins = async (member) => {
+  // Join in batches, retrying requests that time out on a busy machine.
+  const join = async (member) => {
     for (let tries = 0; ; tries += 1) {
       try {
         return await member.beat();
@@ -16,20 +16,20 @@ export default async function ({ page, url, until }) {
       }
     }
   };
-  for (let at = 0; at < members.length; at += 100) await Promise.all(members.slice(at, at + 100).map(joins));
+  for (let at = 0; at < members.length; at += 100) await Promise.all(members.slice(at, at + 100).map(join));
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator("canvas.picture").waitFor({ timeout: 60_000 });
-  await until("everybody is counted", async () => /1,000 live members/.test(await page.locator(".members-panel").innerText()));
+  await until("all members are counted", async () => /1,000 live members/.test(await page.locator(".members-panel").innerText()));
   assert.match(await page.locator("canvas.picture").getAttribute("aria-label"), /10,000 shards/);
   const elements = await page.evaluate(() => document.querySelectorAll("*").length);
   assert.ok(elements < 3_000, `${elements} elements`);
-  // It answers while it is brought up to date.
+  // Input is handled while refreshes are running.
   await page.locator("canvas.picture").focus();
   for (let step = 0; step < 5; step += 1) {
-    const begun = Date.now();
+    const startedAt = Date.now();
     await page.keyboard.press("ArrowRight");
     await until("it is chosen", async () => (await page.locator(".detail strong").innerText()) === `Shard ${step}`);
-    assert.ok(Date.now() - begun < 5_000, `${Date.now() - begun} ms`);
+    assert.ok(Date.now() - startedAt < 5_000, `${Date.now() - startedAt} ms`);
   }
   await page.getByLabel("Filter members by id").fill("0777");
   await until("one is found", async () => (await page.locator(".members tbody tr").count()) === 1);

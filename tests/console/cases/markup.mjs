@@ -1,4 +1,4 @@
-// Whatever others call themselves is text.
+// Client-supplied names are never interpreted as markup.
 
 import assert from "node:assert/strict";
 import { call, createStream, Member } from "../lib/member.mjs";
@@ -14,7 +14,7 @@ export default async function ({ page, url, until }) {
   await page.goto(`${url}/console`);
   await page.locator(".group-link", { hasText: "<b>g</b>" }).click();
   await until("it is there as text", async () => (await page.locator(".members").innerText()).includes(EVIL));
-  await until("it is in the decisions", async () => (await page.locator(".timeline").innerText()).includes(EVIL));
+  await until("it is in the history", async () => (await page.locator(".timeline").innerText()).includes(EVIL));
   await page.locator(".cells .cell").first().click();
   assert.ok((await page.locator(".detail").innerText()).includes(EVIL));
   await page.getByRole("button", { name: `Evict ${EVIL}` }).click();
@@ -30,12 +30,12 @@ export default async function ({ page, url, until }) {
   });
   assert.equal(await page.locator("main img, main svg, main script").count(), 0);
 
-  // What turns or hides text is shown as the command line shows it, wherever a name stands.
-  const turned = { stream: "or\u202eders", group: "bil\u200bling" };
-  await createStream(url, turned.stream, 2, [turned.group]);
-  const liar = new Member(url, "evil\u202egnp.exe", turned);
-  await liar.beat();
-  await liar.beat();
+  // Bidirectional and zero-width characters are escaped everywhere.
+  const invisible = { stream: "or\u202eders", group: "bil\u200bling" };
+  await createStream(url, invisible.stream, 2, [invisible.group]);
+  const spoofer = new Member(url, "evil\u202egnp.exe", invisible);
+  await spoofer.beat();
+  await spoofer.beat();
   await page.goto(`${url}/console`);
   await page.locator(".group-link", { hasText: "bil\\u{200b}ling" }).click();
   const shown = "evil\\u{202e}gnp.exe";
@@ -46,18 +46,18 @@ export default async function ({ page, url, until }) {
   await page.getByRole("button", { name: `Evict ${shown}` }).click();
   assert.ok((await page.locator("dialog").innerText()).includes(shown));
   const hidden = () => page.evaluate(() => {
-    const attributes = [...document.querySelectorAll("*")].flatMap((one) => ["title", "aria-label"].map((name) => one.getAttribute(name) ?? ""));
+    const attributes = [...document.querySelectorAll("*")].flatMap((item) => ["title", "aria-label"].map((name) => item.getAttribute(name) ?? ""));
     return [document.title, document.body.innerText, ...attributes].filter((text) => /[\u200b\u202e]/.test(text));
   });
   assert.deepEqual(await hidden(), []);
   await page.keyboard.press("Escape");
-  // A group whose name cannot be typed can be deleted all the same.
-  await page.getByRole("button", { name: "Delete the group" }).click();
+  // The escaped name is accepted as confirmation.
+  await page.getByRole("button", { name: "Delete group" }).click();
   const dialog = page.locator("dialog");
-  await dialog.getByLabel("Write the group's name").fill("bil\\u{200b}ling");
-  await dialog.getByLabel("Delete although").check();
+  await dialog.getByLabel("Type the group name").fill("bil\\u{200b}ling");
+  await dialog.getByLabel("Force deletion").check();
   await dialog.getByLabel("Requested by").fill("ops");
   await dialog.getByLabel("Reason").fill("its name");
-  await dialog.getByRole("button", { name: "Delete the group" }).click();
+  await dialog.getByRole("button", { name: "Delete group" }).click();
   await page.waitForURL(/#\/$/);
 }

@@ -1,4 +1,4 @@
-// All groups: nothing has to be waited for that could be there, and no message outlives its cause.
+// The overview loads without waiting for a poll, and errors clear after recovery.
 
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
@@ -6,7 +6,7 @@ import { createStream, Member, settle } from "../lib/member.mjs";
 export default async function ({ page, url, until }) {
   await createStream(url, "orders", 4, ["billing", "fraud-check"]);
   await settle(url, [new Member(url, "worker-a")]);
-  // No timer of the page fires: what is shown now does not wait for one.
+  // Freeze timers to show that the first render does not depend on them.
   await page.clock.install();
   await page.clock.pauseAt(Date.now() + 60_000);
   await page.goto(`${url}/console`);
@@ -17,15 +17,15 @@ export default async function ({ page, url, until }) {
   }
   await page.clock.resume();
 
-  const refusal = page.locator("main .refusal");
-  for (const [where, asked] of [["", /monitoring\/(groups|health)$/], ["#/audit", /monitoring\/audit/]]) {
+  const error = page.locator("main .error");
+  for (const [where, pattern] of [["", /monitoring\/(groups|health)$/], ["#/audit", /monitoring\/audit/]]) {
     await page.goto(`${url}/console${where}`);
     await page.locator("main table").waitFor();
     const before = await page.locator("main tbody tr").count();
-    await page.route(asked, (route) => route.abort());
-    await until("it says that nobody answers", async () => (await refusal.allInnerTexts()).join() === "the coordinator does not answer");
-    await page.unroute(asked);
-    await until("it does no longer", async () => (await refusal.count()) === 0);
+    await page.route(pattern, (route) => route.abort());
+    await until("the error is shown", async () => (await error.allInnerTexts()).join() === "the coordinator is unreachable");
+    await page.unroute(pattern);
+    await until("the error clears", async () => (await error.count()) === 0);
     assert.equal(await page.locator("main tbody tr").count(), before);
   }
 }

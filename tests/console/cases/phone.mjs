@@ -1,4 +1,4 @@
-// 390 pixels wide: no page scrolls sideways, in light and dark.
+// No page scrolls horizontally at a width of 390 pixels.
 
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
@@ -13,10 +13,10 @@ export default async function ({ page, url, until }) {
   await b.beat();
   await a.beat();
   await a.beat();
-  const fits = async (what) => {
-    const found = await page.evaluate(() => ({ wide: document.documentElement.scrollWidth, room: document.documentElement.clientWidth, out: [...document.querySelectorAll("main *, .top *, dialog *")].filter((one) => one.getBoundingClientRect().right > innerWidth + 1 && !one.closest(".scroll, svg, .unseen, thead, .skip")).slice(0, 3).map((one) => one.outerHTML.slice(0, 200)) }));
-    assert.ok(found.wide <= found.room, `${what} is ${found.wide} wide in ${found.room}: ${found.out.join("\n")}`);
-    assert.deepEqual(found.out, [], what);
+  const fits = async (description) => {
+    const found = await page.evaluate(() => ({ width: document.documentElement.scrollWidth, available: document.documentElement.clientWidth, out: [...document.querySelectorAll("main *, .top *, dialog *")].filter((item) => item.getBoundingClientRect().right > innerWidth + 1 && !item.closest(".scroll, svg, .sr-only, thead, .skip")).slice(0, 3).map((item) => item.outerHTML.slice(0, 200)) }));
+    assert.ok(found.width <= found.available, `${description} is ${found.width} wide in ${found.available}: ${found.out.join("\n")}`);
+    assert.deepEqual(found.out, [], description);
   };
   for (const scheme of ["light", "dark"]) {
     await page.emulateMedia({ colorScheme: scheme });
@@ -30,12 +30,12 @@ export default async function ({ page, url, until }) {
     await fits(`group, ${scheme}`);
     await page.locator('.cells .cell[data-state="DRAINING"]').first().click();
     await fits(`a shard, ${scheme}`);
-    await page.getByRole("button", { name: "Change the shard count" }).click();
+    await page.getByRole("button", { name: "Change shard count" }).click();
     const dialog = page.locator("dialog");
     await dialog.getByLabel("New shard count").fill("30");
     await dialog.getByLabel("Requested by").fill("ops");
     await dialog.getByLabel("Reason").fill("r");
-    await dialog.getByRole("button", { name: "Show the plan" }).click();
+    await dialog.getByRole("button", { name: "Show plan" }).click();
     await until("a plan", async () => (await dialog.locator(".plan").innerText()).includes("24 → 30"));
     await fits(`dialog, ${scheme}`);
     await page.keyboard.press("Escape");

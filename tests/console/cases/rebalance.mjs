@@ -1,4 +1,4 @@
-// A rebalance from its start to its end, on a page that is never loaded again.
+// The page follows a complete rebalance without reloading.
 
 import assert from "node:assert/strict";
 import { call, createStream, Member, settle } from "../lib/member.mjs";
@@ -11,12 +11,12 @@ export default async function ({ page, url, until }) {
   const cells = async () => page.locator(".cells .cell").evaluateAll((all) => all.map((cell) => ({
     state: cell.dataset.state, tag: cell.querySelector(".tag").textContent, note: cell.querySelector(".note").textContent, unconfirmed: "unconfirmed" in cell.dataset,
   })));
-  const all = (what, condition) => until(what, async () => {
+  const all = (description, condition) => until(description, async () => {
     const found = await cells();
     return found.length === 6 && condition(found);
   });
-  await all("nobody owns a shard", (found) => found.every((cell) => cell.state === "UNOWNED" && cell.note === "no member"));
-  await until("it says why", async () => (await page.locator(".reasons").innerText()).includes("start a consumer"));
+  await all("all shards are unowned", (found) => found.every((cell) => cell.state === "UNOWNED" && cell.note === "no member"));
+  await until("the reason is shown", async () => (await page.locator(".reasons").innerText()).includes("start a consumer"));
 
   const [a, b] = [new Member(url, "worker-a"), new Member(url, "worker-b")];
   await a.beat();
@@ -25,17 +25,17 @@ export default async function ({ page, url, until }) {
   await all("A reads everything", (found) => found.every((cell) => cell.state === "OWNED" && cell.tag === "A" && !cell.unconfirmed));
   await until("it is stable", async () => (await page.locator(".reasons").innerText()).startsWith("Stable"));
 
-  // A second one joins: half of it has to move, and what moves is drained first.
+  // A second member joins, so half of the shards are drained and moved.
   a.inFlight = 7;
   await b.beat();
   await a.beat();
   await a.beat();
   assert.equal(a.draining.size, 3);
   await all("three drain", (found) => found.filter((cell) => cell.state === "DRAINING" && cell.tag === "A→B" && cell.note === "7 in flight").length === 3 && found.filter((cell) => cell.state === "OWNED" && cell.tag === "A").length === 3);
-  const why = page.locator('.reasons li[data-reason="DRAINING"]');
-  await until("it says who, what and how much", async () => /worker-a/.test(await why.innerText()) && /in flight\s+21/.test(await why.innerText()));
-  assert.match(await why.innerText(), /fenced in/);
-  await until("the group says so", async () => (await page.locator(".group-head").innerText()).includes("RECONCILING"));
+  const reason = page.locator('.reasons li[data-reason="DRAINING"]');
+  await until("the member and in-flight count are shown", async () => /worker-a/.test(await reason.innerText()) && /in flight\s+21/.test(await reason.innerText()));
+  assert.match(await reason.innerText(), /fenced in/);
+  await until("the header shows the rebalance", async () => (await page.locator(".group-head").innerText()).includes("RECONCILING"));
 
   a.finish();
   await a.beat();
@@ -43,14 +43,14 @@ export default async function ({ page, url, until }) {
   await b.beat();
   await all("three are granted", (found) => found.filter((cell) => cell.state === "OWNED" && cell.tag === "B" && cell.unconfirmed).length === 3);
   await settle(url, [a, b]);
-  await all("everybody reads what is theirs", (found) => found.every((cell) => cell.state === "OWNED" && !cell.unconfirmed) && found.filter((cell) => cell.tag === "B").length === 3);
+  await all("all grants are confirmed", (found) => found.every((cell) => cell.state === "OWNED" && !cell.unconfirmed) && found.filter((cell) => cell.tag === "B").length === 3);
   await until("it is stable again", async () => (await page.locator(".reasons").innerText()).startsWith("Stable"));
-  await until("the decisions are told", async () => {
-    const told = await page.locator(".timeline").innerText();
-    return ["worker-b joined", "gave back", "may read", "new target"].every((words) => told.replace(/\s+/g, " ").includes(words));
+  await until("the history lists each step", async () => {
+    const history = await page.locator(".timeline").innerText();
+    return ["worker-b joined", "released", "was granted", "new target"].every((text) => history.replace(/\s+/g, " ").includes(text));
   });
   const newest = page.locator(".timeline > li").first();
-  await until("its end is told", async () => /STABLE[\s\S]*the rebalance is over/.test(await newest.innerText()));
+  await until("the history shows completion", async () => /STABLE[\s\S]*rebalance completed/.test(await newest.innerText()));
   const { metadataVersion } = await call(url, "GET", "streams/orders/groups/billing");
   await until("the newest is on top", async () => (await page.locator(".timeline > li").first().locator("small").first().innerText()) === `v${metadataVersion}`);
   assert.equal(await page.locator("#live").innerText(), "live");

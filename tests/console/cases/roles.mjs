@@ -1,9 +1,9 @@
-// Who may only read sees no action at all; who may write does.
+// Actions are shown only to users with write permission.
 
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
-const ACTIONS = ["Change the shard count", "Delete the group", "Evict worker-a"];
+const ACTIONS = ["Change shard count", "Delete group", "Evict worker-a"];
 
 export default async function ({ page, url, until }) {
   const basic = (user) => ({ authorization: `Basic ${Buffer.from(`${user}:pw-${user}`).toString("base64")}` });
@@ -16,20 +16,20 @@ export default async function ({ page, url, until }) {
     await page.getByRole("button", { name: "Log in" }).click();
   };
   await logIn("eye", "wrong");
-  await page.locator(".refusal").waitFor();
-  assert.ok((await page.locator(".refusal").innerText()).length > 5);
-  assert.equal(await page.locator("nav").isVisible(), false, "nothing is shown to who is not logged in");
+  await page.locator(".error").waitFor();
+  assert.ok((await page.locator(".error").innerText()).length > 5);
+  assert.equal(await page.locator("nav").isVisible(), false, "navigation is hidden before login");
 
   await logIn("eye", "pw-eye");
   await page.locator(".cells .cell").first().waitFor();
   await page.locator(".members .chip").first().waitFor();
-  assert.match(await page.locator("#who").innerText(), /eye READ/);
+  assert.match(await page.locator("#user").innerText(), /eye READ/);
   for (const name of ACTIONS) assert.equal(await page.getByRole("button", { name }).count(), 0, name);
   assert.equal(await page.locator("th.actions").count(), 0);
   await until("it is live with a token", async () => (await page.locator("#live").innerText()) === "live");
   await page.reload();
   await page.locator(".cells .cell").first().waitFor();
-  assert.match(await page.locator("#who").innerText(), /eye READ/, "the session outlives a reload");
+  assert.match(await page.locator("#user").innerText(), /eye READ/, "the session outlives a reload");
 
   await page.getByRole("button", { name: "Log out" }).click();
   await logIn("ops", "pw-ops");

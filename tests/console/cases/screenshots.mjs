@@ -1,14 +1,14 @@
-// Not a test: the pictures of docs/console.md, of a rebalance, a change of the shard count, and a member that does not give back.
+// Generates the screenshots in docs/images. Not a test.
 
 import path from "node:path";
-import { call, createStream, keepBeating, Member, settle } from "../lib/member.mjs";
+import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 const IMAGES = path.resolve(import.meta.dirname, "../../../docs/images");
 
 export default async function ({ page, url, ask, browser, until }) {
-  const shot = async (name, one = page, options = {}) => {
+  const shot = async (name, item = page, options = {}) => {
     await page.waitForTimeout(1_600);
-    await one.screenshot({ path: path.join(process.env.RSC_CONSOLE_IMAGES ?? IMAGES, `console-${name}.png`), ...options });
+    await item.screenshot({ path: path.join(process.env.RSC_CONSOLE_IMAGES ?? IMAGES, `console-${name}.png`), ...options });
   };
   await page.setViewportSize({ width: 1160, height: 660 });
   await createStream(url, "orders", 32, ["billing", "fraud-check"]);
@@ -21,19 +21,19 @@ export default async function ({ page, url, ask, browser, until }) {
   await settle(url, members);
   await settle(url, fraud, { group: "fraud-check" });
   await settle(url, clicks, { stream: "clicks", group: "warehouse" });
-  const beating = [keepBeating(members, 500), keepBeating(fraud, 500), keepBeating(clicks, 500)];
+  const heartbeats = [startHeartbeats(members, 500), startHeartbeats(fraud, 500), startHeartbeats(clicks, 500)];
   await ask("records");
 
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator(".cells .cell").first().waitFor();
   await page.waitForTimeout(12_000);
-  // Somebody joins, and one of those who have to give back takes its time.
+  // A member joins while two others drain slowly.
   members[0].inFlight = 212;
   members[1].inFlight = 0;
   members[2].inFlight = 36;
   const late = new Member(url, "checkout-us-2");
   await late.beat();
-  beating.push(keepBeating([late], 500));
+  heartbeats.push(startHeartbeats([late], 500));
   await page.locator('.cells .cell[data-state="DRAINING"]').first().waitFor();
   await page.waitForTimeout(3_500);
   await shot("group");
@@ -49,28 +49,28 @@ export default async function ({ page, url, ask, browser, until }) {
 
   for (const member of members) member.finish();
   await until("it is stable", async () => (await call(url, "GET", "streams/orders/groups/billing")).state === "STABLE");
-  // Back down: what goes has to be proven empty.
+  // Scale in with a backlog on the removed shards.
   await ask("lag");
   await page.goto(`${url}/console#/`);
   await page.goto(`${url}/console#/group/orders/billing`);
-  await page.getByRole("button", { name: "Change the shard count" }).click();
+  await page.getByRole("button", { name: "Change shard count" }).click();
   const dialog = page.locator("dialog");
   await dialog.getByLabel("New shard count").fill("28");
   await dialog.getByLabel("Requested by").fill("ops");
   await dialog.getByLabel("Reason").fill("the season is over");
-  await dialog.getByRole("button", { name: "Show the plan" }).click();
+  await dialog.getByRole("button", { name: "Show plan" }).click();
   await until("the plan is there", async () => (await dialog.locator(".plan").innerText()).includes("28"));
   await shot("scale", dialog);
   await dialog.getByRole("button", { name: /^Change to/ }).click();
   await page.locator('.migration.active').waitFor();
-  await until("each shard's proof is there", async () => (await page.locator(".migration.active tbody tr").count()) >= 1);
+  await until("the drain status is shown", async () => (await page.locator(".migration.active tbody tr").count()) >= 1);
   await page.locator(".migrations").scrollIntoViewIfNeeded();
   await page.locator("#messages-shard").fill("3");
   await page.getByRole("button", { name: "Show", exact: true }).click();
-  await page.locator(".records").waitFor();
-  await page.locator("#messages-shard").evaluate((one) => scrollTo(0, one.getBoundingClientRect().top + scrollY - 110));
+  await page.locator(".messages").waitFor();
+  await page.locator("#messages-shard").evaluate((item) => scrollTo(0, item.getBoundingClientRect().top + scrollY - 110));
   await shot("records");
-  await page.locator(".charts").evaluate((one) => scrollTo(0, one.getBoundingClientRect().top + scrollY - 110));
+  await page.locator(".charts").evaluate((item) => scrollTo(0, item.getBoundingClientRect().top + scrollY - 110));
   await page.waitForTimeout(8_000);
   await shot("migration");
 
@@ -85,10 +85,10 @@ export default async function ({ page, url, ask, browser, until }) {
   await page.locator(".audit").waitFor();
   await shot("audit");
   const login = await browser.page({ width: 640, height: 460 });
-  await login.route("**/monitoring/session", (route) => route.fulfill({ status: 401, json: { status: "UNAUTHORIZED", errorCode: "UNAUTHORIZED", message: "this needs a user" } }));
+  await login.route("**/monitoring/session", (route) => route.fulfill({ status: 401, json: { status: "UNAUTHORIZED", errorCode: "UNAUTHORIZED", message: "authentication required" } }));
   await login.goto(`${url}/console`);
   await login.getByLabel("User").fill("ops");
   await login.getByLabel("Password").fill("not this one");
   await shot("login", login);
-  for (const one of beating) one.stop();
+  for (const item of heartbeats) item.stop();
 }

@@ -1,7 +1,7 @@
-// A consumer that refuses to drain: who, which shard, how much is in flight, how long until it is fenced, and what comes then.
+// A consumer that never finishes draining is fenced, and its shards are put on hold.
 
 import assert from "node:assert/strict";
-import { call, createStream, keepBeating, Member, settle } from "../lib/member.mjs";
+import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until }) {
   await createStream(url, "orders", 4);
@@ -9,57 +9,57 @@ export default async function ({ page, url, until }) {
   await settle(url, [a]);
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator(".cells .cell").first().waitFor();
-  // What the page reads first may be older than the rest: it never says STABLE beside who has to give what back.
+  // Serve a stale STABLE summary to check that the header follows the newer assignments.
   const summary = await call(url, "GET", "monitoring/streams/orders/groups/billing");
   await page.route(/monitoring\/streams\/orders\/groups\/billing$/, (route) => route.fulfill({ json: summary }));
   a.inFlight = 3;
-  a.staysAway = true;
-  const beating = keepBeating([b, a], 200);
-  const why = page.locator('.reasons li[data-reason="DRAINING"]');
-  const told = async () => (await why.innerText()).replace(/\s+/g, " ");
-  await until("it is named with all there is to know", async () => {
-    const text = await told();
+  a.neverRejoins = true;
+  const heartbeats = startHeartbeats([b, a], 200);
+  const reason = page.locator('.reasons li[data-reason="DRAINING"]');
+  const reasonText = async () => (await reason.innerText()).replace(/\s+/g, " ");
+  await until("the drain details are shown", async () => {
+    const text = await reasonText();
     return text.includes("stubborn") && /shards \d/.test(text) && text.includes("in flight 6") && /for \d+ s/.test(text) && /fenced in \d+ s/.test(text);
   });
   assert.match(await page.locator(".group-head").innerText(), /RECONCILING/);
-  // It is fenced after 20 s, and on hold for as long as its lease lasts then, 8 s.
-  const [, fenced, free] = /fenced in (\d+) s free in at most (\d+) s/.exec(await told());
+  // Fencing happens after 20 s, followed by a hold for the 8 s lease.
+  const [, fenced, free] = /fenced in (\d+) s free in at most (\d+) s/.exec(await reasonText());
   assert.ok(Math.abs(free - fenced - 8) <= 1, `${fenced} ${free}`);
-  assert.match(await told(), /others may read when its lease has run out/);
-  // There is nothing to do about it yet.
-  assert.doesNotMatch(await told(), /evict/i);
-  const left = async () => Number(/fenced in (\d+) s/.exec(await told())?.[1] ?? NaN);
+  assert.match(await reasonText(), /the handoff completes in/);
+  // The hint appears only near the deadline.
+  assert.doesNotMatch(await reasonText(), /evict/i);
+  const left = async () => Number(/fenced in (\d+) s/.exec(await reasonText())?.[1] ?? NaN);
   const before = await left();
   assert.ok(before <= 21, `${before} s`);
   await until("it is counted down", async () => (await left()) < before);
   const draining = await page.locator('.cells .cell[data-state="DRAINING"]').evaluateAll((all) => all.map((cell) => cell.dataset.shard));
   assert.equal(draining.length, 2);
-  assert.match(await told(), new RegExp(`shards ${draining[0]}`));
+  assert.match(await reasonText(), new RegExp(`shards ${draining[0]}`));
   assert.match(await page.locator(".members tr", { hasText: "stubborn" }).innerText(), /2 shards[\s\S]*in flight[\s\S]*fenced in/);
 
-  await until("little of its time is left", async () => /To have that sooner, end its process.*Evicting it helps only/.test(await told()));
+  await until("the hint is shown", async () => /to finish sooner, kill the consumer.*evicting it helps only/.test(await reasonText()));
   assert.ok((await left()) <= 8);
 
-  // Nothing helps: it is fenced, and what it may still be reading is on hold.
+  // The member is fenced.
   const hold = page.locator('.reasons li[data-reason="HOLD"]');
   await until("it is on hold", async () => (await page.locator('.cells .cell[data-state="HELD"]').count()) >= 2);
-  await until("it says for whom, and how long", async () => /stubborn[\s\S]*at most\s+\d+ s/.test(await hold.innerText()));
+  await until("the hold's member and deadline are shown", async () => /stubborn[\s\S]*at most\s+\d+ s/.test(await hold.innerText()));
   await until("the other one reads everything", async () => (await page.locator(".cells .cell").evaluateAll((all) => all.every((cell) => cell.dataset.state === "OWNED" && cell.querySelector(".tag").textContent === "B"))));
   const history = (await page.locator(".timeline").innerText()).replace(/\s+/g, " ");
-  assert.match(history, /stubborn is gone: it did not give shards back in time/);
-  await beating.stop();
+  assert.match(history, /stubborn was removed: did not release shards in time/);
+  await heartbeats.stop();
 
-  // Who has to give back, and stops sending heartbeats, is gone before it would be fenced.
+  // A draining member that stops sending heartbeats expires before it would be fenced.
   b.inFlight = 3;
   const c = new Member(url, "worker-c");
-  await until("B is told to give back", async () => {
+  await until("worker-b is draining", async () => {
     await c.beat();
     await b.beat();
     return b.draining.size > 0;
   });
-  const others = keepBeating([c], 200);
-  await until("it says that there are no heartbeats", async () => /worker-b[\s\S]*no heartbeat for \d+ s free in at most \d+ s/.test(await told()));
-  assert.doesNotMatch(await told(), /fenced in|SIGKILL/);
-  assert.match(await page.locator(".members tr", { hasText: "worker-b" }).innerText(), /no heartbeats: gone in/);
+  const others = startHeartbeats([c], 200);
+  await until("the missing heartbeats are shown", async () => /worker-b[\s\S]*no heartbeat for \d+ s free in at most \d+ s/.test(await reasonText()));
+  assert.doesNotMatch(await reasonText(), /fenced in|SIGKILL/);
+  assert.match(await page.locator(".members tr", { hasText: "worker-b" }).innerText(), /no heartbeats: expires in/);
   await others.stop();
 }

@@ -1,33 +1,31 @@
-// A record that is gone and one that cannot be read: on top of all groups, in the coordinator's words.
+// Groups with missing or corrupt metadata are listed first, with the API's error message.
 
 import assert from "node:assert/strict";
 import { call, createStream } from "../lib/member.mjs";
 
 export default async function ({ page, url, ask, until }) {
-  await createStream(url, "orders", 2, ["billing", "lost", "spoilt"]);
+  await createStream(url, "orders", 2, ["billing", "lost", "corrupt"]);
   await page.goto(`${url}/console`);
   await until("three groups", async () => (await page.locator(".groups tbody tr").count()) === 3);
   await ask("lost");
-  await ask("spoilt");
+  await ask("corrupt");
   const first = page.locator(".groups tbody tr").first();
-  await until("the spoilt one is the first", async () => (await first.innerText()).includes("spoilt") && (await first.innerText()).includes("GROUP_METADATA_CORRUPT"));
-  const listed = (await call(url, "GET", "monitoring/groups")).groups.find((group) => group.consumerGroup === "spoilt");
-  const [what] = listed.message.split(": repair it");
-  assert.ok((await first.innerText()).includes(what), "word for word");
-  assert.match(await first.innerText(), /delete the group and tick “Delete although …”/);
+  await until("the corrupt group is first", async () => (await first.innerText()).includes("corrupt") && (await first.innerText()).includes("GROUP_METADATA_CORRUPT"));
+  const listed = (await call(url, "GET", "monitoring/groups")).groups.find((group) => group.consumerGroup === "corrupt");
+  assert.ok((await first.innerText()).includes(listed.message), "the message is shown verbatim");
   assert.match(await first.innerText(), /unknown/);
-  await until("the lost one is named above", async () => (await page.locator(".missing").innerText()).includes("{orders:lost}"));
-  await until("the instance says so", async () => (await page.locator(".instance").innerText()).includes("DEGRADED"));
+  await until("the missing group is listed", async () => (await page.locator(".missing").innerText()).includes("{orders:lost}"));
+  await until("the instance is degraded", async () => (await page.locator(".instance").innerText()).includes("DEGRADED"));
   await page.locator(".missing a").click();
-  await until("its page says what is wrong", async () => (await page.locator(".group-head").innerText()).includes("GROUP_METADATA_MISSING") && (await page.locator(".group-page .refusal").innerText()).includes("restore the key"));
+  await until("the group page shows the error", async () => (await page.locator(".group-head").innerText()).includes("GROUP_METADATA_MISSING") && (await page.locator(".group-page .error").innerText()).includes("restore the key"));
   assert.equal(await page.locator(".cells").isVisible(), false);
 
-  await page.getByRole("button", { name: "Delete the group" }).click();
+  await page.getByRole("button", { name: "Delete group" }).click();
   const dialog = page.locator("dialog");
-  await dialog.getByLabel("Write the group's name").fill("lost");
+  await dialog.getByLabel("Type the group name").fill("lost");
   await dialog.getByLabel("Requested by").fill("ops");
-  await dialog.getByLabel("Reason").fill("its record is gone");
-  await dialog.getByRole("button", { name: "Delete the group" }).click();
+  await dialog.getByLabel("Reason").fill("metadata lost");
+  await dialog.getByRole("button", { name: "Delete group" }).click();
   await page.waitForURL(/#\/$/);
   await until("nothing is missing any more", async () => (await page.locator(".missing").count()) === 0 && (await page.locator(".groups tbody tr").count()) === 2);
 }

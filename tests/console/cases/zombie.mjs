@@ -1,27 +1,27 @@
-// A consumer that is fenced and goes on reading: the group is stable, and both pages say that it needs a person.
+// Both pages warn about a fenced consumer that keeps reading, although the group is stable.
 
 import assert from "node:assert/strict";
-import { call, createStream, keepBeating, Member, settle } from "../lib/member.mjs";
+import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until }) {
   await createStream(url, "orders", 4, ["audit", "billing"]);
-  const deaf = new Member(url, "deaf");
-  await settle(url, [deaf]);
-  const { epoch, owned } = deaf;
-  await call(url, "DELETE", "streams/orders/groups/billing/members/deaf", { requestedBy: "test", reason: "test" });
-  const zombie = keepBeating([{ beat: () => Object.assign(deaf, { epoch, owned }).beat() }], 200);
-  const other = keepBeating([new Member(url, "worker-b")], 200);
+  const fenced = new Member(url, "zombie");
+  await settle(url, [fenced]);
+  const { epoch, owned } = fenced;
+  await call(url, "DELETE", "streams/orders/groups/billing/members/zombie", { requestedBy: "test", reason: "test" });
+  const zombie = startHeartbeats([{ beat: () => Object.assign(fenced, { epoch, owned }).beat() }], 200);
+  const other = startHeartbeats([new Member(url, "worker-b")], 200);
   await page.goto(`${url}/console`);
   const first = page.locator(".groups tbody tr").first();
-  await until("it comes first", async () => /billing[\s\S]*STABLE[\s\S]*needs a person/i.test(await first.innerText()));
+  await until("it comes first", async () => /billing[\s\S]*STABLE[\s\S]*needs attention/i.test(await first.innerText()));
   const lines = await page.evaluate(() => Object.assign(document.querySelector(".groups tbody .number"), { textContent: "12,345,678,901" }).getClientRects().length);
-  assert.equal(lines, 1, "a number is not broken to make room for a sentence");
+  assert.equal(lines, 1, "numbers must not wrap");
   await first.locator("a").click();
-  const why = page.locator('.reasons li[data-reason="ZOMBIE"]');
-  await until("it says who", async () => /"deaf".*granted to "worker-b": two may be reading.*end its process/.test(await why.innerText()));
-  assert.match(await page.locator(".group-head").innerText(), /needs a person/i);
-  assert.match(await page.locator(".members tr", { hasText: "deaf" }).innerText(), /still reports 0–3/);
+  const reason = page.locator('.reasons li[data-reason="ZOMBIE"]');
+  await until("the member is named", async () => /"zombie".*granted to "worker-b": two may be reading.*end its process/.test(await reason.innerText()));
+  assert.match(await page.locator(".group-head").innerText(), /needs attention/i);
+  assert.match(await page.locator(".members tr", { hasText: "zombie" }).innerText(), /still reports 0–3/);
   await zombie.stop();
-  await until("it is over", async () => (await page.locator(".reasons .calm").count()) === 1);
+  await until("the warning clears", async () => (await page.locator(".reasons .stable").count()) === 1);
   await other.stop();
 }

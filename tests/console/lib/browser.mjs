@@ -1,11 +1,11 @@
-// A page of the console in Debian's Chromium, and what is wrong with it.
+// Launches Chromium and collects page errors.
 
 import { mkdtemp, readFile, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import path from "node:path";
 import { chromium } from "playwright-core";
 
-/** How long anything may take that a case waits for: much, for slow machines. */
+/** Timeout for each wait, generous for slow machines. */
 export const DEADLINE = 30_000;
 
 const FLAGS = [
@@ -25,37 +25,37 @@ export class Browser {
       timezoneId: "UTC",
       timeout: DEADLINE * 2,
     });
-    browser.troubles = [];
+    browser.errors = [];
     return browser;
   }
 
-  /** A page that keeps what goes wrong: errors, refused scripts and styles. */
+  /** Opens a page that records script errors and Content Security Policy violations. */
   async page({ width = 1280, height = 900, scheme = "light" } = {}) {
     const page = await this.context.newPage();
     page.setDefaultTimeout(DEADLINE);
     await page.setViewportSize({ width, height });
     await page.emulateMedia({ colorScheme: scheme });
-    page.on("pageerror", (error) => this.troubles.push(`error: ${error.stack}`));
+    page.on("pageerror", (error) => this.errors.push(`error: ${error.stack}`));
     page.on("dialog", (dialog) => {
-      this.troubles.push(`the page opened a window: ${dialog.message()}`);
+      this.errors.push(`the page opened a window: ${dialog.message()}`);
       dialog.dismiss();
     });
     page.on("console", (message) => {
-      // That a request was refused, or not answered, is told by the console itself.
-      if (message.type() === "error" && !message.text().startsWith("Failed to load resource")) this.troubles.push(`console: ${message.text()}`);
+      // Failed requests are expected; the console displays them itself.
+      if (message.type() === "error" && !message.text().startsWith("Failed to load resource")) this.errors.push(`console: ${message.text()}`);
     });
     await this.fromDisk(page);
     return page;
   }
 
-  /** `RSC_CONSOLE_ASSETS=src/console/assets`: as they are on the disk now, without building. */
+  /** Serves assets from the directory in `RSC_CONSOLE_ASSETS`, if set, to avoid rebuilding. */
   async fromDisk(page) {
     const directory = process.env.RSC_CONSOLE_ASSETS;
     if (!directory) return;
     await page.route(/\/console(\/.*)?$/, async (route) => {
-      const answer = await route.fetch({ headers: { ...route.request().headers(), "if-none-match": "" } });
+      const response = await route.fetch({ headers: { ...route.request().headers(), "if-none-match": "" } });
       const name = new URL(route.request().url()).pathname.split("/")[2] ?? "index.html";
-      await route.fulfill({ response: answer, body: await readFile(path.join(directory, name)) });
+      await route.fulfill({ response: response, body: await readFile(path.join(directory, name)) });
     });
   }
 
@@ -65,9 +65,9 @@ export class Browser {
   }
 }
 
-/** Asks again and again until `condition` holds. */
-export async function until(what, condition) {
-  const begun = Date.now();
+/** Polls until `condition` is truthy. */
+export async function until(description, condition) {
+  const startedAt = Date.now();
   let last;
   for (;;) {
     try {
@@ -76,7 +76,7 @@ export async function until(what, condition) {
     } catch (error) {
       last = error;
     }
-    if (Date.now() - begun > DEADLINE) throw new Error(`waited in vain until ${what}; last: ${last?.stack ?? last}`);
+    if (Date.now() - startedAt > DEADLINE) throw new Error(`timed out waiting until ${description}; last: ${last?.stack ?? last}`);
     await new Promise((resolve) => setTimeout(resolve, 50));
   }
 }

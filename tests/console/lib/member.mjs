@@ -1,15 +1,15 @@
-// A consumer by plain HTTP, one heartbeat at a time, as protocol 11 wants it; and an operator.
+// API helpers and a manually stepped group member (protocol: "Client requirements").
 
 let requests = 0;
 
 export async function call(url, method, path, body, headers = {}) {
-  const answer = await fetch(`${url}/coord/v1/${path}`, {
+  const response = await fetch(`${url}/coord/v1/${path}`, {
     method,
     headers: { "content-type": "application/json", ...headers },
     body: body === undefined ? undefined : JSON.stringify(body),
   });
-  const text = await answer.text();
-  if (!answer.ok) throw new Error(`${method} ${path}: ${answer.status} ${text}`);
+  const text = await response.text();
+  if (!response.ok) throw new Error(`${method} ${path}: ${response.status} ${text}`);
   return JSON.parse(text);
 }
 
@@ -20,34 +20,33 @@ export function createStream(url, stream, shards, groups = ["billing"], headers)
 export class Member {
   constructor(url, id, { stream = "orders", group = "billing" } = {}) {
     this.path = `streams/${encodeURIComponent(stream)}/groups/${encodeURIComponent(group)}/members/${encodeURIComponent(id)}/heartbeat`;
-    Object.assign(this, { url, id, epoch: 0, version: 0, sequence: 0, token: undefined, owned: [], draining: new Map(), inFlight: 0, silent: false, instance: crypto.randomUUID() });
+    Object.assign(this, { url, id, epoch: 0, version: 0, sequence: 0, token: undefined, owned: [], draining: new Map(), inFlight: 0, ignoresRevocation: false, instance: crypto.randomUUID() });
   }
 
-  /** `inFlight` above 0: drains stay as they are until `finish()`. */
+  /** Sends one heartbeat. If `inFlight` is positive, drains stay open until `finish()`. */
   async beat() {
     this.sequence += 1;
     const shard = (shardIndex) => ({ shardIndex });
     const revoking = [...this.draining].map(([index, state]) => ({ shard: shard(index), state, inFlight: state === "REVOKED" ? 0 : this.inFlight }));
     const reported = new Set([...this.draining].filter(([, state]) => state === "REVOKED").map(([index]) => index));
     requests += 1;
-    const answer = await call(this.url, "POST", this.path, {
+    const response = await call(this.url, "POST", this.path, {
       protocolVersion: 1, requestId: String(requests), memberId: this.id, memberEpoch: this.epoch, metadataVersion: this.version, metadataToken: this.token,
       runtimeConsumerCapacity: { runtimeMaxConcurrency: 4, availableConcurrency: 4 }, instanceId: this.instance, sequence: this.sequence,
-      // One that says nothing of its drains reports that it goes on reading.
-      ownedShards: (this.silent ? [...this.owned, ...this.draining.keys()] : this.owned).map(shard), revokingShards: this.silent ? [] : revoking,
+      ownedShards: (this.ignoresRevocation ? [...this.owned, ...this.draining.keys()] : this.owned).map(shard), revokingShards: this.ignoresRevocation ? [] : revoking,
     });
-    if (answer.status === "FENCED_MEMBER_EPOCH" || answer.status === "UNKNOWN_MEMBER_ID") {
-      if (this.staysAway) this.beat = async () => answer;
-      Object.assign(this, { epoch: 0, version: answer.metadataVersion, token: undefined, owned: [], draining: new Map() });
-      return answer;
+    if (response.status === "FENCED_MEMBER_EPOCH" || response.status === "UNKNOWN_MEMBER_ID") {
+      if (this.neverRejoins) this.beat = async () => response;
+      Object.assign(this, { epoch: 0, version: response.metadataVersion, token: undefined, owned: [], draining: new Map() });
+      return response;
     }
-    if (answer.status !== "OK") return answer;
-    const assigned = answer.assignment.assignedShards.map((one) => one.shardIndex);
+    if (response.status !== "OK") return response;
+    const assigned = response.assignment.assignedShards.map((item) => item.shardIndex);
     for (const index of reported) this.draining.delete(index);
     for (const index of this.owned) if (!assigned.includes(index)) this.draining.set(index, this.inFlight ? "DRAINING" : "REVOKED");
     for (const index of assigned) this.draining.delete(index);
-    Object.assign(this, { epoch: answer.memberEpoch, version: answer.metadataVersion, token: answer.metadataToken, owned: assigned });
-    return answer;
+    Object.assign(this, { epoch: response.memberEpoch, version: response.metadataVersion, token: response.metadataToken, owned: assigned });
+    return response;
   }
 
   finish() {
@@ -63,7 +62,7 @@ export class Member {
   }
 }
 
-/** In turn, until everybody reads what is theirs. */
+/** Sends heartbeats from all members until the group is stable. */
 export async function settle(url, members, { stream = "orders", group = "billing" } = {}, headers) {
   for (let round = 0; round < 40; round += 1) {
     for (const member of members) await member.beat();
@@ -73,8 +72,8 @@ export async function settle(url, members, { stream = "orders", group = "billing
   throw new Error("the group does not become stable");
 }
 
-/** Heartbeats all the time, until `stop()`. */
-export function keepBeating(members, everyMs = 300) {
+/** Sends heartbeats in the background until `stop()`. */
+export function startHeartbeats(members, everyMs = 300) {
   let stopped = false;
   const done = (async () => {
     while (!stopped) {
