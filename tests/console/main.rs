@@ -106,27 +106,27 @@ async fn scales_rolls_back_evicts_and_deletes() {
 async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run_with_xadd("handover", &daemon.url(), &redis).await;
+    run_with_xadd("removed_shard", &daemon.url(), &redis).await;
 }
 
 #[tokio::test]
 async fn reports_idle_consumer() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(10_000, 20_000).short_routing_ttl().start();
-    run_with_xadd("idle", &daemon.url(), &redis).await;
+    run_with_xadd("idle_consumer", &daemon.url(), &redis).await;
 }
 
 #[tokio::test]
 async fn reports_migration_blocked_by_other_group() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
-    run_with_xadd("unread", &daemon.url(), &redis).await;
+    run_with_xadd("blocked_migration", &daemon.url(), &redis).await;
 }
 
 #[tokio::test]
 async fn shows_api_and_proxy_errors() {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("words", &daemon.url()).await;
+    run_without_requests("errors", &daemon.url()).await;
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn reports_outages_and_reconnects() {
     let start = || Daemon::redis(&redis).long_lease().start();
     let mut daemon = Some(start());
     let address = Proxy::start(daemon.as_ref().unwrap().port());
-    run("live", &address.http_url(), async |request| match request {
+    run("reconnect", &address.http_url(), async |request| match request {
         "kill" => {
             daemon.take().unwrap().kill();
             address.set_upstream(None);
@@ -173,13 +173,13 @@ async fn overview_loads_immediately_and_clears_errors() {
 async fn stable_group_shows_consistent_values() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run_without_requests("calm", &daemon.url()).await;
+    run_without_requests("stable_group", &daemon.url()).await;
 }
 
 #[tokio::test]
 async fn distinguishes_unknown_from_zero() {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("unknown", &daemon.url()).await;
+    run_without_requests("unknown_values", &daemon.url()).await;
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn lists_unhealthy_groups_first() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let keys = Keys::default();
-    run("trouble", &daemon.url(), async |request| {
+    run("unhealthy_groups", &daemon.url(), async |request| {
         let key = keys.metadata(&GroupKey::new("orders", request).unwrap());
         match request {
             "lost" => drop(redis.command::<i64>(&["DEL", &key]).await),
@@ -202,7 +202,7 @@ async fn lists_unhealthy_groups_first() {
 async fn reports_redis_out_of_memory() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run("full", &daemon.url(), async |request| {
+    run("out_of_memory", &daemon.url(), async |request| {
         let limit = if request == "full" { "1" } else { "0" };
         redis.command::<()>(&["CONFIG", "SET", "maxmemory", limit]).await;
     })
@@ -213,7 +213,7 @@ async fn reports_redis_out_of_memory() {
 async fn follows_stuck_drain_until_fencing() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).lease(8_000, 20_000).start();
-    run_without_requests("stubborn", &daemon.url()).await;
+    run_without_requests("stuck_drain", &daemon.url()).await;
 }
 
 #[tokio::test]
@@ -226,7 +226,7 @@ async fn warns_about_zombie_in_stable_group() {
 #[tokio::test]
 async fn stays_responsive_with_large_group() {
     let daemon = Daemon::memory().long_lease().start();
-    run_without_requests("many", &daemon.url()).await;
+    run_without_requests("large_group", &daemon.url()).await;
 }
 
 /// Regenerates the screenshots in `docs/images`:
