@@ -205,12 +205,10 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "events" => text_response("Stream group changes as server-sent events", &["text/event-stream"])
             .with_headers(&[LAST_EVENT_ID]),
         "groups" => read("List groups", schema::<GroupList>),
-        "members" => {
-            read("List a group's members, including recently terminated ones", schema::<Members<'static>>)
-        }
+        "members" => read("List a group's members, including recently terminated ones", schema::<Members>),
         "assignments" => read(
             "Get target and current shard assignments, with the reason for each difference",
-            schema::<Assignments<'static>>,
+            schema::<Assignments>,
         ),
         "migrations" => read("List a group's migrations, oldest first", schema::<MigrationsResponse>),
         "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),

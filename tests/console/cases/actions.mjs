@@ -80,7 +80,7 @@ export default async function ({ page, url, until }) {
   await dialog.getByLabel("Reason").fill("is not used");
   await press("Delete group");
   await until("the error is shown", async () => (await dialog.locator(".dialog-message").innerText()).includes("GROUP_HAS_ACTIVE_MEMBERS"));
-  assert.match(await dialog.locator(".error").innerText(), /has 1 live member: stop it first/);
+  assert.match(await dialog.locator(".error").innerText(), /has 1 live member; stop its consumers first/);
   await again.stop();
   await dialog.getByLabel("Force deletion").check();
   await press("Delete group");
