@@ -243,7 +243,7 @@ async fn pictures_for_the_documentation() {
         .set("producer", "publish-margin", "1s")
         .start();
     run("screenshots", &daemon.url(), async |request| match request {
-        "records" => generate_traffic(&redis, true).await,
+        "traffic" => generate_traffic(&redis, true).await,
         "lag" => generate_traffic(&redis, false).await,
         "lose invoices" => {
             let key = Keys::default().metadata(&GroupKey::new("invoices", "archive").unwrap());

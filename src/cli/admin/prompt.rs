@@ -95,7 +95,8 @@ pub(crate) fn read_credentials(user: Option<&str>) -> CommandResult<(String, Str
     };
     if name.is_empty() || password.is_empty() {
         return Err(CommandError::usage(format!(
-            "user name or password is missing: pass --user and set {PASSWORD_ENV}, or write two lines to standard input"
+            "user name or password is missing: pass --user and set {PASSWORD_ENV}, or write two \
+             lines to standard input"
         )));
     }
     Ok((name, password))

@@ -135,7 +135,7 @@ export function removeGroup({ group, liveMembers, session, onDone }) {
   const name = textField(["Type the group name, ", isolated(group.name)], "", { required: true, spellcheck: "false" });
   const force = checkField("Force deletion despite live members, a running migration or corrupt metadata");
   new Dialog(["Delete the group ", isolated(group.name), " of ", isolated(group.stream)], [
-    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), "  is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed."),
+    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), " is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed."),
     liveMembers ? h("p", {}, badge(plural(liveMembers, "live member"), "bad"), " They stop after their next heartbeat.") : null,
     name.element, force.element, audit.fields,
   ], [{ text: "Delete group", danger: true, run: async (dialog) => {

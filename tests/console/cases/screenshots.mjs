@@ -22,7 +22,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await settle(url, fraud, { group: "fraud-check" });
   await settle(url, clicks, { stream: "clicks", group: "warehouse" });
   const heartbeats = [startHeartbeats(members, 500), startHeartbeats(fraud, 500), startHeartbeats(clicks, 500)];
-  await ask("records");
+  await ask("traffic");
 
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator(".cells .cell").first().waitFor();

@@ -148,15 +148,20 @@ mod tests {
         };
         assert_eq!(
             render(&rows),
-            [
-                "  shards 10-20, 22-199 (sc:10 to sc:199), read by \"stuck\", drain since 2026-12-01T12:00:00.000Z: consumer group \"g\" has \
-                 0 undelivered and 378 pending records (PENDING)"
-            ]
+            ["  shards 10-20, 22-199 (sc:10 to sc:199), read by \"stuck\", are draining since \
+                 2026-12-01T12:00:00.000Z: consumer group \"g\" has 0 undelivered and 378 pending \
+                 messages (PENDING)"]
         );
         let [first, .., mut last] = [row(2, 1), row(3, 1), row(10, 1)];
         last.owner = Some("other".to_owned());
         let render = render(&[first, last]);
-        assert!(render[0].starts_with("  shard 2 (sc:2), read by \"stuck\", drains since"), "{render:?}");
-        assert!(render[1].starts_with("  shard 10 (sc:10), read by \"other\", drains since"), "{render:?}");
+        assert!(
+            render[0].starts_with("  shard 2 (sc:2), read by \"stuck\", is draining since"),
+            "{render:?}"
+        );
+        assert!(
+            render[1].starts_with("  shard 10 (sc:10), read by \"other\", is draining since"),
+            "{render:?}"
+        );
     }
 }

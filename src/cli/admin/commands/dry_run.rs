@@ -39,12 +39,12 @@ impl Plan {
 
     /// Prints the plan and returns the predicted error, if any.
     fn print(self, screen: &Screen) -> CommandResult {
-        let (text, refusals) = match &self {
+        let (text, errors) = match &self {
             Plan::Accepted(text) => (text.as_str(), Vec::new()),
             Plan::Rejected(reason) => (WOULD_BE_REJECTED, vec![&reason.message]),
         };
         if screen.is_json() {
-            screen.json(&json!({"dryRun": true, "plan": text, "refusals": refusals}).to_string())?;
+            screen.json(&json!({"dryRun": true, "plan": text, "refusals": errors}).to_string())?;
         } else {
             screen.print(&escaped(&format!("dry run, nothing was changed: {text}")))?;
         }
@@ -158,9 +158,9 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
         None => None,
         Some(count) => {
             let max = limits.max_shard_count;
-            let fitting = u64::try_from(count).ok().filter(|count| (1..=u64::from(max)).contains(count));
+            let valid = u64::try_from(count).ok().filter(|count| (1..=u64::from(max)).contains(count));
             let rejection = || invalid(format!("--shards is {count}: 1 to {max} are allowed"));
-            Some(fitting.ok_or_else(rejection)?)
+            Some(valid.ok_or_else(rejection)?)
         }
     };
     let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
@@ -271,7 +271,8 @@ fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
     ))
 }
 
-pub(crate) const CONSUMER_GROUP_KEPT_NOTE: &str = "The Redis consumer group remains on every shard, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed";
+pub(crate) const CONSUMER_GROUP_KEPT_NOTE: &str = "The Redis consumer group remains on every shard, \
+     and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed";
 
 fn deletion_conflict(existing: &GroupResponse, is_forced: bool) -> Option<Plan> {
     match existing.error_code {

@@ -103,11 +103,11 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
 /// Extracts the resource names from an API path: `streams/a/groups/b` becomes `a b`.
 fn subject(path: &str) -> String {
     let path = path.strip_prefix("/coord/v1/").unwrap_or(path);
-    let words: Vec<&str> = match path.strip_prefix("streams/") {
+    let names: Vec<&str> = match path.strip_prefix("streams/") {
         Some(names) => names.split('/').step_by(2).collect(),
         None => vec![path],
     };
-    percent_encoding::percent_decode_str(&words.join(" ")).decode_utf8_lossy().into_owned()
+    percent_encoding::percent_decode_str(&names.join(" ")).decode_utf8_lossy().into_owned()
 }
 
 fn print_next_page(

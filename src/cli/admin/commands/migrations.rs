@@ -261,14 +261,17 @@ impl<'r> Blockers<'r> {
         }
         for ((group, member), Stalled { stream, keys, since }) in &self.stalled {
             lines.push(format!(
-                "  {member:?} of consumer group {group:?} has made no progress on {keys} since {since}. Check the consumer first: evicting it during a slow message causes redelivery. If it is stuck, stop its process and evict it:"
+                "  {member:?} of consumer group {group:?} has made no progress on {keys} since \
+                 {since}. Check the consumer first: evicting it during a slow message causes \
+                 redelivery. If it is stuck, stop its process and evict it:"
             ));
             let names = [*stream, *group, *member];
             lines.push(format!("  {}", shell_command("evict", &names, "--reason TEXT")));
         }
         for (group, keys) in &self.unmanaged {
             lines.push(format!(
-                "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP DESTROY on {keys} if it has none"
+                "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP \
+                 DESTROY on {keys} if it has none"
             ));
         }
         if !self.wrong_type.is_empty() {
@@ -284,14 +287,16 @@ pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
     let message = |row: &UnreadGroup| {
         let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
         let at_least = if row.records_is_at_least { "at least " } else { "" };
-        let (group, records) = (&row.consumer_group, pluralize(row.records, "message"));
-        let left = format!("{at_least}{records} left in {}", shards.describe());
+        let (group, count) = (&row.consumer_group, pluralize(row.records, "message"));
+        let backlog = format!("{at_least}{count} left in {}", shards.describe());
         match row.coordinated {
             true => format!(
-                "the migration would stall: consumer group {group:?} has no consumers and {left}; start a consumer, or delete the group and run XGROUP DESTROY on these shards"
+                "the migration would stall: consumer group {group:?} has no consumers and {backlog}; \
+                 start a consumer, or delete the group and run XGROUP DESTROY on these shards"
             ),
             false => format!(
-                "the migration would wait for unmanaged consumer group {group:?} to read the {left}; if it has no consumers, run XGROUP DESTROY on these shards"
+                "the migration would wait for unmanaged consumer group {group:?} to read the \
+                 {backlog}; if it has no consumers, run XGROUP DESTROY on these shards"
             ),
         }
     };
@@ -315,6 +320,6 @@ fn stalled_reader<'r>(
 }
 
 fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {
-    let left = row.drain.iter().filter(|shard| !shard.empty);
-    left.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))
+    let backlog = row.drain.iter().filter(|shard| !shard.empty);
+    backlog.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))
 }

@@ -45,7 +45,7 @@ pub(crate) struct ScaleArguments {
     #[arg(long, value_name = "TEXT")]
     reason: String,
     /// Whether to keep or delete the keys of removed shards once they are drained
-    #[arg(long, value_enum, value_name = "WHAT")]
+    #[arg(long, value_enum, value_name = "MODE")]
     retire: Option<RetireMode>,
     /// Earliest completion time, such as 2026-12-01T12:00:00Z; rollback is possible until then
     #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
@@ -103,8 +103,8 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
         }
         return match plan.refusals.as_slice() {
             [] => Ok(()),
-            refusals => {
-                let reason = escaped(&refusals.join("; "));
+            conflicts => {
+                let reason = escaped(&conflicts.join("; "));
                 Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)))
             }
         };
@@ -161,13 +161,14 @@ fn summary(plan: &ScalePlan) -> String {
     };
     let rejected = match plan.refusals.as_slice() {
         [] => String::new(),
-        refusals => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, refusals.join("; ")),
+        conflicts => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, conflicts.join("; ")),
     };
     let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
     let blockers = no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by));
     let blockers: String = blockers.map(|message| format!("; {message}")).collect();
     format!(
-        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to another shard{blockers}",
+        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to \
+         another shard{blockers}",
         plan.stream_prefix,
         plan.from_shard_count,
         pluralize(plan.target_shard_count, "shard"),

@@ -101,16 +101,16 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
 async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
     let list: GroupList = client.fetch(&["monitoring", "groups"]).await.ok()?;
-    let fits = |group: &GroupResponse| {
+    let matches = |group: &GroupResponse| {
         group.stream_prefix == *stream
             && arguments.group.as_ref().is_none_or(|name| group.consumer_group == *name)
     };
-    let what = match &arguments.group {
+    let problem = match &arguments.group {
         Some(group) => format!("group {stream}/{group} does not exist"),
         None => format!("no group exists on stream {stream}"),
     };
-    let exists = list.groups.iter().any(fits);
-    (!exists).then(|| format!("{what}; waiting for it to be created (see rsc groups)"))
+    let exists = list.groups.iter().any(matches);
+    (!exists).then(|| format!("{problem}; waiting for it to be created (see rsc groups)"))
 }
 
 /// Prints events until `count` is reached or the stream ends. Returns the disconnect reason.
