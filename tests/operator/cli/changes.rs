@@ -209,7 +209,7 @@ async fn evict_fences_member_and_holds_shards() {
     assert!(shown.lines().any(|line| line.starts_with("m1 ") && line.contains("FENCED")), "{shown}");
     let explanation = cli.run(&["explain", "orders", "g", "--member", "m1"]).await.expect_success().stdout;
     assert!(
-        explanation.contains("was evicted by an operator") && explanation.contains("on hold for it until"),
+        explanation.contains("was evicted by an operator") && explanation.contains("the hold ends in "),
         "{explanation}"
     );
     let again = cli.run(&arguments).await.expect_success();
@@ -245,6 +245,10 @@ async fn rolls_back_migration() {
     cli.run(&again).await.expect_success();
     let completed = stream.scale(3).await;
     stream.wait_for(&completed, MigrationState::Deprecated).await;
+    for command in ["migrations", "history"] {
+        let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
+        assert!(shown.contains("COMPLETED") && !shown.contains("DEPRECATED"), "{shown}");
+    }
     let late = ["rollback", "orders", "g", &completed, "--reason", "r"];
     for arguments in [&late[..], &[&late[..], &["--dry-run"]].concat()] {
         let rejected = cli.run(arguments).await;

@@ -1,7 +1,5 @@
 //! `rsc create`, `delete`, `rollback` and `evict`.
 
-use std::io::{self, BufRead, Write};
-
 use clap::Args;
 use reqwest::Method;
 use rsc_core::ShardSet;
@@ -10,14 +8,14 @@ use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
-use super::plans::{self, Creation, Plan, REJOIN_NOTE, Requester};
-use super::reads::{monitoring_path, wire_name};
+use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
-use crate::cli::admin::api::views::{Assignments, Members};
-use crate::cli::admin::arguments::{ChangeArguments, CommonArguments, GroupArguments};
-use crate::cli::admin::output::command::shell_command;
-use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::cli::admin::error::CommandResult;
+use crate::cli::admin::output::format::{escaped, migration_state, wire_name};
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::shell::shell_command;
+use crate::cli::admin::prompt::confirm;
 
 /// Create a stream, or add a group to a stream.
 #[derive(Args, Clone, Debug)]
@@ -97,19 +95,6 @@ pub(crate) struct EvictArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Prints `summary` and fails unless the user confirms.
-pub(crate) fn confirm(summary: &str) -> Result<(), CommandError> {
-    let io_error =
-        |error: io::Error| CommandError::failed(format!("failed to prompt for confirmation: {error}"));
-    write!(io::stderr(), "{}\ncontinue? [y/N] ", escaped(summary)).map_err(io_error)?;
-    let mut response = String::new();
-    io::stdin().lock().read_line(&mut response).map_err(io_error)?;
-    if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {
-        return Ok(());
-    }
-    Err(CommandError::failed("cancelled, nothing was changed"))
-}
-
 /// Handles `--dry-run` and the confirmation prompt. Returns whether to send the request.
 ///
 /// A request that is predicted to fail is still sent, so that the attempt is audited.
@@ -118,41 +103,37 @@ async fn should_proceed(
     screen: &Screen,
     change: &ChangeArguments,
     requester: &Requester<'_>,
-    plan: impl Future<Output = Result<Plan, CommandError>>,
-) -> Result<bool, CommandError> {
+    plan: impl Future<Output = CommandResult<Plan>>,
+) -> CommandResult<bool> {
     if change.dry_run {
-        plans::show(screen, plans::preflight(client, requester, plan).await)?;
+        dry_run::show(screen, dry_run::preflight(client, requester, plan).await)?;
         return Ok(false);
     }
     if !change.needs_confirmation() {
         return Ok(true);
     }
-    let summary = match plans::preflight(client, requester, plan).await {
+    let summary = match dry_run::preflight(client, requester, plan).await {
         Ok(Plan::Accepted(summary)) => summary,
         // Prompt anyway: the conflict may have cleared by the time the request is sent.
-        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", plans::WOULD_BE_REJECTED),
+        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", dry_run::WOULD_BE_REJECTED),
         Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
-            format!("{}: {reason}", plans::WOULD_BE_REJECTED)
+            format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)
         }
         Err(error) => return Err(error),
     };
     confirm(&summary).map(|()| true)
 }
 
-pub(crate) async fn create(
-    client: &Client,
-    screen: &Screen,
-    arguments: &CreateArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
     let stream = arguments.stream.as_str();
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     if arguments.change.dry_run {
         let (group, groups) = (arguments.group.as_deref(), arguments.groups.as_slice());
         let creation = Creation { stream, group, groups, shards: arguments.shards };
         let requester =
             Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
-        let plan = plans::preflight(client, &requester, plans::plan_creation(client, &creation));
-        return plans::show(screen, plan.await);
+        let plan = dry_run::preflight(client, &requester, dry_run::plan_creation(client, &creation));
+        return dry_run::show(screen, plan.await);
     }
     let mut body = json!({"requestedBy": requested_by});
     if let Some(shards) = arguments.shards {
@@ -187,15 +168,22 @@ pub(crate) async fn create(
     screen.print(&escaped(&text))
 }
 
-pub(crate) async fn delete(
-    client: &Client,
-    screen: &Screen,
-    arguments: &DeleteArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
+    try_delete(client, screen, arguments).await.map_err(|error| match error.code {
+        Some(
+            ErrorCode::GroupHasActiveMembers
+            | ErrorCode::ActiveMigrationExists
+            | ErrorCode::GroupMetadataCorrupt,
+        ) if !arguments.force => error.with_hint("to delete anyway, run again with --force"),
+        _ => error,
+    })
+}
+
+async fn try_delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");
-    let plan = plans::plan_deletion(client, stream, group, arguments.force);
+    let plan = dry_run::plan_deletion(client, stream, group, arguments.force);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
@@ -210,7 +198,7 @@ pub(crate) async fn delete(
     }
     screen.print(&escaped(&format!(
         "deleted group {stream}/{group}; messages are kept. {}",
-        plans::CONSUMER_GROUP_KEPT_NOTE
+        dry_run::CONSUMER_GROUP_KEPT_NOTE
     )))
 }
 
@@ -218,13 +206,13 @@ pub(crate) async fn roll_back(
     client: &Client,
     screen: &Screen,
     arguments: &RollbackArguments,
-) -> Result<(), CommandError> {
+) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.migration.as_str();
     let path = ["streams", stream, "groups", group, "migrations", id];
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the migration is rolled back");
-    let plan = plans::plan_rollback(client, &path, stream);
+    let plan = dry_run::plan_rollback(client, &path, stream);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
@@ -237,22 +225,18 @@ pub(crate) async fn roll_back(
     let row: MigrationResponse = response.parse()?;
     screen.print(&escaped(&format!(
         "migration {id} is {}: producers are back at {}; run {} to follow progress",
-        row.state.as_str(),
+        migration_state(row.state),
         pluralize(row.from_shard_count, "shard"),
         shell_command("migrations", &[stream], "")
     )))
 }
 
-pub(crate) async fn evict(
-    client: &Client,
-    screen: &Screen,
-    arguments: &EvictArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.member.as_str();
-    let requested_by = arguments.change.requested_by(client)?;
+    let requested_by = arguments.change.requested_by(client.user())?;
     let requester = Requester::new(&requested_by, &arguments.reason, "the member is evicted");
-    let plan = plan_eviction(client, stream, group, id);
+    let plan = dry_run::plan_eviction(client, stream, group, id);
     if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
         return Ok(());
     }
@@ -281,28 +265,4 @@ pub(crate) async fn evict(
         format!("member {id:?} was already {}: nothing was changed", wire_name(evicted.state))
     };
     screen.print(&escaped(&text))
-}
-
-async fn plan_eviction(client: &Client, stream: &str, group: &str, id: &str) -> Result<Plan, CommandError> {
-    let summary: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
-    let members: Members = client.fetch(&monitoring_path(stream, group, &["members"])).await?;
-    let member = members.members.iter().find(|member| member.member_id == id);
-    let assignments: Assignments = client.fetch(&monitoring_path(stream, group, &["assignments"])).await?;
-    let member = member.ok_or_else(|| unknown_member(stream, group, id, &assignments))?;
-    Ok(match (plans::describe_eviction(&summary, &members, member), assignments.fenced_again(id)) {
-        // The member alternates between active and fenced, so its state is unpredictable.
-        (Plan::Accepted(_), Some(reason)) => {
-            Plan::Accepted(format!("evicting member {id:?} would have no lasting effect: {reason}"))
-        }
-        (Plan::Accepted(summary), None) => Plan::Accepted(summary + &assignments.warnings_of(id)),
-        (plan, _) => plan,
-    })
-}
-
-pub(crate) fn unknown_member(stream: &str, group: &str, id: &str, assignments: &Assignments) -> CommandError {
-    // A process can keep running after its member has been pruned.
-    let warnings = escaped(&assignments.warnings_of(id));
-    let see = shell_command("members", &[stream, group], "");
-    let message = format!("NOT_FOUND: group {stream}/{group} has no member {id:?}: see {see}{warnings}");
-    CommandError { code: Some(ErrorCode::NotFound), ..CommandError::new(Exit::NotFound, message) }
 }

@@ -12,14 +12,15 @@ use rsc_protocol::resharding::{
 };
 use rsc_protocol::{Timestamp, pluralize};
 
-use super::change::confirm;
+use super::dry_run;
 use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
-use super::plans;
 use crate::cli::admin::api::client::Client;
-use crate::cli::admin::api::failure::{CommandError, Exit};
-use crate::cli::admin::arguments::{ChangeArguments, CommonArguments};
-use crate::cli::admin::output::screen::{Screen, duration, escaped, field, or_none, plain, ranges};
-use crate::cli::admin::output::table::wrapped;
+use crate::cli::admin::args::{ChangeArguments, CommonArguments};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::output::format::{duration, escaped, field, or_none, plain, ranges, wrapped};
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::table::TableBuilder;
+use crate::cli::admin::prompt::confirm;
 use crate::telemetry::log_writer::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -44,7 +45,7 @@ pub(crate) struct ScaleArguments {
     #[arg(long, value_name = "TEXT")]
     reason: String,
     /// Whether to keep or delete the keys of removed shards once they are drained
-    #[arg(long, value_enum, value_name = "WHAT")]
+    #[arg(long, value_enum, value_name = "MODE")]
     retire: Option<RetireMode>,
     /// Earliest completion time, such as 2026-12-01T12:00:00Z; rollback is possible until then
     #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
@@ -73,16 +74,12 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     serde_json::from_value(text.into()).map_err(|error| error.to_string())
 }
 
-pub(crate) async fn scale(
-    client: &Client,
-    screen: &Screen,
-    arguments: &ScaleArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
     let path = ["streams", arguments.stream.as_str(), "scale"];
-    let request = |dry_run| -> Result<serde_json::Value, CommandError> {
+    let request = |dry_run| -> CommandResult<serde_json::Value> {
         let request = ScaleRequest {
             target_shard_count: arguments.count,
-            requested_by: arguments.change.requested_by(client)?,
+            requested_by: arguments.change.requested_by(client.user())?,
             reason: arguments.reason.clone(),
             deprecated_after: arguments.deprecated_after,
             retire: arguments.retire.map(|retire| match retire {
@@ -96,7 +93,7 @@ pub(crate) async fn scale(
     if arguments.change.dry_run {
         let response = match client.mutate(Method::POST, &path, &request(true)?).await {
             Ok(response) => response,
-            Err(error) => return plans::show(screen, Err(error)),
+            Err(error) => return dry_run::show(screen, Err(error)),
         };
         let plan: ScalePlan = response.parse()?;
         if screen.is_json() {
@@ -106,9 +103,9 @@ pub(crate) async fn scale(
         }
         return match plan.refusals.as_slice() {
             [] => Ok(()),
-            refusals => {
-                let reason = escaped(&refusals.join("; "));
-                Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", plans::WOULD_BE_REJECTED)))
+            conflicts => {
+                let reason = escaped(&conflicts.join("; "));
+                Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)))
             }
         };
     }
@@ -164,13 +161,14 @@ fn summary(plan: &ScalePlan) -> String {
     };
     let rejected = match plan.refusals.as_slice() {
         [] => String::new(),
-        refusals => format!("{}: {}. Otherwise, ", plans::WOULD_BE_REJECTED, refusals.join("; ")),
+        conflicts => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, conflicts.join("; ")),
     };
     let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
     let blockers = no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by));
     let blockers: String = blockers.map(|message| format!("; {message}")).collect();
     format!(
-        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to another shard{blockers}",
+        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to \
+         another shard{blockers}",
         plan.stream_prefix,
         plan.from_shard_count,
         pluralize(plan.target_shard_count, "shard"),
@@ -178,7 +176,7 @@ fn summary(plan: &ScalePlan) -> String {
     )
 }
 
-fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
+fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     let shards =
         |shards: &[rsc_protocol::ShardRef]| ranges(&shards.iter().map(|it| it.shard_index).collect());
     screen.print(match plan.refusals.is_empty() {
@@ -186,7 +184,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
         false => "dry run, nothing was changed; the request would be rejected now, otherwise the plan is:",
     })?;
     let title = escaped(&plan.stream_prefix);
-    let mut table = screen.table(&["STREAM", &title]).wrappable(&[(&title, 0)]);
+    let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[(&title, 0)]);
     table.row([plain("shards"), plain(format!("{} -> {}", plan.from_shard_count, plan.target_shard_count))]);
     table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
     table.row([plain("added"), plain(shards(&plan.added_shards))]);
@@ -197,7 +195,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> Result<(), CommandError> {
     let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
     table.row([plain("producer cache wait"), plain(duration(wait))]);
     table.print()?;
-    let mut moves = screen.table(&["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
+    let mut moves = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
     for group in &plan.groups {
         for one in &group.moves {
             moves.row([
@@ -225,7 +223,7 @@ struct MigrationWaiter<'a> {
 }
 
 impl MigrationWaiter<'_> {
-    async fn wait(&self) -> Result<(), CommandError> {
+    async fn wait(&self) -> CommandResult {
         let started = Instant::now();
         let mut last_response = Instant::now();
         let mut progress = Progress::new();
@@ -274,7 +272,7 @@ impl MigrationWaiter<'_> {
         }
     }
 
-    async fn poll(&self) -> Result<Vec<MigrationResponse>, CommandError> {
+    async fn poll(&self) -> CommandResult<Vec<MigrationResponse>> {
         let mut rows = Vec::new();
         for group in &self.accepted.affected_consumer_groups {
             let id = self.accepted.resharding_id.as_str();

@@ -23,7 +23,7 @@ use rsc_redis::Hint;
 use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
 use facts::{FailureBudget, ServerInfo};
 use report::Report;
