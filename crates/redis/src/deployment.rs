@@ -6,15 +6,15 @@ use std::sync::atomic::AtomicBool;
 use ::redis::RedisConnectionInfo;
 use tokio::runtime::{Handle, Runtime};
 
-use super::address::Address;
-use super::cluster::Cluster;
-use super::dial::{Dialer, Endpoint, ServerKind};
-use super::link::{Connection, Target};
-use super::sentinel::Sentinels;
-use super::servers::{Node, RedisClient, fixed};
-use super::settings::{ConnectionSettings, RedisMode, ResolvedSettings};
-use super::tls::Tls;
+use crate::client::{Node, RedisClient, fixed};
+use crate::config::address::Address;
+use crate::config::settings::{ConnectionSettings, RedisMode, ResolvedSettings};
+use crate::config::tls::Tls;
+use crate::connection::dial::{Dialer, Endpoint, ServerKind};
+use crate::connection::reconnect::{Connection, Target};
 use crate::error::{InvalidValue, Setting, SettingsError};
+use crate::topology::cluster::Cluster;
+use crate::topology::sentinel::Sentinels;
 
 /// The dedicated runtime that drives shared connections.
 ///

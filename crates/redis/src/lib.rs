@@ -10,36 +10,29 @@
 //! | --- | --- | --- |
 //! | `rsc_redis_connect_total` | `outcome`: `connected`, `failed` | attempts to connect |
 
-mod address;
-mod cluster;
+mod client;
+mod config;
+mod connection;
 mod deployment;
-mod dial;
 mod error;
-mod home;
-mod link;
 mod meter;
+mod topology;
 
-mod sentinel;
-mod servers;
-mod settings;
-mod slots;
-mod stranger;
-mod tls;
 mod values;
 
-pub use address::{Address, NodeMappings};
-pub use cluster::Cluster;
+pub use client::{ConnectionRole, Node, RedisClient};
+pub use config::address::{Address, NodeMappings};
+pub use config::settings::{ConnectionSettings, RedisMode};
+pub use config::tls::{TlsSettings, Trust, client_config};
+pub use connection::dial::{Dialer, Endpoint, ServerKind};
+pub use connection::reconnect::{Connection, Deadlines, Reply, Target};
+pub use connection::runtime::use_thread_local_connections;
 pub use deployment::{Deployment, IoRuntime};
-pub use dial::{Dialer, Endpoint, ServerKind};
 pub use error::{
     Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, RedisClientError, ServerError, Setting,
     SettingNameStyle, SettingsError, TlsError, WrongTypeError,
 };
-pub use home::use_thread_local_connections;
-pub use link::{Connection, Deadlines, Reply, Target};
-pub use sentinel::Sentinels;
-pub use servers::{ConnectionRole, Node, RedisClient};
-pub use settings::{ConnectionSettings, RedisMode};
-pub use slots::{key_slot, parse_slotless_nodes, parse_slotless_shards};
-pub use tls::{TlsSettings, Trust, client_config};
+pub use topology::cluster::Cluster;
+pub use topology::sentinel::Sentinels;
+pub use topology::slots::{key_slot, parse_slotless_nodes, parse_slotless_shards};
 pub use values::{text, unexpected};

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error as ValueError;
 
-use crate::types::StoreError;
+use crate::api::types::StoreError;
 
 /// Counts metadata changes, excluding lease renewals.
 pub(crate) const REVISION: &str = "revision";

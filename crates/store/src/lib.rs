@@ -19,33 +19,29 @@
 //! | `rsc_redis_connect_total` | `outcome`: `connected`, `failed` | attempts to connect (Redis only) |
 //! | `rsc_store_script_resent_total` | `command` | script calls sent again with the text, because the server had forgotten the script (Redis only) |
 
-mod audit;
-mod drain;
+mod api;
 mod fields;
-mod group_store;
 pub mod memory;
-mod meter;
+mod metrics;
 pub mod redis;
-mod stream_reads;
-mod types;
 
-pub use audit::AuditTrail;
-pub use drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
-pub use group_store::GroupStore;
+pub use api::audit::AuditTrail;
+pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
+pub use api::stream_reads::{
+    GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
+    Undelivered,
+};
+pub use api::traits::GroupStore;
 pub use memory::MemoryStore;
 pub use redis::{AclProbe, NodeRole, REQUIRED_COMMANDS, RedisAdmin, RedisNode, RedisSettings, RedisStore};
 pub use rsc_redis::{
     ConnectionSettings, ErrorDetail, RedisMode, ServerError, SettingsError, TlsSettings,
     use_thread_local_connections,
 };
-pub use stream_reads::{
-    GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
-    Undelivered,
-};
 /// The target of the spans around calls of Redis; their level is `TRACE`.
 pub const TRACE_TARGET: &str = "rsc_trace";
 
-pub use types::{
+pub use api::types::{
     AccessCheck, Conflict, LockResult, MissingPermissions, MutexToken, MutexTokens, ProvisionError,
     ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,
 };

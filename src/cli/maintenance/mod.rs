@@ -4,7 +4,7 @@ pub(crate) mod backup;
 mod backup_file;
 pub(crate) mod doctor;
 pub(crate) mod hash_password;
-mod look_up;
+mod lookup;
 pub(crate) mod repair;
 pub(crate) mod restore;
 mod scan;

@@ -9,7 +9,7 @@ use rsc_store::{GroupStore, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
-use super::look_up::{KeyState, lookup};
+use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{Output, RedisContext, one_line};
 use crate::cli::args::StoreArguments;

@@ -18,14 +18,16 @@ use rsc_protocol::{GroupKey, Timestamp};
 
 pub use self::clock::{Clock, ManualClock};
 pub use self::keyspace::{Content, Keyspace};
-use crate::drain::{DrainStatus, ShardDeletion};
+use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::traits::GroupStore;
+use crate::api::types::{
+    Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome,
+};
 use crate::fields::{
     HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, blocked_deletion, initial_version,
     parse_tombstone, partial_create, tombstone_fields, wrong_index_type, wrong_mutex_type,
 };
-use crate::group_store::GroupStore;
-use crate::meter::{self, Operation};
-use crate::types::{Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome};
+use crate::metrics::{self, Operation};
 
 /// Group metadata in process memory. Clones share their data.
 #[derive(Clone, Debug)]
@@ -86,7 +88,7 @@ impl MemoryStore {
             apply(fields, &update);
         }
         if keyspace.persist(&metadata) {
-            meter::ttl_removed();
+            metrics::ttl_removed();
         }
         self.remove_tombstone(&mut keyspace, group);
         self.append_history(&mut keyspace, group, write);
@@ -191,7 +193,7 @@ impl MemoryStore {
     fn append_history(&self, keyspace: &mut Keyspace, group: &GroupKey, write: &Write) {
         let Some(entry) = &write.history else { return };
         if !keyspace.append(&self.keys.history(group), entry, MAX_HISTORY_ENTRIES) {
-            meter::history_failed();
+            metrics::history_failed();
         }
     }
 
@@ -335,7 +337,7 @@ impl GroupStore for MemoryStore {
         cached: Option<&StoreVersion>,
     ) -> Result<LockResult, StoreError> {
         let result = self.try_lock_and_load(group, token, takeover, cached);
-        meter::record_lock(&result);
+        metrics::record_lock(&result);
         result
     }
 
@@ -347,7 +349,7 @@ impl GroupStore for MemoryStore {
         write: &Write,
     ) -> WriteOutcome {
         let outcome = self.try_commit(group, token, expected, write).unwrap_or_else(WriteOutcome::NotApplied);
-        meter::record_write(Operation::of(&write.kind), &outcome);
+        metrics::record_write(Operation::of(&write.kind), &outcome);
         outcome
     }
 
@@ -368,7 +370,7 @@ impl GroupStore for MemoryStore {
     ) -> WriteOutcome {
         let outcome =
             self.try_create(group, token, tombstone, write).unwrap_or_else(WriteOutcome::NotApplied);
-        meter::record_write(Operation::Create, &outcome);
+        metrics::record_write(Operation::Create, &outcome);
         outcome
     }
 
@@ -381,7 +383,7 @@ impl GroupStore for MemoryStore {
     ) -> WriteOutcome {
         let outcome =
             self.try_delete(group, token, expected, tombstone).unwrap_or_else(WriteOutcome::NotApplied);
-        meter::record_write(Operation::Delete, &outcome);
+        metrics::record_write(Operation::Delete, &outcome);
         outcome
     }
 

@@ -10,8 +10,8 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::MemoryStore;
 use super::keyspace::Content;
-use crate::stream_reads::{HistoryPage, MessagePage, MessageRange, ShardView, StreamReads};
-use crate::types::StoreError;
+use crate::api::stream_reads::{HistoryPage, MessagePage, MessageRange, ShardView, StreamReads};
+use crate::api::types::StoreError;
 
 #[async_trait]
 impl StreamReads for MemoryStore {

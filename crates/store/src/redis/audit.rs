@@ -8,9 +8,10 @@ use rsc_redis::{CommandError, ConnectionRole};
 use tokio::time::Instant;
 
 use super::RedisStore;
-use crate::audit::AuditTrail;
-use crate::stream_reads::HistoryPage;
-use crate::types::StoreError;
+use crate::api::audit::AuditTrail;
+use crate::api::stream_reads::HistoryPage;
+use crate::api::types::StoreError;
+use crate::metrics;
 
 #[async_trait]
 impl AuditTrail for RedisStore {
@@ -24,8 +25,7 @@ impl AuditTrail for RedisStore {
             .client
             .multi_key_pipeline(ConnectionRole::Monitoring, &[(key.clone(), command)], deadline)
             .await;
-        metrics::histogram!("rsc_store_command_seconds", "command" => "append_audit")
-            .record(started.elapsed().as_secs_f64());
+        metrics::record_latency("append_audit", started.elapsed());
         match replies.map_err(CommandError::into_error)?.pop() {
             Some(Err(server_error)) => Err(server_error.with_key(&key).into_error()),
             _ => Ok(()),

@@ -12,9 +12,9 @@ use tracing::Instrument;
 
 use super::scripts::SCRIPTS;
 use super::{RedisStore, reply, script_call, version_args};
+use crate::api::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
 use crate::fields::HashUpdate;
-use crate::meter::{self, Operation};
-use crate::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
+use crate::metrics::{self, Operation};
 
 /// `WAIT` timeout while the replicas are known to lag.
 const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
@@ -62,7 +62,7 @@ pub(super) async fn commit(
     let call = CommitCall::new(store, group, token, expected, write);
     let reply = store.run(&SCRIPTS.commit, &call.keys(), &call.arguments).await;
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);
-    meter::record_write(Operation::of(&write.kind), &outcome);
+    metrics::record_write(Operation::of(&write.kind), &outcome);
     outcome
 }
 
@@ -92,7 +92,7 @@ pub(super) async fn try_renew_leases(
         Ok(Err(error)) | Err(CommandError::Unknown(error)) => RenewOutcome::Unknown(error),
         Err(failure) => RenewOutcome::NotApplied(failure.into_error()),
     };
-    meter::record_fast_path(&outcome);
+    metrics::record_fast_path(&outcome);
     outcome
 }
 
@@ -110,21 +110,20 @@ pub(super) async fn commit_replicated(
     let call = CommitCall::new(store, group, token, expected, write);
     let started = Instant::now();
     let by_hash = script_call("EVALSHA", &SCRIPTS.commit.sha, &call.keys(), &call.arguments);
-    let span = meter::span("commit_replicated", &call.keys[0]);
+    let span = metrics::span("commit_replicated", &call.keys[0]);
     let mut reply = send_and_wait(store, &call, by_hash, started).instrument(span.clone()).await;
     if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
-        meter::script_resent(SCRIPTS.commit.name);
+        metrics::script_resent(SCRIPTS.commit.name);
         let by_text = script_call("EVAL", SCRIPTS.commit.source, &call.keys(), &call.arguments);
         reply = send_and_wait(store, &call, by_text, started).instrument(span).await;
     }
-    metrics::histogram!("rsc_store_command_seconds", "command" => "commit_replicated")
-        .record(started.elapsed().as_secs_f64());
+    metrics::record_latency("commit_replicated", started.elapsed());
     let (reply, confirmed) = match reply {
         Ok((value, confirmed)) => (Ok(value), confirmed),
         Err(error) => (Err(store.diagnose(error, &call.keys()).await), 0),
     };
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);
-    meter::record_write(Operation::of(&write.kind), &outcome);
+    metrics::record_write(Operation::of(&write.kind), &outcome);
     let required = store.wait_replicas;
     (outcome, (confirmed < required).then_some(ReplicaShortfall { required, confirmed }))
 }

@@ -12,8 +12,8 @@ use rsc_redis::CommandError;
 use super::RedisStore;
 use super::reply::{self, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
-use crate::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
-use crate::types::StoreError;
+use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
+use crate::api::types::StoreError;
 
 /// Number of shards checked concurrently.
 const MAX_IN_FLIGHT: usize = 16;

@@ -7,19 +7,16 @@
 //! The store retries a command only after `NOSCRIPT`. The retry uses `EVAL`, so a concurrent
 //! `SCRIPT FLUSH` cannot make it fail again.
 
+mod admin;
 mod audit;
-mod commands;
 mod commit;
 mod drain;
-mod own_keys;
+mod preflight;
 mod provision;
 mod reply;
-mod rights;
 mod scripts;
 mod settings;
-mod start_check;
 mod stream_reads;
-mod tools;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -36,22 +33,22 @@ use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient
 use tokio::time::Instant;
 use tracing::Instrument;
 
-pub use self::commands::REQUIRED_COMMANDS;
 use self::reply::{ScriptReply, WriteReply};
-pub use self::rights::AclProbe;
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
-pub use self::tools::{NodeRole, RedisAdmin, RedisNode};
-use crate::drain::{DrainStatus, ShardDeletion};
-use crate::fields::{
-    HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
-};
-use crate::group_store::GroupStore;
-use crate::meter::{self, Operation};
-use crate::types::{
+use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::traits::GroupStore;
+use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
     StoreError, WriteOutcome,
 };
+use crate::fields::{
+    HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
+};
+use crate::metrics::{self, Operation};
+pub use admin::{NodeRole, RedisAdmin, RedisNode};
+pub use preflight::acl_probe::AclProbe;
+pub use preflight::commands::REQUIRED_COMMANDS;
 
 /// Group metadata in Redis.
 #[derive(Debug)]
@@ -113,7 +110,8 @@ impl RedisStore {
         arguments: &[A],
     ) -> Result<Value, CommandError> {
         let key = keys.first().copied().unwrap_or_default();
-        match self.run_script(role, script, keys, arguments).instrument(meter::span(script.name, key)).await {
+        match self.run_script(role, script, keys, arguments).instrument(metrics::span(script.name, key)).await
+        {
             Ok(reply) => Ok(reply),
             Err(error) => Err(Box::pin(self.diagnose(error, keys)).await),
         }
@@ -133,11 +131,11 @@ impl RedisStore {
         let mut reply = self.client.command(role, key, &command, deadline).await;
         if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
             tracing::debug!(script = script.name, "script not cached; retrying with EVAL");
-            meter::script_resent(script.name);
+            metrics::script_resent(script.name);
             let command = script_call("EVAL", script.source, keys, arguments);
             reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
         }
-        meter::record_latency(script.name, started.elapsed());
+        metrics::record_latency(script.name, started.elapsed());
         reply
     }
 
@@ -146,9 +144,8 @@ impl RedisStore {
         let started = Instant::now();
         let request =
             self.client.command(ConnectionRole::Default, key, command, started + self.command_timeout);
-        let reply = request.instrument(meter::span(name, key)).await;
-        metrics::histogram!("rsc_store_command_seconds", "command" => name)
-            .record(started.elapsed().as_secs_f64());
+        let reply = request.instrument(metrics::span(name, key)).await;
+        metrics::record_latency(name, started.elapsed());
         reply.map_err(|failure| failure.with_key(key).into_error())
     }
 
@@ -168,11 +165,11 @@ impl RedisStore {
             Ok(WriteReply::Applied { ttl_removed, history_error }) => {
                 if ttl_removed {
                     tracing::warn!(mutex, "removed an unexpected TTL from the metadata key");
-                    meter::ttl_removed();
+                    metrics::ttl_removed();
                 }
                 if !history_error.is_empty() {
                     tracing::warn!(mutex, error = history_error, "failed to append to the group history");
-                    meter::history_failed();
+                    metrics::history_failed();
                 }
                 WriteOutcome::Applied(version)
             }
@@ -268,7 +265,7 @@ impl GroupStore for RedisStore {
             .await
             .map_err(CommandError::into_error)
             .and_then(|value| reply::parse_lock(value, &mutex));
-        meter::record_lock(&result);
+        metrics::record_lock(&result);
         result
     }
 
@@ -335,7 +332,7 @@ impl GroupStore for RedisStore {
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
         let reply = self.run(&SCRIPTS.create, &keys, &arguments).await;
         let outcome = self.write_outcome(reply, &mutex, update.version);
-        meter::record_write(Operation::Create, &outcome);
+        metrics::record_write(Operation::Create, &outcome);
         outcome
     }
 
@@ -357,7 +354,7 @@ impl GroupStore for RedisStore {
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
         let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
         let outcome = self.write_outcome(reply, &mutex, StoreVersion::default());
-        meter::record_write(Operation::Delete, &outcome);
+        metrics::record_write(Operation::Delete, &outcome);
         outcome
     }
 
@@ -465,11 +462,11 @@ impl GroupStore for RedisStore {
     }
 
     async fn preflight(&self) -> Result<(), StoreError> {
-        start_check::preflight(self).await
+        preflight::preflight(self).await
     }
 
     async fn check_access(&self, groups: &[GroupKey], provisioning: bool) -> Result<AccessCheck, StoreError> {
-        start_check::check_access(self, groups, provisioning).await
+        preflight::check_access(self, groups, provisioning).await
     }
 
     fn kind(&self) -> &'static str {

@@ -9,7 +9,7 @@ use rsc_redis::{ConnectionRole, RedisClient, ServerError};
 use tokio::time::Instant;
 
 use super::reply::text;
-use crate::types::ProvisionError;
+use crate::api::types::ProvisionError;
 
 /// Shards per round trip. Each batch gets the full command timeout.
 const BATCH_SIZE: usize = 250;

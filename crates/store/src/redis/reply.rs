@@ -5,8 +5,8 @@ use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 pub(super) use rsc_redis::{text, unexpected};
 
+use crate::api::types::{Conflict, LockResult, ReadResult, StoreError};
 use crate::fields::{blocked_deletion, parse_tombstone, wrong_mutex_type};
-use crate::types::{Conflict, LockResult, ReadResult, StoreError};
 
 /// The reply of the commit, create and delete scripts.
 #[derive(Debug, PartialEq, Eq)]

@@ -60,34 +60,27 @@ impl Scripts {
     }
 }
 
+/// Builds a script from its label and the files to concatenate.
 macro_rules! script {
-    ($name:literal $(, $between:literal)?) => {
-        Script::new(
-            $name,
-            concat!(
-                include_str!("../scripts/common.lua"),
-                "\n",
-                $(include_str!(concat!("../scripts/", $between, ".lua")), "\n",)?
-                include_str!(concat!("../scripts/", $name, ".lua"))
-            ),
-        )
+    ($label:literal, [$($file:literal),+]) => {
+        Script::new($label, concat!($(include_str!(concat!("lua/", $file, ".lua")), "\n"),+))
     };
 }
 
 pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
-    lock_and_load: script!("enter"),
-    commit: script!("commit"),
-    renew_leases: Script::new("at_once", include_str!("../scripts/at_once.lua")),
-    create: script!("create"),
-    delete: script!("delete"),
-    read: script!("read"),
-    lock: script!("lock"),
-    unlock: script!("release"),
-    extend_lock: script!("renew"),
-    check_drained: script!("prove_empty", "proof"),
-    delete_shard: script!("delete_shard", "proof"),
-    shard_time: script!("shard_time"),
-    view: script!("view", "proof"),
-    acl_probe: script!("rights"),
-    acl_check: script!("may"),
+    lock_and_load: script!("enter", ["common", "lock_and_load"]),
+    commit: script!("commit", ["common", "commit"]),
+    renew_leases: script!("at_once", ["renew_leases"]),
+    create: script!("create", ["common", "create"]),
+    delete: script!("delete", ["common", "delete"]),
+    read: script!("read", ["common", "read"]),
+    lock: script!("lock", ["common", "lock"]),
+    unlock: script!("release", ["common", "unlock"]),
+    extend_lock: script!("renew", ["common", "extend_lock"]),
+    check_drained: script!("prove_empty", ["common", "drain", "check_drained"]),
+    delete_shard: script!("delete_shard", ["common", "drain", "delete_shard"]),
+    shard_time: script!("shard_time", ["common", "shard_time"]),
+    view: script!("view", ["common", "drain", "view"]),
+    acl_probe: script!("rights", ["common", "acl_probe"]),
+    acl_check: script!("may", ["common", "acl_check"]),
 });

@@ -17,11 +17,12 @@ use super::RedisStore;
 use super::drain::{bytes, list, number, parse_blocker};
 use super::reply::{text, unexpected};
 use super::scripts::SCRIPTS;
-use crate::stream_reads::{
+use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
 };
-use crate::types::StoreError;
+use crate::api::types::StoreError;
+use crate::metrics;
 
 /// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 16;
@@ -201,8 +202,7 @@ impl RedisStore {
         let started = Instant::now();
         let deadline = started + self.command_timeout;
         let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
-        metrics::histogram!("rsc_store_command_seconds", "command" => name)
-            .record(started.elapsed().as_secs_f64());
+        metrics::record_latency(name, started.elapsed());
         replies.map_err(CommandError::into_error)
     }
 

@@ -9,7 +9,7 @@ use redis::Value;
 use rsc_store::StoreError;
 
 use super::addresses;
-use super::facts::{Queried, ServerInfo, rejection_reason, text};
+use super::query::{Queried, ServerInfo, rejection_reason, text};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 

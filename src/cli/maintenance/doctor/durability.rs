@@ -3,7 +3,7 @@
 use rsc_store::NodeRole;
 
 use super::addresses;
-use super::facts::{Info, Queried, ServerInfo};
+use super::query::{Info, Queried, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 

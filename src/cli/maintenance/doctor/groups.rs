@@ -8,10 +8,10 @@ use rsc_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
 use rsc_store::{GroupStore, StoreError};
 
-use super::facts::{FailureBudget, text};
+use super::query::{FailureBudget, text};
 use super::report::Report;
-use super::{beside, count};
-use crate::cli::maintenance::look_up::{KeyState, StoredGroup, lookup};
+use super::{auxiliary_keys, count};
+use crate::cli::maintenance::lookup::{KeyState, StoredGroup, lookup};
 use crate::cli::maintenance::scan::{ScanOptions, scan_group_keys_partial};
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -114,7 +114,7 @@ pub(super) async fn check(
         report.unknown("records", format!("{}:*", redis.keys.prefix()), reason);
     }
     let read_failures = reader.failed.len();
-    beside::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
+    auxiliary_keys::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
     if report.is_clean_since(mark) {
         let message = format!("valid metadata for {}", count(groups.len(), "group"));
         report.ok("records", format!("{}:*", redis.keys.prefix()), message);

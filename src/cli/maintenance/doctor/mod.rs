@@ -2,14 +2,14 @@
 //!
 //! The only write is a temporary key used to probe ACL permissions.
 
-mod beside;
+mod acl;
+mod auxiliary_keys;
 mod clock;
 mod durability;
-mod facts;
 mod groups;
 mod mutexes;
+mod query;
 mod report;
-mod rights;
 mod sentinels;
 mod server;
 mod shards;
@@ -25,7 +25,7 @@ use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
 use super::{Output, RedisContext};
 use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
-use facts::{FailureBudget, ServerInfo};
+use query::{FailureBudget, ServerInfo};
 use report::Report;
 
 /// Arguments of `rsc doctor`.
@@ -120,7 +120,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
         }
         return;
     }
-    let acl = rights::check(redis, &servers, report).await;
+    let acl = acl::check(redis, &servers, report).await;
     report_if_aborted("acl", acl, redis, report);
     let mut budget = FailureBudget::new();
     let found = groups::check(redis, &mut budget, report).await;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_protocol::shell_quote;
 
 use super::count;
-use super::facts::FailureBudget;
 use super::groups::{Inventory, key_type, ttl_ms};
+use super::query::FailureBudget;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 

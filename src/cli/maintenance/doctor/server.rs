@@ -2,7 +2,7 @@
 
 use rsc_store::{NodeRole, REQUIRED_COMMANDS, RedisNode, StoreError};
 
-use super::facts::{Info, ServerInfo, missing_commands, rejection_reason, text};
+use super::query::{Info, ServerInfo, missing_commands, rejection_reason, text};
 use super::report::Report;
 use super::{addresses, grouped, mode_name};
 use crate::cli::maintenance::RedisContext;

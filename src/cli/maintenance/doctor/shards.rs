@@ -8,8 +8,8 @@ use rsc_protocol::shell_quote;
 use rsc_store::{BlockReason, DrainBlocker, ShardView, StoreError, StreamReads};
 
 use super::count;
-use super::facts::FailureBudget;
 use super::groups::Inventory;
+use super::query::FailureBudget;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 

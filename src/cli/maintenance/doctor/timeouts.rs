@@ -5,7 +5,7 @@ use std::time::Duration;
 use humantime::format_duration;
 
 use super::addresses;
-use super::facts::{Queried, ServerInfo};
+use super::query::{Queried, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 use crate::config::Config;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use ::redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 
 use super::address::{Address, NodeMappings};
-use super::dial::Endpoint;
 use super::tls::{Tls, TlsSettings};
+use crate::connection::dial::Endpoint;
 use crate::error::{InvalidValue, Setting, SettingNameStyle, SettingsError};
 
 /// The kind of Redis deployment.

@@ -6,13 +6,13 @@ use rsc_core::{RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, shell_quote};
 use rsc_store::{GroupStore, LockResult, MutexToken, StoreError};
 
-use super::verdict::{Current, Decision, decide};
+use super::decision::{Current, Decision, decide};
 use super::{
-    Backup, GroupResult, Outcome, RestoreArguments, classify_current, parse_reply, sound, unchanged,
+    Backup, GroupResult, Outcome, RestoreArguments, classify_current, parse_reply, unchanged, validate,
 };
 use crate::cli::maintenance::{INSTANCE, RedisContext};
 
-const RESTORE: &str = include_str!("../scripts/restore.lua");
+const RESTORE: &str = include_str!("restore.lua");
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Limits retries after a lost reply or a concurrent change.
 const MAX_ATTEMPTS: u32 = 5;
@@ -103,7 +103,7 @@ pub(super) async fn restore_group(
                 return lost.unresolved(group, "the stored metadata has changed since");
             }
         }
-        if let Some(reason) = sound::rejection_reason(redis, arguments, &backup.loaded.group, locked.now) {
+        if let Some(reason) = validate::rejection_reason(redis, arguments, &backup.loaded.group, locked.now) {
             unlock(redis, group, &token).await;
             return GroupResult::new(group, Outcome::Refused, reason);
         }

@@ -7,7 +7,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::{GroupStore, NodeRole, RedisNode, ServerError, StoreError};
 
-use super::facts::ServerInfo;
+use super::query::ServerInfo;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 

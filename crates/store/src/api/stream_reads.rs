@@ -8,8 +8,8 @@ use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 
-use crate::drain::DrainBlocker;
-use crate::types::StoreError;
+use crate::api::drain::DrainBlocker;
+use crate::api::types::StoreError;
 
 /// Lock-free reads of shard streams and group histories.
 ///

@@ -6,7 +6,7 @@ use std::time::Duration;
 use metrics::{Counter, Histogram, counter, histogram};
 use rsc_core::WriteKind;
 
-use crate::types::{Conflict, LockResult, RenewOutcome, StoreError, WriteOutcome};
+use crate::api::types::{Conflict, LockResult, RenewOutcome, StoreError, WriteOutcome};
 
 /// The `operation` label of a write.
 #[derive(Clone, Copy, Debug)]

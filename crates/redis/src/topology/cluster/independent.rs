@@ -5,9 +5,9 @@ use std::sync::Arc;
 use ::redis::{Cmd, Value};
 
 use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot};
+use crate::client::{ConnectionRole, pad_replies};
+use crate::connection::reconnect::Deadlines;
 use crate::error::{CommandError, ServerError};
-use crate::link::Deadlines;
-use crate::servers::{ConnectionRole, pad_replies};
 
 impl Cluster {
     /// See [`RedisClient::send_independent`](crate::RedisClient::send_independent).

@@ -9,9 +9,9 @@ use ::redis::{Cmd, Value};
 use rsc_protocol::keys::shard_key;
 use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
 
+use crate::api::types::{MissingPermissions, StoreError};
 use crate::redis::RedisStore;
 use crate::redis::scripts::SCRIPTS;
-use crate::types::{MissingPermissions, StoreError};
 
 /// Number of key names tried to find one in the slots of each master.
 const MAX_PROBE_KEYS: u32 = 1_000;
@@ -42,7 +42,7 @@ impl AclProbe {
     }
 
     /// Returns the denied commands as permissions missing on all keys under `key_prefix`.
-    pub(super) fn missing_permissions(&self, key_prefix: &str) -> Option<MissingPermissions> {
+    pub(crate) fn missing_permissions(&self, key_prefix: &str) -> Option<MissingPermissions> {
         let denied = self.failures.iter().filter(|(_, error)| error.is_permission_denied());
         let commands: Vec<String> = denied.map(|(command, _)| command.clone()).collect();
         let pattern = format!("{key_prefix}:*");
@@ -56,7 +56,7 @@ impl AclProbe {
     }
 
     /// Returns the error of the first write, unless it is about permissions.
-    pub(super) fn write_error(&self) -> Option<StoreError> {
+    pub(crate) fn write_error(&self) -> Option<StoreError> {
         let (_, error) = self.failures.iter().find(|(command, _)| command == "SET")?;
         (!error.is_permission_denied()).then(|| error.clone().into_error())
     }
@@ -64,7 +64,7 @@ impl AclProbe {
 
 impl RedisStore {
     /// Returns one scratch key for each master.
-    pub(super) fn probe_keys(&self) -> Vec<String> {
+    pub(crate) fn probe_keys(&self) -> Vec<String> {
         self.client
             .one_key_per_master((0..MAX_PROBE_KEYS).map(|number| self.probe_key(&format!("probe:{number}"))))
     }
@@ -73,7 +73,7 @@ impl RedisStore {
         format!("{}:{{{hash_tag}}}:rights", self.keys.prefix())
     }
 
-    pub(super) async fn probe_acl(&self, key: &str) -> Result<AclProbe, StoreError> {
+    pub(crate) async fn probe_acl(&self, key: &str) -> Result<AclProbe, StoreError> {
         match self.run_script::<&str>(ConnectionRole::Default, &SCRIPTS.acl_probe, &[key], &[]).await {
             Ok(reply) => AclProbe::parse(reply),
             Err(CommandError::Rejected(error)) if error.is_permission_denied() => {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_core::Group;
 use rsc_protocol::shell_quote;
 
-use super::facts::FailureBudget;
 use super::groups::key_type;
+use super::query::FailureBudget;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 

@@ -11,12 +11,12 @@ use rsc_redis::{
 };
 use tokio::time::Instant;
 
-use super::commands::{command_info, parse_missing};
+use super::preflight::acl_probe::AclProbe;
+use super::preflight::commands::{command_info, parse_missing};
 use super::reply::{text, unexpected};
-use super::rights::AclProbe;
 use super::scripts::SCRIPTS;
 use super::settings::RedisSettings;
-use crate::types::StoreError;
+use crate::api::types::StoreError;
 
 /// The replication role of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

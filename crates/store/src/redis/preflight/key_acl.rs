@@ -11,10 +11,10 @@ use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole};
 use tokio::time::Instant;
 
-use super::RedisStore;
-use super::reply::unexpected;
-use super::scripts::SCRIPTS;
-use crate::types::{MissingPermissions, StoreError};
+use crate::api::types::{MissingPermissions, StoreError};
+use crate::redis::RedisStore;
+use crate::redis::reply::unexpected;
+use crate::redis::scripts::SCRIPTS;
 
 /// Keys checked per round trip.
 const BATCH_SIZE: usize = 250;
@@ -108,7 +108,7 @@ impl RedisStore {
     }
 
     /// Returns the permissions missing on `keys`, ignoring keys outside the coordinator's prefix.
-    pub(super) async fn missing_key_permissions(
+    pub(crate) async fn missing_key_permissions(
         &self,
         keys: &[&str],
     ) -> Result<Vec<MissingPermissions>, StoreError> {
@@ -191,7 +191,7 @@ impl RedisStore {
         Ok(replies)
     }
 
-    pub(super) async fn send_probes(
+    pub(crate) async fn send_probes(
         &self,
         commands: &[(String, Cmd)],
     ) -> Result<Vec<rsc_redis::Reply>, StoreError> {

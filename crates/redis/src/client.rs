@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ::redis::{Cmd, Value};
 use tokio::time::Instant;
 
-use super::cluster::Cluster;
-use super::dial::{Dialer, Endpoint};
-use super::home::{self, LocalRuntime};
-use super::link::{Connection, Deadlines, Reply, Target};
+use crate::connection::dial::{Dialer, Endpoint};
+use crate::connection::reconnect::{Connection, Deadlines, Reply, Target};
+use crate::connection::runtime;
+use crate::connection::runtime::LocalRuntime;
 use crate::error::{CommandError, RedisClientError};
+use crate::topology::cluster::Cluster;
 
 /// Minimum pool size for [`ConnectionRole::Durable`].
 const DURABLE_CONNECTIONS: usize = 8;
@@ -66,7 +67,7 @@ impl Node {
     /// Picks a connection. The choice is stable for a given thread, role and key.
     pub fn connection(&self, role: ConnectionRole, key: &str) -> Arc<Connection> {
         let connections = match role {
-            ConnectionRole::Default => match home::local_runtime() {
+            ConnectionRole::Default => match runtime::local_runtime() {
                 Some(local_runtime) => return self.thread_local_connection(local_runtime),
                 None => &self.pool,
             },

@@ -13,7 +13,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::WantsClientCert;
 use tokio_rustls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore};
 
-use crate::address::Address;
+use crate::config::address::Address;
 use crate::error::{
     Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNameStyle, SettingsError,
     TlsError,

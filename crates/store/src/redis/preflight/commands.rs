@@ -6,8 +6,8 @@ use ::redis::{Cmd, Value};
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail};
 use tokio::time::Instant;
 
-use super::RedisStore;
-use crate::types::StoreError;
+use crate::api::types::StoreError;
+use crate::redis::RedisStore;
 
 /// The commands that the coordinator requires, including those called from its scripts.
 pub const REQUIRED_COMMANDS: [&str; 27] = [
@@ -44,7 +44,7 @@ impl RedisStore {
     /// Returns the error for a master that lacks any of [`REQUIRED_COMMANDS`].
     ///
     /// Finds nothing if `COMMAND INFO`, an optional permission, is denied.
-    pub(super) async fn missing_commands(&self) -> Result<Option<StoreError>, StoreError> {
+    pub(crate) async fn missing_commands(&self) -> Result<Option<StoreError>, StoreError> {
         let command = command_info(&REQUIRED_COMMANDS);
         if self.command_info_denied.load(Ordering::Relaxed) {
             return Ok(None);
@@ -69,14 +69,14 @@ impl RedisStore {
     }
 }
 
-pub(super) fn command_info(commands: &[&str]) -> Cmd {
+pub(crate) fn command_info(commands: &[&str]) -> Cmd {
     let mut command = ::redis::cmd("COMMAND");
     command.arg("INFO").arg(commands);
     command
 }
 
 /// Returns the commands that a `COMMAND INFO` reply does not describe, or `None` if it is malformed.
-pub(super) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Vec<&'c str>> {
+pub(crate) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Vec<&'c str>> {
     let rows = reply.into_sequence().unwrap_or_default();
     if rows.len() != commands.len() {
         return None;
@@ -91,7 +91,7 @@ pub(super) fn parse_missing<'c>(reply: Value, commands: &[&'c str]) -> Option<Ve
     "the server has no command {}; check rename-command in redis.conf, and use Redis 6.2 or newer",
     .0.join(", ")
 )]
-pub(super) struct MissingCommands(Vec<String>);
+pub(crate) struct MissingCommands(Vec<String>);
 
 impl From<MissingCommands> for StoreError {
     fn from(missing: MissingCommands) -> Self {
@@ -100,7 +100,7 @@ impl From<MissingCommands> for StoreError {
 }
 
 /// Extracts the command name from Redis's `unknown command` reply.
-pub(super) fn unknown_command(message: &str) -> Option<MissingCommands> {
+pub(crate) fn unknown_command(message: &str) -> Option<MissingCommands> {
     let (_, rest) = message.split_once("unknown command")?;
     let name: String = rest
         .chars()

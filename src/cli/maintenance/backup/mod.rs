@@ -1,6 +1,6 @@
 //! `rsc backup`: writes group metadata to a file. Each group is read atomically.
 
-mod unfinished;
+mod temp_file;
 
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
@@ -14,7 +14,7 @@ use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::{GroupStore, StoreError, StreamReads};
 
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
-use super::look_up::{KeyState, lookup};
+use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{GroupFilter, RedisContext, one_line};
 use crate::cli::args::StoreArguments;
@@ -112,7 +112,7 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
         Some(parent) if parent != Path::new("") => parent,
         _ => Path::new("."),
     };
-    let file = unfinished::create(directory, path).with_context(|| format!("cannot write to {display}"))?;
+    let file = temp_file::create(directory, path).with_context(|| format!("cannot write to {display}"))?;
     let (file, warnings, groups) = {
         let (writer, warnings, groups) = write_to(redis, arguments, BufWriter::new(file)).await?;
         (writer.into_inner().map_err(io::IntoInnerError::into_error)?, warnings, groups)

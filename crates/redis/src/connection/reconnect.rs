@@ -21,11 +21,11 @@ use rand::RngExt;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::address::Address;
-use crate::dial::{Dialer, Driver, Endpoint, Established};
+use crate::config::address::Address;
+use crate::connection::dial::{Dialer, Driver, Endpoint, Established};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
 use crate::meter;
-use crate::sentinel::Sentinels;
+use crate::topology::sentinel::Sentinels;
 
 /// Commands with less time left are not sent: their timeout would close a shared connection.
 const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);

@@ -1,5 +1,9 @@
 //! Checks that the servers are usable, at startup and periodically afterwards.
 
+pub(crate) mod acl_probe;
+pub(crate) mod commands;
+pub(crate) mod key_acl;
+
 use std::sync::atomic::Ordering;
 
 use rsc_protocol::GroupKey;
@@ -7,8 +11,8 @@ use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerEr
 use tokio::time::Instant;
 
 use super::RedisStore;
-use super::commands::unknown_command;
-use crate::types::{AccessCheck, StoreError};
+use super::preflight::commands::unknown_command;
+use crate::api::types::{AccessCheck, StoreError};
 
 #[derive(Debug, thiserror::Error)]
 #[error("the redis user may not run WAIT, which redis.wait-replicas requires: {0}")]

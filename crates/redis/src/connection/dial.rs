@@ -15,10 +15,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
-use crate::address::Address;
+use crate::config::address::Address;
+use crate::config::tls::Tls;
+use crate::connection::probe;
+use crate::connection::probe::{CachedProbe, ProbeResult};
 use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
-use crate::stranger::{self, CachedProbe, ProbeResult};
-use crate::tls::Tls;
 use crate::values::text;
 
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
@@ -157,12 +158,12 @@ impl Dialer {
     async fn probe(&self, address: &Address, time_limit: Duration) -> Result<ProbeResult, RedisClientError> {
         let Ok(socket) = self.socket(address).await else { return Ok(ProbeResult::Inconclusive) };
         let Some(tls) = &self.tls else {
-            return Ok(stranger::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
+            return Ok(probe::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
         };
         // A TLS 1.3 server rejects a client certificate after the handshake, and a failed write
         // loses the alert. The probe reads first, so it receives the alert.
         let stream = tls.wrap(address, socket).await?;
-        match stranger::probe(stream, time_limit).await.map_err(RedisError::from) {
+        match probe::probe(stream, time_limit).await.map_err(RedisError::from) {
             Ok(result) => Ok(result),
             Err(error) => tls.late_alert(&error, address).map_or(Ok(ProbeResult::Inconclusive), Err),
         }
@@ -210,7 +211,7 @@ impl Dialer {
         }
         let probe = async {
             let Ok(socket) = self.socket(address).await else { return false };
-            stranger::is_plaintext_redis(socket).await
+            probe::is_plaintext_redis(socket).await
         };
         let probe = timeout(self.connect_timeout / 4, probe);
         tokio::select! {

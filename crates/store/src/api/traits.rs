@@ -11,9 +11,9 @@ use async_trait::async_trait;
 use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 
-use crate::drain::{DrainStatus, ShardDeletion};
-use crate::stream_reads::StreamReads;
-use crate::types::{
+use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::stream_reads::StreamReads;
+use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
     StoreError, WriteOutcome,
 };

@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::address::{Address, NodeMappings};
-use super::dial::Endpoint;
-use super::link::Connection;
-use super::servers::Node;
-use super::values::text;
+use crate::client::Node;
+use crate::config::address::{Address, NodeMappings};
+use crate::connection::dial::Endpoint;
+use crate::connection::reconnect::Connection;
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, Setting};
+use crate::values::text;
 
 /// How often to poll for a failover. A replaced master accepts writes until it learns of it.
 const WATCH_INTERVAL: Duration = Duration::from_millis(250);

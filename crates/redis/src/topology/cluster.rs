@@ -4,7 +4,7 @@
 //! the first attempt was executed (ADR 0016). This client resends only commands that were certainly
 //! not executed: those that were never sent or were rejected with a redirection.
 
-mod each;
+mod independent;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -18,11 +18,11 @@ use rand::seq::SliceRandom;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::address::{Address, NodeMappings};
-use super::dial::{Dialer, Endpoint};
-use super::link::{Deadlines, Reply};
-use super::servers::{ConnectionRole, Node, fixed};
 use super::slots::{SlotMap, key_slot};
+use crate::client::{ConnectionRole, Node, fixed};
+use crate::config::address::{Address, NodeMappings};
+use crate::connection::dial::{Dialer, Endpoint};
+use crate::connection::reconnect::{Deadlines, Reply};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, Setting};
 
 /// Maximum number of consecutive redirections for one command.

@@ -3,8 +3,8 @@
 use async_trait::async_trait;
 use rsc_protocol::monitoring::EntryId;
 
-use crate::stream_reads::HistoryPage;
-use crate::types::StoreError;
+use crate::api::stream_reads::HistoryPage;
+use crate::api::types::StoreError;
 
 /// An audit log shared by all coordinator instances.
 #[async_trait]

@@ -2,8 +2,8 @@
 
 use ::redis::Value;
 
-use super::address::{Address, NodeMappings};
-use super::values::text;
+use crate::config::address::{Address, NodeMappings};
+use crate::values::text;
 
 const SLOTS: u16 = 16_384;
 

@@ -1,8 +1,8 @@
 //! `rsc restore`: restores each group of a backup atomically, under its mutex.
 
-mod put_back;
-mod sound;
-mod verdict;
+mod decision;
+mod validate;
+mod write;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -22,9 +22,9 @@ use super::backup_file::{BackupFile, Entry, SavedGroup};
 use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
 use crate::cli::args::StoreArguments;
 use crate::config::LoadedConfig;
-use verdict::{Current, Decision, decide};
+use decision::{Current, Decision, decide};
 
-const RESTORE_TOMBSTONE: &str = include_str!("scripts/restore_tombstone.lua");
+const RESTORE_TOMBSTONE: &str = include_str!("restore_tombstone.lua");
 
 /// Arguments of `rsc restore`.
 #[derive(Args, Clone, Debug)]
@@ -219,7 +219,7 @@ async fn restore(
     }
     let backup = Backup { group, saved, fields, loaded };
     if !arguments.dry_run {
-        return Some(put_back::restore_group(redis, arguments, &backup).await);
+        return Some(write::restore_group(redis, arguments, &backup).await);
     }
     let result = dry_run(redis, arguments, &backup).await;
     Some(result.unwrap_or_else(|error| GroupResult::new(&backup.group, Outcome::Failed, error.to_string())))
@@ -261,7 +261,7 @@ async fn dry_run(
         }
         ReadResult::WrongType { now, found } => (now, Current::WrongType(found)),
     };
-    if let Some(reason) = sound::rejection_reason(redis, arguments, &backup.loaded.group, now) {
+    if let Some(reason) = validate::rejection_reason(redis, arguments, &backup.loaded.group, now) {
         return Ok(GroupResult::new(group, Outcome::Refused, reason));
     }
     Ok(match decide(&backup.loaded, &current, arguments.force) {

@@ -1,0 +1,5 @@
+//! Settings, addresses and TLS configuration.
+
+pub(crate) mod address;
+pub(crate) mod settings;
+pub(crate) mod tls;

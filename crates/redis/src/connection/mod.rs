@@ -1,0 +1,6 @@
+//! Connections to a single server.
+
+pub(crate) mod dial;
+pub(crate) mod probe;
+pub(crate) mod reconnect;
+pub(crate) mod runtime;

@@ -1,0 +1,7 @@
+//! The storage traits and the types that they exchange.
+
+pub(crate) mod audit;
+pub(crate) mod drain;
+pub(crate) mod stream_reads;
+pub(crate) mod traits;
+pub(crate) mod types;
