@@ -127,9 +127,9 @@ fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {
     Ok(match text(next()?)?.as_str() {
         "too_late" => DrainReply::TooLate,
         "absent" => DrainReply::Absent,
-        "proven" => DrainReply::Drained { dangling: number(next()?)? },
+        "drained" => DrainReply::Drained { dangling: number(next()?)? },
         "wrong_type" => DrainReply::Blocked(vec![DrainBlocker::wrong_type()]),
-        "waits" => DrainReply::Blocked(parse_blockers(next()?)?),
+        "blocked" => DrainReply::Blocked(parse_blockers(next()?)?),
         "undecided" => DrainReply::Undecided(
             parse_blockers(next()?)?,
             list(next()?)?.into_iter().map(bytes).collect::<Result<_, _>>()?,

@@ -131,15 +131,15 @@ pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, Store
     match kind.as_str() {
         "applied" => Ok(WriteReply::Applied { ttl_removed: reply.flag()?, history_error: reply.text()? }),
         "conflict" => Ok(WriteReply::Conflict(match reply.text()?.as_str() {
-            "moved" => Conflict::VersionMismatch,
+            "version_mismatch" => Conflict::VersionMismatch,
             "mutex_lost" => Conflict::MutexLost,
             "missing" => Conflict::Missing,
             "wrong_type" => Conflict::WrongType,
             "exists" => Conflict::Exists,
-            "tombstone_moved" => Conflict::TombstoneMismatch,
+            "tombstone_mismatch" => Conflict::TombstoneMismatch,
             other => return Err(unexpected(&format!("unknown conflict {other:?}"))),
         })),
-        "foreign" => {
+        "wrong_key_type" => {
             let (key, found, purpose) = (reply.text()?, reply.text()?, reply.text()?);
             Err(blocked_deletion(&key, &found, &purpose))
         }

@@ -5,14 +5,14 @@
 -- pairs (used only if there is no history), then fields to remove
 --
 -- Commands after the metadata write use pcall, so an error reply means that it was not restored.
-local CHUNK = 1000
-local FIRST = 9
+local CHUNK_SIZE = 1000
+local FIRST_FIELD = 9
 
 -- The first error from writing the history.
-local unwritten = ''
-local function remember(reply)
-  if type(reply) == 'table' and reply.err and unwritten == '' then
-    unwritten = reply.err
+local history_error = ''
+local function record_error(reply)
+  if type(reply) == 'table' and reply.err and history_error == '' then
+    history_error = reply.err
   end
 end
 
@@ -24,14 +24,14 @@ local kind = redis.call('TYPE', KEYS[1]).ok
 local history = redis.call('TYPE', KEYS[4]).ok
 if kind ~= ARGV[2] then
   redis.pcall('DEL', KEYS[2])
-  return { 'moved', kind }
+  return { 'version_mismatch', kind }
 end
 if kind == 'hash' then
   local stored = redis.call('HMGET', KEYS[1], 'revision', 'liveRevision', 'writeId')
-  for at = 1, 3 do
-    if (stored[at] or '') ~= ARGV[2 + at] then
+  for i = 1, 3 do
+    if (stored[i] or '') ~= ARGV[2 + i] then
       redis.pcall('DEL', KEYS[2])
-      return { 'moved', kind }
+      return { 'version_mismatch', kind }
     end
   end
 elseif kind ~= 'none' then
@@ -39,24 +39,24 @@ elseif kind ~= 'none' then
   redis.call('DEL', KEYS[1])
 end
 
-local last_set = FIRST + tonumber(ARGV[6]) - 1
-for from = FIRST, last_set, CHUNK do
-  redis.call('HSET', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK - 1, last_set)))
+local last_set = FIRST_FIELD + tonumber(ARGV[6]) - 1
+for from = FIRST_FIELD, last_set, CHUNK_SIZE do
+  redis.call('HSET', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK_SIZE - 1, last_set)))
 end
 local last_entry = last_set + tonumber(ARGV[7])
-for from = last_entry + 1, #ARGV, CHUNK do
-  redis.pcall('HDEL', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK - 1, #ARGV)))
+for from = last_entry + 1, #ARGV, CHUNK_SIZE do
+  redis.pcall('HDEL', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK_SIZE - 1, #ARGV)))
 end
 redis.pcall('PERSIST', KEYS[1])
 -- A stale tombstone would make a later metadata loss look like a deletion.
 redis.pcall('DEL', KEYS[3])
 if last_entry > last_set and history == 'none' then
-  for at = last_set + 1, last_entry, 2 do
-    remember(redis.pcall('XADD', KEYS[4], ARGV[at], 'entry', ARGV[at + 1]))
+  for i = last_set + 1, last_entry, 2 do
+    record_error(redis.pcall('XADD', KEYS[4], ARGV[i], 'entry', ARGV[i + 1]))
   end
 end
 if ARGV[8] ~= '' then
-  remember(redis.pcall('XADD', KEYS[4], 'MAXLEN', '~', '1000', '*', 'entry', ARGV[8]))
+  record_error(redis.pcall('XADD', KEYS[4], 'MAXLEN', '~', '1000', '*', 'entry', ARGV[8]))
 end
 redis.pcall('DEL', KEYS[2])
-return { 'restored', unwritten }
+return { 'restored', history_error }

@@ -4,13 +4,13 @@
 if not redis.acl_check_cmd then
   return false
 end
-local refused = {}
-local at, position = 1, 0
-while at <= #ARGV do
-  local last = at + tonumber(ARGV[at])
-  if not redis.acl_check_cmd(unpack(ARGV, at + 1, last)) then
-    refused[#refused + 1] = position
+local denied = {}
+local i, position = 1, 0
+while i <= #ARGV do
+  local last = i + tonumber(ARGV[i])
+  if not redis.acl_check_cmd(unpack(ARGV, i + 1, last)) then
+    denied[#denied + 1] = position
   end
-  at, position = last + 1, position + 1
+  i, position = last + 1, position + 1
 end
-return refused
+return denied

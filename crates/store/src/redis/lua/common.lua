@@ -5,7 +5,7 @@
 -- 2. Later commands use pcall and cannot fail the script.
 
 -- Maximum arguments per command. The Lua stack holds about 8,000.
-local CHUNK = 1000
+local CHUNK_SIZE = 1000
 
 -- Whether pcall returned an error.
 local function is_error(reply)
@@ -14,7 +14,7 @@ end
 
 -- Returns the token that holds the mutex, or false. Also returns the key's type if it is not a
 -- string.
-local function holder_of(mutex)
+local function mutex_holder(mutex)
   local kind = redis.call('TYPE', mutex).ok
   if kind == 'none' then
     return false
@@ -28,15 +28,15 @@ end
 -- Builds the reply for a held mutex and caps its TTL at `ttl`. A longer or missing TTL, caused by a
 -- clock jump or a manual SET, would block the group. A running holder renews its TTL anyway.
 local function busy(mutex, holder, ttl)
-  local left = redis.call('PTTL', mutex)
-  if left < 0 or left > tonumber(ttl) then
+  local remaining = redis.call('PTTL', mutex)
+  if remaining < 0 or remaining > tonumber(ttl) then
     redis.pcall('PEXPIRE', mutex, ttl)
   end
   return { 'busy', holder }
 end
 
 -- Compares as strings, because Lua numbers lose precision above 2^53.
-local function has_stamp(metadata, revision, live_revision, write_id)
+local function has_version(metadata, revision, live_revision, write_id)
   local stored = redis.call('HMGET', metadata, 'revision', 'liveRevision', 'writeId')
   return (stored[1] or '') == revision
     and (stored[2] or '0') == live_revision
@@ -44,7 +44,7 @@ local function has_stamp(metadata, revision, live_revision, write_id)
 end
 
 -- Returns the conflict that prevents writing the metadata, or nil.
-local function conflict_of(metadata, revision, live_revision, write_id)
+local function find_conflict(metadata, revision, live_revision, write_id)
   local kind = redis.call('TYPE', metadata).ok
   if kind == 'none' then
     return 'missing'
@@ -52,14 +52,14 @@ local function conflict_of(metadata, revision, live_revision, write_id)
   if kind ~= 'hash' then
     return 'wrong_type'
   end
-  if not has_stamp(metadata, revision, live_revision, write_id) then
-    return 'moved'
+  if not has_version(metadata, revision, live_revision, write_id) then
+    return 'version_mismatch'
   end
   return nil
 end
 
 -- Returns the tombstone's fields, or an empty table if the key is not a hash.
-local function tombstone_of(tombstone)
+local function read_tombstone(tombstone)
   if redis.call('TYPE', tombstone).ok ~= 'hash' then
     return {}
   end
@@ -75,8 +75,8 @@ end
 
 -- Runs a command with ARGV[first..last], split into chunks.
 local function call_in_chunks(call, command, key, first, last)
-  for from = first, last, CHUNK do
-    call(command, key, unpack(ARGV, from, math.min(from + CHUNK - 1, last)))
+  for from = first, last, CHUNK_SIZE do
+    call(command, key, unpack(ARGV, from, math.min(from + CHUNK_SIZE - 1, last)))
   end
 end
 

@@ -2,16 +2,16 @@
 -- KEYS: 1 metadata, 2 mutex, 3 history, 4 tombstone
 -- ARGV: 1 token, 2 '1' to check the version, 3-5 expected version, 6 tombstone TTL in ms, then the
 -- tombstone's field-value pairs, if any
-local FIRST = 7
-local holder, foreign = holder_of(KEYS[2])
-if foreign then
-  return { 'mutex_type', foreign }
+local FIRST_FIELD = 7
+local holder, wrong_type = mutex_holder(KEYS[2])
+if wrong_type then
+  return { 'mutex_type', wrong_type }
 end
 if holder ~= ARGV[1] then
   return { 'conflict', 'mutex_lost' }
 end
 if ARGV[2] == '1' then
-  local conflict = conflict_of(KEYS[1], ARGV[3], ARGV[4], ARGV[5])
+  local conflict = find_conflict(KEYS[1], ARGV[3], ARGV[4], ARGV[5])
   if conflict then
     redis.pcall('DEL', KEYS[2])
     return { 'conflict', conflict }
@@ -22,30 +22,30 @@ end
 for key, kind in pairs({ [KEYS[3]] = 'stream', [KEYS[4]] = 'hash' }) do
   local found = redis.call('TYPE', key).ok
   if found ~= 'none' and found ~= kind then
-    return { 'foreign', key, found, key == KEYS[3] and 'history' or 'tombstone' }
+    return { 'wrong_key_type', key, found, key == KEYS[3] and 'history' or 'tombstone' }
   end
 end
 
 -- Write the tombstone first. A stray one is harmless, but without one a recreated group would reuse
 -- epochs. Starting with DEL exempts the script from OOM rejection.
-local function undone(reply)
+local function roll_back(reply)
   redis.pcall('DEL', KEYS[4])
   return reply
 end
 redis.call('DEL', KEYS[4])
-if #ARGV >= FIRST then
-  local written = redis.pcall('HSET', KEYS[4], unpack(ARGV, FIRST))
+if #ARGV >= FIRST_FIELD then
+  local written = redis.pcall('HSET', KEYS[4], unpack(ARGV, FIRST_FIELD))
   if is_error(written) then
-    return undone(written)
+    return roll_back(written)
   end
   local expires = redis.pcall('PEXPIRE', KEYS[4], ARGV[6])
   if is_error(expires) then
-    return undone(expires)
+    return roll_back(expires)
   end
 end
 local deleted = redis.pcall('DEL', KEYS[1], KEYS[3])
 if is_error(deleted) then
-  return undone(deleted)
+  return roll_back(deleted)
 end
 redis.pcall('DEL', KEYS[2])
 return { 'applied', 0, '' }

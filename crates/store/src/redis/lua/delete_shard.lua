@@ -7,10 +7,10 @@ local time = redis.call('TIME')
 if time[1] * 1000 + math.floor(time[2] / 1000) > not_after then
   return { 'too_late' }
 end
-local coordinated = coordinated_and_starts()
-local proof = prove(KEYS[1], coordinated, {}, WALKED_AT_ONCE)
-if proof[1] == 'proven' then
+local coordinated = parse_drain_args()
+local status = check_drained(KEYS[1], coordinated, {}, ATOMIC_BUDGET)
+if status[1] == 'drained' then
   -- DEL would block while freeing a large stream.
   redis.call('UNLINK', KEYS[1])
 end
-return proof
+return status

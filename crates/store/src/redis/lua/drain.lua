@@ -5,19 +5,19 @@
 -- entries (pending entries whose message was deleted) costs one step.
 
 -- Counting of undelivered and pending messages stops here.
-local COUNTED = 100
+local MAX_COUNT = 100
 -- XRANGE returns payloads, so counting also stops at this size.
-local COUNTED_BYTES = 262144
+local MAX_COUNT_BYTES = 262144
 -- Commands (about 8 µs each) that one script call may spend on pending entries.
-local WALKED = 2000
-local WALKED_AT_ONCE = 10000
+local RESUMABLE_BUDGET = 2000
+local ATOMIC_BUDGET = 10000
 -- The budget when the shard is known to be blocked and only the counts are needed.
-local WALKED_FOR_FIGURES = 500
+local COUNT_ONLY_BUDGET = 500
 -- Redis rejects an exclusive range that starts at this ID.
 local LAST_ID = '18446744073709551615-18446744073709551615'
 
 -- Returns the exclusive range start for an ID, or nil.
-local function behind(id)
+local function after(id)
   if id == LAST_ID then
     return nil
   end
@@ -25,79 +25,79 @@ local function behind(id)
 end
 
 -- Converts a flat list of names and values to a table.
-local function named(pairs_of)
+local function to_table(list)
   local fields = {}
-  for at = 1, #pairs_of, 2 do
-    fields[pairs_of[at]] = pairs_of[at + 1]
+  for i = 1, #list, 2 do
+    fields[list[i]] = list[i + 1]
   end
   return fields
 end
 
 -- Returns the number of messages after an ID, 1 if that is a lower bound, and the oldest ID.
-local function records_behind(key, id)
-  local start, counted, bytes, oldest = behind(id), 0, 0, ''
-  local ask = 1
+local function count_after(key, id)
+  local start, counted, bytes, oldest = after(id), 0, 0, ''
+  local batch_size = 1
   while start do
-    local records = redis.call('XRANGE', key, start, '+', 'COUNT', ask)
-    if counted == 0 and #records > 0 then
-      oldest = records[1][1]
+    local messages = redis.call('XRANGE', key, start, '+', 'COUNT', batch_size)
+    if counted == 0 and #messages > 0 then
+      oldest = messages[1][1]
     end
-    counted = counted + #records
-    if #records < ask then
+    counted = counted + #messages
+    if #messages < batch_size then
       return counted, 0, oldest
     end
-    for _, record in ipairs(records) do
-      for _, text in ipairs(record[2]) do
+    for _, message in ipairs(messages) do
+      for _, text in ipairs(message[2]) do
         bytes = bytes + #text
       end
     end
-    if counted >= COUNTED or bytes >= COUNTED_BYTES then
+    if counted >= MAX_COUNT or bytes >= MAX_COUNT_BYTES then
       return counted, 1, oldest
     end
-    start = behind(records[#records][1])
-    ask = math.min(ask * 2, COUNTED - counted)
+    start = after(messages[#messages][1])
+    batch_size = math.min(batch_size * 2, MAX_COUNT - counted)
   end
   return counted, 0, oldest
 end
 
 -- Counts a group's pending messages from `start`, skipping dangling entries. Stops at the count
 -- limit, the command budget or the end (`complete`). The result's `start` is where to resume.
-local function walk_pending(key, group, start, commands)
-  local walk = { real = 0, oldest = '', complete = false, start = start, spent = 0 }
-  local ask = 1
-  while walk.real < COUNTED and walk.spent < commands do
-    local entries = redis.call('XPENDING', key, group, walk.start, '+', ask)
+local function walk_pending(key, group, start, limit)
+  local walk = { pending = 0, oldest = '', complete = false, start = start, spent = 0 }
+  local batch_size = 1
+  while walk.pending < MAX_COUNT and walk.spent < limit do
+    local entries = redis.call('XPENDING', key, group, walk.start, '+', batch_size)
     walk.spent = walk.spent + 1
     if #entries == 0 then
       walk.complete = true
       return walk
     end
-    local leapt = false
+    local skipped = false
     for _, entry in ipairs(entries) do
       local id = entry[1]
-      local records = redis.call('XRANGE', key, id, '+', 'COUNT', 1)
+      local messages = redis.call('XRANGE', key, id, '+', 'COUNT', 1)
       walk.spent = walk.spent + 1
-      if #records == 0 then
+      if #messages == 0 then
         walk.complete = true
         return walk
       end
-      if records[1][1] ~= id then
-        walk.start = records[1][1]
-        leapt = true
+      if messages[1][1] ~= id then
+        walk.start = messages[1][1]
+        skipped = true
         break
       end
-      if walk.real == 0 then
+      if walk.pending == 0 then
         walk.oldest = id
       end
-      walk.real = walk.real + 1
-      local start_behind = behind(id)
-      if not start_behind then
+      walk.pending = walk.pending + 1
+      local next_start = after(id)
+      if not next_start then
         walk.complete = true
         return walk
       end
-      walk.start = start_behind
+      walk.start = next_start
     end
-    ask = leapt and 1 or math.min(ask * 2, COUNTED)
+    batch_size = skipped and 1 or math.min(batch_size * 2, MAX_COUNT)
   end
   return walk
 end
@@ -108,56 +108,56 @@ end
 -- Returns `rows`, the total of `dangling` entries, and `undecided`: the group-cursor pairs to
 -- resume from if the budget ran out before a blocker was found. Each row is:
 -- { group, reason, undelivered, is lower bound, pending, is upper bound, dangling, oldest ID }
-local function judge(key, coordinated, starts, left)
-  local rows, go_on, all_ghosts = {}, {}, 0
-  local decided, open = false, false
+local function find_blockers(key, coordinated, cursors, budget)
+  local rows, next_cursors, total_dangling = {}, {}, 0
+  local blocked, inconclusive = false, false
   local exists = {}
   for _, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
-    local group = named(info)
+    local group = to_table(info)
     exists[group.name] = true
-    local undelivered, at_least, oldest = records_behind(key, group['last-delivered-id'])
-    local real, at_most, reason = 0, 0, nil
-    local ghosts = 0
+    local undelivered, is_lower_bound, oldest = count_after(key, group['last-delivered-id'])
+    local pending, is_upper_bound, reason = 0, 0, nil
+    local dangling = 0
     if undelivered > 0 then
       reason = 'UNDELIVERED'
     end
     if group.pending > 0 then
-      local commands = reason and math.min(left, WALKED_FOR_FIGURES) or left
-      local walk = walk_pending(key, group.name, starts[group.name] or '-', commands)
-      left = left - walk.spent
-      go_on[#go_on + 1] = group.name
-      go_on[#go_on + 1] = walk.start
-      if walk.real > 0 and not reason then
+      local limit = reason and math.min(budget, COUNT_ONLY_BUDGET) or budget
+      local walk = walk_pending(key, group.name, cursors[group.name] or '-', limit)
+      budget = budget - walk.spent
+      next_cursors[#next_cursors + 1] = group.name
+      next_cursors[#next_cursors + 1] = walk.start
+      if walk.pending > 0 and not reason then
         reason, oldest = 'PENDING', walk.oldest
       end
       if walk.complete then
-        real, ghosts = walk.real, group.pending - walk.real
+        pending, dangling = walk.pending, group.pending - walk.pending
       else
-        real, at_most = group.pending, 1
+        pending, is_upper_bound = group.pending, 1
         reason = reason or 'PENDING_UNDECIDED'
       end
     end
-    all_ghosts = all_ghosts + ghosts
+    total_dangling = total_dangling + dangling
     if reason then
-      rows[#rows + 1] = { group.name, reason, undelivered, at_least, real, at_most, ghosts, oldest }
-      open = open or reason == 'PENDING_UNDECIDED'
-      decided = decided or reason ~= 'PENDING_UNDECIDED'
+      rows[#rows + 1] = { group.name, reason, undelivered, is_lower_bound, pending, is_upper_bound, dangling, oldest }
+      inconclusive = inconclusive or reason == 'PENDING_UNDECIDED'
+      blocked = blocked or reason ~= 'PENDING_UNDECIDED'
     end
   end
   for _, name in ipairs(coordinated) do
     if not exists[name] then
       -- Once created, the group will read from the start.
-      local undelivered, at_least, oldest = records_behind(key, '0-0')
-      rows[#rows + 1] = { name, 'GROUP_MISSING', undelivered, at_least, 0, 0, 0, oldest }
-      decided = true
+      local undelivered, is_lower_bound, oldest = count_after(key, '0-0')
+      rows[#rows + 1] = { name, 'GROUP_MISSING', undelivered, is_lower_bound, 0, 0, 0, oldest }
+      blocked = true
     end
   end
-  return { rows = rows, ghosts = all_ghosts, undecided = open and not decided and go_on }
+  return { rows = rows, dangling = total_dangling, undecided = inconclusive and not blocked and next_cursors }
 end
 
 -- Returns { 'absent' }, { 'wrong_type', type }, { 'drained', dangling }, { 'blocked', rows } or {
 -- 'undecided', rows, cursors }.
-local function prove(key, coordinated, starts, left)
+local function check_drained(key, coordinated, cursors, budget)
   local kind = redis.call('TYPE', key).ok
   if kind ~= 'none' and kind ~= 'stream' then
     return { 'wrong_type', kind }
@@ -167,25 +167,25 @@ local function prove(key, coordinated, starts, left)
   if kind == 'none' then
     return { 'absent' }
   end
-  local found = judge(key, coordinated, starts, left)
+  local found = find_blockers(key, coordinated, cursors, budget)
   if found.undecided then
     return { 'undecided', found.rows, found.undecided }
   end
   if #found.rows > 0 then
-    return { 'waits', found.rows }
+    return { 'blocked', found.rows }
   end
-  return { 'proven', found.ghosts }
+  return { 'drained', found.dangling }
 end
 
 -- ARGV: 1 number of coordinated groups, then their names, then group-cursor pairs
-local function coordinated_and_starts()
-  local coordinated, starts = {}, {}
+local function parse_drain_args()
+  local coordinated, cursors = {}, {}
   local last = 1 + tonumber(ARGV[1])
-  for at = 2, last do
-    coordinated[#coordinated + 1] = ARGV[at]
+  for i = 2, last do
+    coordinated[#coordinated + 1] = ARGV[i]
   end
-  for at = last + 1, #ARGV, 2 do
-    starts[ARGV[at]] = ARGV[at + 1]
+  for i = last + 1, #ARGV, 2 do
+    cursors[ARGV[i]] = ARGV[i + 1]
   end
-  return coordinated, starts
+  return coordinated, cursors
 end

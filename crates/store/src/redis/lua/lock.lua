@@ -1,9 +1,9 @@
 -- Acquires a stream mutex, or returns the current holder.
 -- KEYS: 1 mutex
 -- ARGV: 1 token, 2 TTL in ms
-local holder, foreign = holder_of(KEYS[1])
-if foreign then
-  return { 'mutex_type', foreign }
+local holder, wrong_type = mutex_holder(KEYS[1])
+if wrong_type then
+  return { 'mutex_type', wrong_type }
 end
 if holder and holder ~= ARGV[1] then
   return busy(KEYS[1], holder, ARGV[2])

@@ -4,24 +4,24 @@
 -- version, 5-7 that version
 --
 -- Both constants must match the changelog in rsc-core.
-local REMEMBERED = 32
-local ALWAYS = { 'revision', 'liveRevision', 'writeId', 'schemaVersion', 'layoutVersion', 'updatedAt' }
+local CHANGELOG_SIZE = 32
+local HEADER_FIELDS = { 'revision', 'liveRevision', 'writeId', 'schemaVersion', 'layoutVersion', 'updatedAt' }
 
 -- Returns the fields written since the given version, or nil if the changelog does not cover it.
 local function written_since(metadata, live_revision, write_id)
   local stored = redis.call('HMGET', metadata, 'liveRevision', 'writeId')
   local first, last = tonumber(live_revision), tonumber(stored[1] or '')
-  if not first or not last or last <= first or last - first > REMEMBERED then
+  if not first or not last or last <= first or last - first > CHANGELOG_SIZE then
     return nil
   end
   local names, seen = {}, {}
-  for at, name in ipairs(ALWAYS) do
-    names[at] = name
+  for i, name in ipairs(HEADER_FIELDS) do
+    names[i] = name
   end
-  for at = first + 1, last do
-    local entry = redis.call('HGET', metadata, string.format('write:%d', at % REMEMBERED))
-    local own, before, rest = string.match(entry or '', '^([^\n]+)\n([^\n]*)(.*)$')
-    if before ~= write_id then
+  for i = first + 1, last do
+    local entry = redis.call('HGET', metadata, string.format('write:%d', i % CHANGELOG_SIZE))
+    local entry_id, previous_id, rest = string.match(entry or '', '^([^\n]+)\n([^\n]*)(.*)$')
+    if previous_id ~= write_id then
       return nil
     end
     for name in string.gmatch(rest, '[^\n]+') do
@@ -30,7 +30,7 @@ local function written_since(metadata, live_revision, write_id)
         names[#names + 1] = name
       end
     end
-    write_id = own
+    write_id = entry_id
   end
   return write_id == stored[2] and names or nil
 end
@@ -38,10 +38,10 @@ end
 -- Returns the field-value pairs that exist and the names of those that do not.
 local function read(metadata, names)
   local fields, removed = {}, {}
-  for from = 1, #names, CHUNK do
-    local values = redis.call('HMGET', metadata, unpack(names, from, math.min(from + CHUNK - 1, #names)))
-    for at, value in ipairs(values) do
-      local name = names[from + at - 1]
+  for from = 1, #names, CHUNK_SIZE do
+    local values = redis.call('HMGET', metadata, unpack(names, from, math.min(from + CHUNK_SIZE - 1, #names)))
+    for i, value in ipairs(values) do
+      local name = names[from + i - 1]
       if value then
         fields[#fields + 1] = name
         fields[#fields + 1] = value
@@ -53,9 +53,9 @@ local function read(metadata, names)
   return fields, removed
 end
 
-local holder, foreign = holder_of(KEYS[2])
-if foreign then
-  return { 'mutex_type', foreign }
+local holder, wrong_type = mutex_holder(KEYS[2])
+if wrong_type then
+  return { 'mutex_type', wrong_type }
 end
 if holder and holder ~= ARGV[1] and (ARGV[2] == '' or holder ~= ARGV[2]) then
   return busy(KEYS[2], holder, ARGV[3])
@@ -65,12 +65,12 @@ local time = redis.call('TIME')
 local kind = redis.call('TYPE', KEYS[1]).ok
 local reply
 if kind == 'none' then
-  reply = { 'missing', time[1], time[2], tombstone_of(KEYS[3]) }
+  reply = { 'missing', time[1], time[2], read_tombstone(KEYS[3]) }
 elseif kind ~= 'hash' then
   reply = { 'wrong_type', time[1], time[2], kind }
 else
   local has_ttl = redis.call('PTTL', KEYS[1]) >= 0 and 1 or 0
-  if ARGV[4] == '1' and has_stamp(KEYS[1], ARGV[5], ARGV[6], ARGV[7]) then
+  if ARGV[4] == '1' and has_version(KEYS[1], ARGV[5], ARGV[6], ARGV[7]) then
     reply = { 'unchanged', time[1], time[2], has_ttl }
   else
     local names = ARGV[4] == '1' and written_since(KEYS[1], ARGV[6], ARGV[7])

@@ -3,11 +3,11 @@
 local time = redis.call('TIME')
 local kind = redis.call('TYPE', KEYS[1]).ok
 if kind == 'none' then
-  return { 'missing', time[1], time[2], tombstone_of(KEYS[2]) }
+  return { 'missing', time[1], time[2], read_tombstone(KEYS[2]) }
 end
 if kind ~= 'hash' then
   return { 'wrong_type', time[1], time[2], kind }
 end
 local has_ttl = redis.call('PTTL', KEYS[1]) >= 0 and 1 or 0
-local _, foreign = holder_of(KEYS[3])
-return { 'loaded', time[1], time[2], has_ttl, redis.call('HGETALL', KEYS[1]), foreign or '' }
+local _, wrong_type = mutex_holder(KEYS[3])
+return { 'loaded', time[1], time[2], has_ttl, redis.call('HGETALL', KEYS[1]), wrong_type or '' }

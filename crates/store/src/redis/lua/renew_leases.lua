@@ -5,7 +5,7 @@
 --
 -- This is the hot path, so it omits common.lua, whose functions would be rebuilt on every call. The
 -- rules for write scripts stated there still apply.
-local call, FIRST, CHUNK = redis.call, 6, 1000
+local call, FIRST_FIELD, CHUNK_SIZE = redis.call, 6, 1000
 -- PTTL is -2 for a missing key and -1 for a key without a TTL.
 if call('PTTL', KEYS[1]) ~= -1 or call('PTTL', KEYS[2]) ~= -2 or call('PTTL', KEYS[3]) ~= -2 then
   return false
@@ -20,7 +20,7 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 if now < tonumber(ARGV[4]) or now > tonumber(ARGV[5]) then
   return false
 end
-for from = FIRST, #ARGV, CHUNK do
-  call('HSET', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK - 1, #ARGV)))
+for from = FIRST_FIELD, #ARGV, CHUNK_SIZE do
+  call('HSET', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK_SIZE - 1, #ARGV)))
 end
 return now

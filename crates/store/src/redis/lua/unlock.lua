@@ -1,9 +1,9 @@
 -- Releases a mutex if the token holds it.
 -- KEYS: 1 mutex
 -- ARGV: 1 token
-local holder, foreign = holder_of(KEYS[1])
-if foreign then
-  return { 'mutex_type', foreign }
+local holder, wrong_type = mutex_holder(KEYS[1])
+if wrong_type then
+  return { 'mutex_type', wrong_type }
 end
 if holder ~= ARGV[1] then
   return { 'lost' }

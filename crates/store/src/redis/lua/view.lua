@@ -16,20 +16,20 @@ local function id_of(entry)
   return entry and entry[1]
 end
 
-local stream = named(redis.call('XINFO', 'STREAM', KEYS[1]))
+local stream = to_table(redis.call('XINFO', 'STREAM', KEYS[1]))
 local groups = {}
 for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
-  local group = named(info)
-  local undelivered, at_least = false, 0
+  local group = to_table(info)
+  local undelivered, is_lower_bound = false, 0
   if group.name == ARGV[1] then
-    undelivered, at_least = records_behind(KEYS[1], group['last-delivered-id'])
+    undelivered, is_lower_bound = count_after(KEYS[1], group['last-delivered-id'])
   end
   groups[#groups + 1] = { group.name, group.consumers, group.pending, group['last-delivered-id'],
-    group.lag or false, group['entries-read'] or false, undelivered, at_least }
+    group.lag or false, group['entries-read'] or false, undelivered, is_lower_bound }
 end
-local unread = {}
+local blockers = {}
 if ARGV[2] == '1' then
-  unread = judge(KEYS[1], { ARGV[1] }, {}, WALKED).rows
+  blockers = find_blockers(KEYS[1], { ARGV[1] }, {}, RESUMABLE_BUDGET).rows
 end
 -- Optional: the command may be unsupported or denied.
 local memory = redis.pcall('MEMORY', 'USAGE', KEYS[1])
@@ -37,4 +37,4 @@ if type(memory) ~= 'number' then
   memory = false
 end
 return { 'stream', stream.length, id_of(stream['first-entry']), id_of(stream['last-entry']),
-  stream['last-generated-id'], stream['entries-added'] or false, memory, groups, unread }
+  stream['last-generated-id'], stream['entries-added'] or false, memory, groups, blockers }
