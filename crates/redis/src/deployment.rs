@@ -3,47 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use ::redis::RedisConnectionInfo;
-use tokio::runtime::{Handle, Runtime};
+use redis::RedisConnectionInfo;
 
-use crate::client::{Node, RedisClient, fixed};
-use crate::config::address::Address;
+use crate::client::RedisClient;
+use crate::config::address::{Address, Endpoint};
 use crate::config::settings::{ConnectionSettings, RedisMode, ResolvedSettings};
 use crate::config::tls::Tls;
-use crate::connection::dial::{Dialer, Endpoint, ServerKind};
+use crate::connection::dial::{Dialer, ServerKind};
+use crate::connection::pool::Node;
 use crate::connection::reconnect::{Connection, Target};
+use crate::connection::runtime::IoRuntime;
 use crate::error::{InvalidValue, Setting, SettingsError};
 use crate::topology::cluster::Cluster;
 use crate::topology::sentinel::Sentinels;
-
-/// The dedicated runtime that drives shared connections.
-///
-/// A connection driven by its first caller's runtime would stall while that caller is busy, and
-/// would close when that runtime stops, even with another thread's commit in flight.
-#[derive(Debug)]
-pub struct IoRuntime(Option<Runtime>);
-
-impl IoRuntime {
-    fn start() -> Result<(Self, Handle), SettingsError> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("rsc-redis")
-            .enable_all()
-            .build()
-            .map_err(|error| SettingsError::Thread(Arc::new(error)))?;
-        let handle = runtime.handle().clone();
-        Ok((IoRuntime(Some(runtime)), handle))
-    }
-}
-
-impl Drop for IoRuntime {
-    fn drop(&mut self) {
-        // A blocking shutdown would panic in an async context.
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
 
 /// A Redis client together with the resources that it depends on.
 #[derive(Debug)]
@@ -84,7 +56,7 @@ impl Deployment {
                 fetch_client_id: settings.enable_unblock,
                 suppress_warnings: Arc::clone(&suppress_warnings),
                 name_style: settings.name_style,
-                probe_cache: std::sync::Mutex::default(),
+                probe_cache: parking_lot::Mutex::default(),
             })
         };
         let connections = settings.connections;
@@ -96,9 +68,9 @@ impl Deployment {
                 let Some((endpoint, _)) = configured.into_iter().next() else {
                     return Err(settings.invalid(Setting::Urls, InvalidValue::NoUrl));
                 };
-                RedisClient::Single(Arc::new(fixed(
+                RedisClient::Single(Arc::new(Node::new(
                     &dialer(login, ServerKind::Standalone, tls),
-                    endpoint,
+                    &Target::Server(endpoint),
                     connections,
                 )))
             }
@@ -124,7 +96,7 @@ impl Deployment {
                 let query_timeout = settings.connect_timeout / 2;
                 let sentinels =
                     Arc::new(Sentinels::new(sentinel_connections, master.clone(), mappings, query_timeout));
-                let target = Target::Master(Arc::clone(&sentinels));
+                let target = Target::Master(sentinels.clone());
                 sentinel_set = Some(Arc::clone(&sentinels));
                 let node = Arc::new(Node::new(&dialer(login, ServerKind::Master, tls), &target, connections));
                 runtime.spawn(Sentinels::watch(Arc::downgrade(&sentinels), Arc::downgrade(&node)));

@@ -1,33 +1,29 @@
-//! Connections to Redis, standalone, cluster or behind sentinels: they come back by themselves, follow the keys, and say
-//! of every failure whether the command can have been carried out (ADR 0016).
+//! A Redis client that reports whether a failed command may have been executed (ADR 0016).
 //!
-//! The coordinator's store and the client library stand on it. Whoever sends a command names its key and nothing else:
-//! [`Servers::command`].
+//! [`Deployment::new`] builds a [`RedisClient`] for a standalone, Cluster or Sentinel deployment.
+//! The client routes by key and reconnects automatically. It never resends a command that may have
+//! run, and classifies every failure as a [`CommandError`].
 //!
-//! # Metrics
-//!
-//! | name | labels | counts |
-//! | --- | --- | --- |
-//! | `rsc_redis_connect_total` | `outcome`: `connected`, `failed` | attempts to connect |
+//! Each module imports only from those before it: `error`, `values`, `config`, `connection`,
+//! `topology`, `client`, `deployment`.
 
 mod client;
 mod config;
 mod connection;
 mod deployment;
 mod error;
-mod meter;
 mod topology;
-
 mod values;
 
-pub use client::{ConnectionRole, Node, RedisClient};
-pub use config::address::{Address, NodeMappings};
+pub use client::RedisClient;
+pub use config::address::{Address, Endpoint, NodeMappings};
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config};
-pub use connection::dial::{Dialer, Endpoint, ServerKind};
-pub use connection::reconnect::{Connection, Deadlines, Reply, Target};
-pub use connection::runtime::use_thread_local_connections;
-pub use deployment::{Deployment, IoRuntime};
+pub use connection::dial::{Dialer, ServerKind};
+pub use connection::pool::{ConnectionRole, Node};
+pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};
+pub use connection::runtime::{IoRuntime, use_thread_local_connections};
+pub use deployment::Deployment;
 pub use error::{
     Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, RedisClientError, ServerError, Setting,
     SettingNameStyle, SettingsError, TlsError, WrongTypeError,

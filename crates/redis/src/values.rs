@@ -1,6 +1,6 @@
 //! Helpers for decoding replies.
 
-use ::redis::Value;
+use redis::Value;
 
 use crate::error::RedisClientError;
 

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use ::redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 
-use super::address::{Address, NodeMappings};
+use super::address::{Address, Endpoint, NodeMappings};
 use super::tls::{Tls, TlsSettings};
-use crate::connection::dial::Endpoint;
 use crate::error::{InvalidValue, Setting, SettingNameStyle, SettingsError};
 
 /// The kind of Redis deployment.
@@ -296,9 +295,9 @@ mod tests {
 
     #[test]
     fn secrets_stay_out_of_debug_and_errors() {
-        let mut settings = ConnectionSettings::new("redis://u:geheim@host:port");
-        settings.password = Some("geheim".into());
-        assert!(!format!("{settings:?}").contains("geheim"));
-        assert!(!settings.resolve().unwrap_err().to_string().contains("geheim"));
+        let mut settings = ConnectionSettings::new("redis://u:secret@host:port");
+        settings.password = Some("secret".into());
+        assert!(!format!("{settings:?}").contains("secret"));
+        assert!(!settings.resolve().unwrap_err().to_string().contains("secret"));
     }
 }

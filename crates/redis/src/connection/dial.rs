@@ -1,13 +1,13 @@
 //! Opens a connection: socket, TLS, authentication and a check of the server's mode.
 
 use std::collections::HashMap;
-use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use ::redis::aio::MultiplexedConnection;
-use ::redis::{AsyncConnectionConfig, ErrorKind, RedisConnectionInfo, RedisError, RedisResult, Value};
+use parking_lot::Mutex;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, ErrorKind, RedisConnectionInfo, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::client::TlsStream;
 
-use crate::config::address::Address;
+use crate::config::address::{Address, Endpoint};
 use crate::config::tls::Tls;
 use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
@@ -25,24 +25,6 @@ use crate::values::text;
 /// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
 /// connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
-
-/// The socket address of a server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Endpoint {
-    /// A TCP address, with or without TLS.
-    Tcp(Address),
-    /// A Unix socket.
-    Unix(PathBuf),
-}
-
-impl std::fmt::Display for Endpoint {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Endpoint::Tcp(address) => address.fmt(formatter),
-            Endpoint::Unix(path) => path.display().fmt(formatter),
-        }
-    }
-}
 
 /// The kind of server that a dialer accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -116,7 +98,7 @@ impl Dialer {
         let opened = self.open(endpoint).await;
         let Endpoint::Tcp(address) = endpoint else { return opened };
         match &opened {
-            Ok(_) => _ = self.probe_cache().remove(address),
+            Ok(_) => _ = self.probe_cache.lock().remove(address),
             // redis-rs sometimes reports a reply that it cannot parse as a closed connection.
             Err(RedisClientError::Unavailable(detail) | RedisClientError::Misconfigured(detail))
                 if matches!(detail.cause, Cause::ClosedByPeer(_) | Cause::NotRedis { .. }) =>
@@ -130,7 +112,7 @@ impl Dialer {
 
     /// Probes the peer after a failed attempt, and fails if it finds a more specific error.
     async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Result<(), RedisClientError> {
-        let cached = self.probe_cache().get(address).filter(|cached| cached.is_fresh()).cloned();
+        let cached = self.probe_cache.lock().get(address).filter(|cached| cached.is_fresh()).cloned();
         let result = match cached {
             Some(cached) => cached.result,
             None => {
@@ -138,7 +120,7 @@ impl Dialer {
                 let time_limit = self.connect_timeout / 4;
                 let probed = timeout(time_limit, self.probe(address, time_limit * 3 / 4)).await;
                 let result = probed.unwrap_or(Ok(ProbeResult::Inconclusive))?;
-                self.probe_cache().insert(address.clone(), CachedProbe::now(result.clone()));
+                self.probe_cache.lock().insert(address.clone(), CachedProbe::now(result.clone()));
                 result
             }
         };
@@ -167,10 +149,6 @@ impl Dialer {
             Ok(result) => Ok(result),
             Err(error) => tls.late_alert(&error, address).map_or(Ok(ProbeResult::Inconclusive), Err),
         }
-    }
-
-    fn probe_cache(&self) -> std::sync::MutexGuard<'_, HashMap<Address, CachedProbe>> {
-        self.probe_cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn open(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
@@ -253,7 +231,7 @@ impl Dialer {
         connection: &mut MultiplexedConnection,
         endpoint: &Endpoint,
     ) -> Result<Option<i64>, RedisClientError> {
-        let mut pipeline = ::redis::pipe();
+        let mut pipeline = redis::pipe();
         pipeline.cmd("CLIENT").arg("SETNAME").arg(&self.client_name);
         if self.fetch_client_id {
             pipeline.cmd("CLIENT").arg("ID");

@@ -1,6 +1,7 @@
 //! Connections to a single server.
 
 pub(crate) mod dial;
+pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod reconnect;
 pub(crate) mod runtime;

@@ -10,22 +10,21 @@ use std::fmt;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ::redis::aio::MultiplexedConnection;
-use ::redis::{Cmd, RedisError, RedisResult, Value};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
 use rand::RngExt;
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, RedisError, RedisResult, Value};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::config::address::Address;
-use crate::connection::dial::{Dialer, Driver, Endpoint, Established};
+use super::dial::{Dialer, Driver, Established};
+use crate::config::address::{Address, Endpoint};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
-use crate::meter;
-use crate::topology::sentinel::Sentinels;
 
 /// Commands with less time left are not sent: their timeout would close a shared connection.
 const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
@@ -52,6 +51,13 @@ async fn await_reply<T>(deadline: Instant, request: impl Future<Output = RedisRe
 
 /// The reply to one command of a pipeline.
 pub type Reply = Result<Value, ServerError>;
+
+/// Returns exactly `count` results, treating missing replies as unknown outcomes.
+pub(crate) fn pad_replies(replies: Vec<Reply>, count: usize) -> Vec<Result<Value, CommandError>> {
+    let missing = || Err(CommandError::missing_reply());
+    let replies = replies.into_iter().map(|reply| reply.map_err(CommandError::Rejected));
+    replies.chain(std::iter::repeat_with(missing)).take(count).collect()
+}
 
 /// The deadlines for sending a request and for receiving its reply.
 #[derive(Clone, Copy)]
@@ -99,20 +105,26 @@ impl fmt::Debug for Deadlines<'_> {
     }
 }
 
+/// Finds the current master. `Display` identifies the master in errors.
+pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
+    /// Returns the master's address.
+    fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
+}
+
 /// The server to connect to.
 #[derive(Clone, Debug)]
 pub enum Target {
     /// A fixed endpoint.
     Server(Endpoint),
     /// The current master, resolved on every connection attempt.
-    Master(Arc<Sentinels>),
+    Master(Arc<dyn MasterResolver>),
 }
 
 impl fmt::Display for Target {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Target::Server(endpoint) => endpoint.fmt(formatter),
-            Target::Master(sentinels) => sentinels.fmt(formatter),
+            Target::Master(resolver) => fmt::Display::fmt(resolver, formatter),
         }
     }
 }
@@ -192,7 +204,7 @@ impl Connection {
 
     /// Lets the next request reconnect immediately after a failed attempt.
     pub fn reset_backoff(&self) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if matches!(inner.state, State::Failed { .. }) {
             inner.state = State::Unconnected;
         }
@@ -200,7 +212,7 @@ impl Connection {
 
     /// Disconnects if connected to anything but `endpoint`. Returns whether it disconnected.
     pub fn disconnect_unless(&self, endpoint: &Endpoint) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         let elsewhere = matches!(&inner.state, State::Connected(active) if active.endpoint != *endpoint);
         if elsewhere {
             inner.state = State::Unconnected;
@@ -223,7 +235,7 @@ impl Connection {
     ) -> Result<Vec<Reply>, CommandError> {
         let deadlines = deadlines.into();
         let (active, mut connection) = self.ready(deadlines).await?;
-        let mut pipeline = ::redis::pipe();
+        let mut pipeline = redis::pipe();
         for command in commands {
             pipeline.add_command(command.clone());
         }
@@ -238,7 +250,7 @@ impl Connection {
 
     /// Returns the `CLIENT ID` of the open connection.
     pub(crate) fn client_id(&self) -> Option<i64> {
-        match &self.inner().state {
+        match &self.inner.lock().state {
             // A restarted server reuses IDs, so a closed connection's ID may belong to another
             // client.
             State::Connected(active) if !active.driver.is_finished() => active.client_id,
@@ -292,13 +304,13 @@ impl Connection {
     /// Returns the open connection, connecting first if necessary.
     async fn active(self: &Arc<Self>) -> Result<Active, RedisClientError> {
         let attempt = {
-            let mut inner = self.inner();
+            let mut inner = self.inner.lock();
             match &inner.state {
                 State::Connected(active) if !active.driver.is_finished() => return Ok(active.clone()),
                 State::Connecting(attempt) => attempt.clone(),
                 State::Failed { error, until } if Instant::now() < *until => return Err(error.clone()),
                 State::Connected(_) | State::Unconnected | State::Failed { .. } => {
-                    let task = self.runtime.spawn(Arc::clone(self).attempt());
+                    let task = self.runtime.spawn(Arc::clone(self).connect_once());
                     let connection = Arc::downgrade(self);
                     let attempt =
                         task.map(move |joined| joined.unwrap_or_else(|_| runtime_stopped(&connection)));
@@ -311,12 +323,7 @@ impl Connection {
         attempt.await
     }
 
-    /// Boxed because it is recursive: resolving the master uses connections to the sentinels.
-    fn attempt(self: Arc<Self>) -> BoxFuture<'static, Result<Active, RedisClientError>> {
-        async move { self.connect_once().await }.boxed()
-    }
-
-    async fn connect_once(&self) -> Result<Active, RedisClientError> {
+    async fn connect_once(self: Arc<Self>) -> Result<Active, RedisClientError> {
         let mut resolved = None;
         let result = match timeout(self.dialer.connect_timeout, self.dial(&mut resolved)).await {
             Ok(result) => result,
@@ -328,8 +335,9 @@ impl Connection {
             }
             (error, _) => error,
         });
-        meter::record_connect(result.is_ok());
-        let mut inner = self.inner();
+        let outcome = if result.is_ok() { "connected" } else { "failed" };
+        metrics::counter!("rsc_redis_connect_total", "outcome" => outcome).increment(1);
+        let mut inner = self.inner.lock();
         match result {
             Ok((Established { connection, driver, client_id }, endpoint)) => {
                 tracing::info!(address = %endpoint, "connected to redis");
@@ -360,18 +368,14 @@ impl Connection {
     ) -> Result<(Established, Endpoint), RedisClientError> {
         let endpoint = match &self.target {
             Target::Server(endpoint) => endpoint.clone(),
-            Target::Master(sentinels) => Endpoint::Tcp(resolved.insert(sentinels.master().await?).clone()),
+            Target::Master(resolver) => Endpoint::Tcp(resolved.insert(resolver.resolve().await?).clone()),
         };
         Ok((self.dialer.dial(&endpoint).await?, endpoint))
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Makes the next request reconnect. In-flight requests are unaffected.
     fn disconnect(&self, active: &Active) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if matches!(&inner.state, State::Connected(current) if current.generation == active.generation) {
             tracing::debug!(address = %active.endpoint, "discarding redis connection");
             inner.state = State::Unconnected;
@@ -392,7 +396,7 @@ impl Connection {
 /// Handles a connection attempt that was cancelled by the shutdown of its runtime.
 fn runtime_stopped(connection: &Weak<Connection>) -> Result<Active, RedisClientError> {
     if let Some(connection) = connection.upgrade() {
-        connection.inner().state = State::Unconnected;
+        connection.inner.lock().state = State::Unconnected;
     }
     Err(ErrorDetail::new(Cause::ShuttingDown).unavailable())
 }

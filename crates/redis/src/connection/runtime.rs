@@ -1,12 +1,44 @@
-//! Thread-local connections (ADR 0028).
+//! The runtimes that drive connections: a shared I/O thread, or the calling thread.
 //!
 //! Passing a command to the I/O thread and back costs about as much as the command itself, so busy
-//! threads drive their own connections.
+//! threads drive their own connections (ADR 0028).
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use tokio::runtime::Handle;
+use tokio::runtime::{Handle, Runtime};
+
+use crate::error::SettingsError;
+
+/// The dedicated runtime that drives shared connections.
+///
+/// A connection driven by its first caller's runtime would stall while that caller is busy, and
+/// would close when that runtime stops, even with another thread's commit in flight.
+#[derive(Debug)]
+pub struct IoRuntime(Option<Runtime>);
+
+impl IoRuntime {
+    pub(crate) fn start() -> Result<(Self, Handle), SettingsError> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("rsc-redis")
+            .enable_all()
+            .build()
+            .map_err(|error| SettingsError::Thread(Arc::new(error)))?;
+        let handle = runtime.handle().clone();
+        Ok((IoRuntime(Some(runtime)), handle))
+    }
+}
+
+impl Drop for IoRuntime {
+    fn drop(&mut self) {
+        // A blocking shutdown would panic in an async context.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
 
 static NEXT_THREAD_ID: AtomicUsize = AtomicUsize::new(0);
 

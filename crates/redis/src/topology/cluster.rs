@@ -7,22 +7,23 @@
 mod independent;
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use ::redis::Cmd;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::{Mutex, RwLock};
 use rand::seq::SliceRandom;
+use redis::Cmd;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::slots::{SlotMap, key_slot};
-use crate::client::{ConnectionRole, Node, fixed};
-use crate::config::address::{Address, NodeMappings};
-use crate::connection::dial::{Dialer, Endpoint};
-use crate::connection::reconnect::{Deadlines, Reply};
+use crate::config::address::{Address, Endpoint, NodeMappings};
+use crate::connection::dial::Dialer;
+use crate::connection::pool::{ConnectionRole, Node};
+use crate::connection::reconnect::{Deadlines, Reply, Target};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, Setting};
 
 /// Maximum number of consecutive redirections for one command.
@@ -56,7 +57,7 @@ struct RefreshGuard(Arc<Cluster>);
 
 impl Drop for RefreshGuard {
     fn drop(&mut self) {
-        *self.0.refresh_state() = RefreshState { in_flight: None, last_finished: Some(Instant::now()) };
+        *self.0.refresh_state.lock() = RefreshState { in_flight: None, last_finished: Some(Instant::now()) };
     }
 }
 
@@ -152,9 +153,9 @@ impl Cluster {
                 Ok(Some(Retry { to, asking: false, waited: true }))
             }
             RetryAction::Refresh => {
-                let generation = self.table().generation;
+                let generation = self.table.read().generation;
                 let refreshed = timeout_at(deadline, self.refresh_slots(generation)).await;
-                let owner = self.table().owner(slot);
+                let owner = self.table.read().owner(slot);
                 let is_known = matches!(refreshed, Ok(Ok(())));
                 let other = owner.filter(|owner| is_known && owner != queried);
                 Ok(other.map(|to| Retry { to, asking: false, waited: false }))
@@ -205,18 +206,13 @@ impl Cluster {
 
     /// Refreshes the slot map and connects to every master.
     pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
-        let generation = self.table().generation;
+        let generation = self.table.read().generation;
         match timeout_at(deadline, self.refresh_slots(generation)).await {
             Ok(refreshed) => refreshed?,
             Err(_) => return Err(unavailable(Cause::NoSlotMap)),
         }
-        let masters: Vec<Address> = self
-            .nodes()
-            .into_iter()
-            .filter(|(_, is_master)| *is_master)
-            .map(|(address, _)| address)
-            .collect();
-        let connected = join_all(masters.into_iter().map(|address| async move {
+
+        let connected = join_all(self.masters().into_iter().map(|address| async move {
             let connected =
                 self.node(&address).connection(ConnectionRole::Default, "").connect(deadline).await;
             (address, connected)
@@ -235,7 +231,7 @@ impl Cluster {
                 Err(error) => return Err(error),
             }
         }
-        let unserved = self.table().slot_map.unserved();
+        let unserved = self.table.read().slot_map.unserved();
         if unserved > 0 {
             tracing::warn!(
                 unserved,
@@ -247,18 +243,13 @@ impl Cluster {
 
     /// Picks one of `keys` for each known master.
     pub fn one_key_per_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
-        let mut missing: BTreeSet<Address> = self
-            .nodes()
-            .into_iter()
-            .filter(|(_, is_master)| *is_master)
-            .map(|(address, _)| address)
-            .collect();
+        let mut missing = self.masters();
         let mut found = Vec::new();
         for key in keys {
             if missing.is_empty() {
                 break;
             }
-            if self.table().owner(key_slot(&key)).is_some_and(|owner| missing.remove(&owner)) {
+            if self.table.read().owner(key_slot(&key)).is_some_and(|owner| missing.remove(&owner)) {
                 found.push(key);
             }
         }
@@ -267,7 +258,7 @@ impl Cluster {
 
     /// Fetches the slot map unless it is cached.
     pub async fn ensure_slot_map(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
-        let generation = self.table().generation;
+        let generation = self.table.read().generation;
         if generation > 0 {
             return Ok(());
         }
@@ -277,9 +268,13 @@ impl Cluster {
         }
     }
 
+    fn masters(&self) -> BTreeSet<Address> {
+        self.table.read().slot_map.ranges().iter().map(|range| range.master.clone()).collect()
+    }
+
     /// Returns every node in the slot map and whether it is a master.
     pub fn nodes(&self) -> Vec<(Address, bool)> {
-        let table = self.table();
+        let table = self.table.read();
         let ranges = table.slot_map.ranges();
         let masters: BTreeSet<&Address> = ranges.iter().map(|range| &range.master).collect();
         let replicas: BTreeSet<&Address> = ranges.iter().flat_map(|range| &range.replicas).collect();
@@ -294,33 +289,35 @@ impl Cluster {
 
     /// Returns the owner of `key` according to the cached slot map.
     pub fn cached_owner(&self, key: &str) -> Option<Arc<Node>> {
-        let owner = self.table().owner(key_slot(key))?;
+        let owner = self.table.read().owner(key_slot(key))?;
         Some(self.node(&owner))
     }
 
     /// Returns every node that may have open connections.
     pub(crate) fn cached_nodes(&self) -> Vec<Arc<Node>> {
-        self.table().nodes.values().cloned().collect()
+        self.table.read().nodes.values().cloned().collect()
     }
 
     /// Returns the connection pool for `address`, creating it if necessary.
     pub fn node(&self, address: &Address) -> Arc<Node> {
-        if let Some(node) = self.table().nodes.get(address) {
+        if let Some(node) = self.table.read().nodes.get(address) {
             return Arc::clone(node);
         }
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let create = || Arc::new(fixed(&self.dialer, Endpoint::Tcp(address.clone()), self.connections));
+        let mut table = self.table.write();
+        let create = || {
+            Arc::new(Node::new(
+                &self.dialer,
+                &Target::Server(Endpoint::Tcp(address.clone())),
+                self.connections,
+            ))
+        };
         Arc::clone(table.nodes.entry(address.clone()).or_insert_with(create))
-    }
-
-    fn table(&self) -> std::sync::RwLockReadGuard<'_, RoutingTable> {
-        self.table.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the owner of `slot`, refreshing the slot map if it has none.
     async fn owner(self: &Arc<Self>, slot: u16, deadline: Instant) -> Result<Address, CommandError> {
         let (known, generation) = {
-            let table = self.table();
+            let table = self.table.read();
             (table.owner(slot), table.generation)
         };
         if let Some(owner) = known {
@@ -332,7 +329,7 @@ impl Cluster {
                 return Err(CommandError::NotSent(unavailable(Cause::NoSlotMap)));
             }
         }
-        let found = self.table().owner(slot);
+        let found = self.table.read().owner(slot);
         found.ok_or_else(|| CommandError::NotSent(unavailable(Cause::UnservedSlot(slot))))
     }
 
@@ -351,7 +348,7 @@ impl Cluster {
             return connection.pipeline(commands, deadlines).await;
         }
         let with_asking: Vec<Cmd> =
-            commands.iter().flat_map(|command| [::redis::cmd("ASKING"), command.clone()]).collect();
+            commands.iter().flat_map(|command| [redis::cmd("ASKING"), command.clone()]).collect();
         let replies = connection.pipeline(&with_asking, deadlines).await?;
         Ok(replies.into_iter().skip(1).step_by(2).collect())
     }
@@ -380,7 +377,7 @@ impl Cluster {
                 let Some(to) = self.redirect_target(server_error, queried) else { return RetryAction::Done };
                 let asking = server_error.code == "ASK";
                 if !asking {
-                    self.table.write().unwrap_or_else(PoisonError::into_inner).moved.insert(slot, to.clone());
+                    self.table.write().moved.insert(slot, to.clone());
                     self.refresh_in_background(queried);
                 }
                 RetryAction::Redirect { to, asking }
@@ -403,7 +400,7 @@ impl Cluster {
 
     fn refresh_in_background(self: &Arc<Self>, trigger: &Address) {
         tracing::debug!(node = %trigger, "refreshing cluster slot map");
-        let generation = self.table().generation;
+        let generation = self.table.read().generation;
         drop(self.refresh_slots(generation));
     }
 
@@ -412,8 +409,8 @@ impl Cluster {
     /// Callers share one refresh, because during an outage each attempt is slow and fails in the
     /// same way. The refresh continues if all callers time out, so later requests benefit from it.
     fn refresh_slots(self: &Arc<Self>, generation: u64) -> BoxFuture<'static, Result<(), RedisClientError>> {
-        let mut refresh_state = self.refresh_state();
-        if self.table().generation != generation {
+        let mut refresh_state = self.refresh_state.lock();
+        if self.table.read().generation != generation {
             return std::future::ready(Ok(())).boxed();
         }
         if let Some(in_flight) = &refresh_state.in_flight {
@@ -446,7 +443,7 @@ impl Cluster {
             tokio::time::sleep_until(last_finished + MIN_REFRESH_INTERVAL).await;
         }
         let slot_map = self.vote_on_slot_map().await?;
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         let current: BTreeSet<&Address> =
             slot_map.ranges().iter().flat_map(|range| range.replicas.iter().chain([&range.master])).collect();
         table.nodes.retain(|address, _| current.contains(address));
@@ -454,10 +451,6 @@ impl Cluster {
         table.moved.clear();
         table.generation += 1;
         Ok(())
-    }
-
-    fn refresh_state(&self) -> MutexGuard<'_, RefreshState> {
-        self.refresh_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn vote_on_slot_map(&self) -> Result<SlotMap, RedisClientError> {
@@ -499,7 +492,7 @@ impl Cluster {
     async fn fetch_slot_map(&self, address: &Address) -> Result<SlotMap, RedisClientError> {
         let node = self.node(address);
         let deadline = Instant::now() + self.dialer.connect_timeout / 2;
-        let mut command = ::redis::cmd("CLUSTER");
+        let mut command = redis::cmd("CLUSTER");
         command.arg("SLOTS");
         let reply = node.connection(ConnectionRole::Monitoring, "").command(&command, deadline).await;
         let reply = reply.map_err(|failure| match failure {

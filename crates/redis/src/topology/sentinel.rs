@@ -1,18 +1,18 @@
 //! Master discovery through Redis Sentinel.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ::redis::Value;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use redis::Value;
 use tokio::time::Instant;
 
-use crate::client::Node;
-use crate::config::address::{Address, NodeMappings};
-use crate::connection::dial::Endpoint;
-use crate::connection::reconnect::Connection;
+use crate::config::address::{Address, Endpoint, NodeMappings};
+use crate::connection::pool::Node;
+use crate::connection::reconnect::{Connection, MasterResolver};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, Setting};
 use crate::values::text;
 
@@ -44,11 +44,17 @@ impl fmt::Debug for Sentinels {
 
 impl fmt::Display for Sentinels {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let last_master = self.last_master.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_master = self.last_master.lock();
         match &*last_master {
             Some(address) => write!(formatter, "master {}, last at {address}", self.master),
             None => write!(formatter, "master {}", self.master),
         }
+    }
+}
+
+impl MasterResolver for Sentinels {
+    fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>> {
+        Box::pin(self.master())
     }
 }
 
@@ -94,7 +100,7 @@ impl Sentinels {
         match (elected, last_error) {
             (Some(address), _) => {
                 let address = self.mappings.map_address(address);
-                *self.last_master.lock().unwrap_or_else(PoisonError::into_inner) = Some(address.clone());
+                *self.last_master.lock() = Some(address.clone());
                 Ok(address)
             }
             (None, _) if unknown > 0 => {
@@ -110,7 +116,7 @@ impl Sentinels {
 
     /// Sends `SENTINEL <subcommand> <master>` to all sentinels. Returns each address and reply.
     pub async fn query_all(&self, subcommand: &str) -> Vec<(String, Result<Value, RedisClientError>)> {
-        let mut command = ::redis::cmd("SENTINEL");
+        let mut command = redis::cmd("SENTINEL");
         command.arg(subcommand).arg(&self.master);
         let deadline = Instant::now() + self.query_timeout;
         let query = async |connection: &Arc<Connection>| {
@@ -126,7 +132,7 @@ impl Sentinels {
     }
 
     async fn query(&self, connection: &Arc<Connection>) -> Vote {
-        let mut command = ::redis::cmd("SENTINEL");
+        let mut command = redis::cmd("SENTINEL");
         command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.master);
         match connection.command(&command, Instant::now() + self.query_timeout).await {
             Ok(Value::Nil) => Vote::Unknown,

@@ -1,6 +1,6 @@
 //! The cluster slot map and parsers for the `CLUSTER` commands.
 
-use ::redis::Value;
+use redis::Value;
 
 use crate::config::address::{Address, NodeMappings};
 use crate::values::text;

@@ -8,10 +8,11 @@ mod keyspace;
 mod stream_reads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use rsc_core::{RawFields, ShardSet, StoreVersion, Tombstone, Write, WriteKind, changes_since};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
@@ -61,7 +62,7 @@ impl MemoryStore {
 
     /// Locks the keyspace and removes expired keys.
     fn locked(&self) -> (MutexGuard<'_, Keyspace>, Timestamp) {
-        let mut keyspace = self.keyspace.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keyspace = self.keyspace.lock();
         let now = self.clock.now();
         keyspace.set_now(now);
         (keyspace, now)

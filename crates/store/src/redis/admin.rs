@@ -1,10 +1,11 @@
 //! Direct access to individual servers for `rsc doctor`, `repair`, `backup` and `restore`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use ::redis::{Cmd, Value};
+use parking_lot::Mutex;
+use redis::{Cmd, Value};
 use rsc_redis::{
     Address, CommandError, Connection, ConnectionRole, Deployment, Endpoint, ErrorDetail, InvalidValue,
     RedisClient, SettingsError, Target, parse_slotless_nodes, parse_slotless_shards,
@@ -85,7 +86,7 @@ impl RedisAdmin {
             let mut nodes = vec![RedisNode { address: master.clone(), role: NodeRole::Master }];
             // Best effort: the master may be unresponsive or deny `ROLE`.
             let mut replicas =
-                self.send(&master, &::redis::cmd("ROLE")).await.ok().and_then(parse_role_replicas);
+                self.send(&master, &redis::cmd("ROLE")).await.ok().and_then(parse_role_replicas);
             // Only the sentinels know about disconnected replicas.
             for (_, reply) in sentinels.query_all("REPLICAS").await {
                 replicas
@@ -104,7 +105,7 @@ impl RedisAdmin {
             return Err(unexpected("no server is configured"));
         };
         let address = endpoint.to_string();
-        let role = match self.send(&address, &::redis::cmd("ROLE")).await {
+        let role = match self.send(&address, &redis::cmd("ROLE")).await {
             Ok(reply) => parse_role(reply)?,
             Err(error) if error.is_permission_denied() => self.role_by_info(&address).await?,
             Err(error) => return Err(error),
@@ -139,8 +140,7 @@ impl RedisAdmin {
     /// Fails if the node is unavailable or rejects `EVAL`.
     pub async fn probe_acl(&self, node: &RedisNode, key: &str) -> Result<AclProbe, StoreError> {
         AclProbe::parse(
-            self.send_to_node(node, ::redis::cmd("EVAL").arg(SCRIPTS.acl_probe.source).arg(1).arg(key))
-                .await?,
+            self.send_to_node(node, redis::cmd("EVAL").arg(SCRIPTS.acl_probe.source).arg(1).arg(key)).await?,
         )
     }
 
@@ -149,7 +149,7 @@ impl RedisAdmin {
         let tls = self.deployment.inspection_dialer.tls.is_some();
         for (address, _) in nodes {
             let query = async |subcommand: &str| {
-                self.send(&address.to_string(), ::redis::cmd("CLUSTER").arg(subcommand)).await.ok()
+                self.send(&address.to_string(), redis::cmd("CLUSTER").arg(subcommand)).await.ok()
             };
             let slotless =
                 match query("SHARDS").await.and_then(|reply| parse_slotless_shards(reply, address, tls)) {
@@ -165,7 +165,7 @@ impl RedisAdmin {
     }
 
     async fn role_by_info(&self, address: &str) -> Result<NodeRole, StoreError> {
-        match self.send(address, ::redis::cmd("INFO").arg("replication")).await {
+        match self.send(address, redis::cmd("INFO").arg("replication")).await {
             Ok(reply) => {
                 let is_replica = text(reply)?.lines().any(|line| line.trim_end() == "role:slave");
                 Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
@@ -202,7 +202,7 @@ impl RedisAdmin {
     }
 
     fn connection(&self, address: &str) -> Result<Arc<Connection>, StoreError> {
-        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut connections = self.connections.lock();
         if let Some(connection) = connections.get(address) {
             return Ok(Arc::clone(connection));
         }

@@ -17,7 +17,7 @@ use crate::metrics;
 impl AuditTrail for RedisStore {
     async fn append_audit(&self, entry: &str, max_len: u32) -> Result<(), StoreError> {
         let key = self.keys.audit();
-        let mut command = ::redis::cmd("XADD");
+        let mut command = redis::cmd("XADD");
         command.arg(&key).arg("MAXLEN").arg("~").arg(max_len).arg("*").arg("entry").arg(entry);
         let started = Clock::now();
         let deadline = Instant::now() + self.command_timeout;

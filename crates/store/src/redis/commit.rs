@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use ::redis::{Cmd, Value};
+use redis::{Cmd, Value};
 use rsc_core::{StoreVersion, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole};
@@ -140,7 +140,7 @@ async fn send_and_wait(
     let wait_timeout = store.command_timeout / 6;
     let lagging = store.client.replicas_lagging(&call.keys[0]);
     let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
-    let mut wait = ::redis::cmd("WAIT");
+    let mut wait = redis::cmd("WAIT");
     wait.arg(store.wait_replicas).arg(u64::try_from(wait_timeout.as_millis()).unwrap_or(u64::MAX).max(1));
     let key = &call.keys[0];
     let deadline = started + store.command_timeout;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use ::redis::Value;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::keys::shard_key;

@@ -24,8 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use ::redis::{Cmd, ToRedisArgs, Value};
 use async_trait::async_trait;
+use redis::{Cmd, ToRedisArgs, Value};
 use rsc_core::{ShardSet, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
@@ -187,9 +187,8 @@ impl RedisStore {
         group: &GroupKey,
     ) -> Result<Value, StoreError> {
         let key = self.keys.groups();
-        let reply = self
-            .run_command(name, &key, ::redis::cmd(command).arg(&key).arg(self.keys.metadata(group)))
-            .await;
+        let reply =
+            self.run_command(name, &key, redis::cmd(command).arg(&key).arg(self.keys.metadata(group))).await;
         reply.map_err(|error| index_error(error, &key))
     }
 
@@ -368,7 +367,7 @@ impl GroupStore for RedisStore {
     async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         const FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
         let metadata = self.keys.metadata(group);
-        let command = ::redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
+        let command = redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
         let values = self.run_command("stamp", &metadata, &command).await?;
         let values = values.into_sequence().map_err(|_| reply::unexpected("expected an array from HMGET"))?;
         let mut fields = rsc_core::RawFields::new();
@@ -382,7 +381,7 @@ impl GroupStore for RedisStore {
 
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         let key = self.keys.groups();
-        let members = self.run_command("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
+        let members = self.run_command("index", &key, redis::cmd("SMEMBERS").arg(&key)).await;
         let members = members.map_err(|error| index_error(error, &key))?;
         let members =
             members.into_sequence().map_err(|_| reply::unexpected("expected an array from SMEMBERS"))?;
@@ -458,7 +457,7 @@ impl GroupStore for RedisStore {
     }
 
     async fn ping(&self) -> Result<Timestamp, StoreError> {
-        reply::parse_time(self.run_command("ping", &self.keys.groups(), &::redis::cmd("TIME")).await?)
+        reply::parse_time(self.run_command("ping", &self.keys.groups(), &redis::cmd("TIME")).await?)
     }
 
     async fn preflight(&self) -> Result<(), StoreError> {

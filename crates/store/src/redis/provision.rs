@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ::redis::Value;
+use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::keys::shard_key;
 use rsc_redis::{ConnectionRole, RedisClient, ServerError};
@@ -29,7 +29,7 @@ pub(super) async fn provision(
             .iter()
             .map(|shard| {
                 let key = shard_key(stream_prefix, *shard);
-                let mut command = ::redis::cmd("XGROUP");
+                let mut command = redis::cmd("XGROUP");
                 command.arg("CREATE").arg(&key).arg(consumer_group).arg("0").arg("MKSTREAM");
                 (key, command)
             })
@@ -57,7 +57,7 @@ async fn provision_error(
 ) -> ProvisionError {
     if server_error.code == "WRONGTYPE" {
         let reply =
-            client.command(ConnectionRole::Default, &key, ::redis::cmd("TYPE").arg(&key), deadline).await;
+            client.command(ConnectionRole::Default, &key, redis::cmd("TYPE").arg(&key), deadline).await;
         let found = reply.ok().and_then(|kind: Value| text(kind).ok());
         return ProvisionError::WrongType { key, found: found.unwrap_or_else(|| "value".to_owned()) };
     }

@@ -1,6 +1,6 @@
 //! Parses script replies. A malformed reply is [`StoreError::Unexpected`].
 
-use ::redis::Value;
+use redis::Value;
 use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 pub(super) use rsc_redis::{text, unexpected};

@@ -91,9 +91,9 @@ mod tests {
 
     #[test]
     fn secrets_stay_out_of_debug_and_errors() {
-        let mut settings = RedisSettings::new("redis://u:geheim@host:port");
-        settings.connection.password = Some("geheim".into());
-        assert!(!format!("{settings:?}").contains("geheim"));
-        assert!(!settings.check().unwrap_err().to_string().contains("geheim"));
+        let mut settings = RedisSettings::new("redis://u:secret@host:port");
+        settings.connection.password = Some("secret".into());
+        assert!(!format!("{settings:?}").contains("secret"));
+        assert!(!settings.check().unwrap_err().to_string().contains("secret"));
     }
 }

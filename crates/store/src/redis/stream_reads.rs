@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use ::redis::{Cmd, Value};
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use redis::{Cmd, Value};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
@@ -67,7 +67,7 @@ impl StreamReads for RedisStore {
                 .iter()
                 .map(|shard| {
                     let key = shard_key(stream_prefix, *shard);
-                    let command = ::redis::cmd("TYPE").arg(&key).to_owned();
+                    let command = redis::cmd("TYPE").arg(&key).to_owned();
                     (key, command)
                 })
                 .collect();
@@ -96,7 +96,7 @@ impl StreamReads for RedisStore {
                 .iter()
                 .map(|shard| {
                     let key = shard_key(stream_prefix, *shard);
-                    let command = ::redis::cmd("XPENDING").arg(&key).arg(consumer_group).to_owned();
+                    let command = redis::cmd("XPENDING").arg(&key).arg(consumer_group).to_owned();
                     (key, command)
                 })
                 .collect();
@@ -146,7 +146,7 @@ impl StreamReads for RedisStore {
                 .map(|(group, after)| {
                     let key = self.keys.history(group);
                     let from = after.next().unwrap_or(EntryId::MAX).to_string();
-                    let mut command = ::redis::cmd("XRANGE");
+                    let mut command = redis::cmd("XRANGE");
                     command.arg(&key).arg(from).arg("+").arg("COUNT").arg(limit);
                     (key, command)
                 })
@@ -216,7 +216,7 @@ impl RedisStore {
             // Fetch one extra message to learn whether there is another page.
             let missing = (range.limit + 1).saturating_sub(page.messages.len());
             let count = fetch_size.min(missing);
-            let type_of = ::redis::cmd("TYPE").arg(key).to_owned();
+            let type_of = redis::cmd("TYPE").arg(key).to_owned();
             let commands = [(key.to_owned(), type_of), (key.to_owned(), range_command(key, &range, count))];
             let mut replies = self.monitoring_pipeline("records", &commands).await?.into_iter();
             let mut next = || replies.next().ok_or_else(|| unexpected("fewer replies than commands"));
@@ -265,11 +265,11 @@ fn entry_texts(messages: Vec<StreamMessage>) -> Vec<(EntryId, String)> {
 fn range_command(key: &str, range: &MessageRange, count: usize) -> Cmd {
     let (lowest, highest) = (range.lowest.to_string(), range.highest.to_string());
     let mut command = if range.newest_first {
-        let mut command = ::redis::cmd("XREVRANGE");
+        let mut command = redis::cmd("XREVRANGE");
         command.arg(key).arg(highest).arg(lowest);
         command
     } else {
-        let mut command = ::redis::cmd("XRANGE");
+        let mut command = redis::cmd("XRANGE");
         command.arg(key).arg(lowest).arg(highest);
         command
     };

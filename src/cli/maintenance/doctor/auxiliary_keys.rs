@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_core::Group;
 use rsc_protocol::shell_quote;
 
-use super::groups::key_type;
-use super::query::FailureBudget;
+use super::query::{FailureBudget, key_type};
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 

@@ -8,7 +8,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use redis::Value;
 use rsc_store::StoreError;
 
-use super::addresses;
+use super::format::addresses;
 use super::query::{Queried, ServerInfo, rejection_reason, text};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;

@@ -2,7 +2,7 @@
 
 use rsc_store::NodeRole;
 
-use super::addresses;
+use super::format::addresses;
 use super::query::{Info, Queried, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;

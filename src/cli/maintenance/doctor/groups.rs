@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redis::Value;
 use rsc_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
 use rsc_store::{GroupStore, StoreError};
 
-use super::query::{FailureBudget, text};
+use super::auxiliary_keys;
+use super::format::count;
+use super::query::{FailureBudget, key_type, ttl_ms};
 use super::report::Report;
-use super::{auxiliary_keys, count};
 use crate::cli::maintenance::lookup::{KeyState, StoredGroup, lookup};
 use crate::cli::maintenance::scan::{ScanOptions, scan_group_keys_partial};
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
@@ -350,18 +350,4 @@ async fn has_tombstone(redis: &RedisContext, group: &GroupKey, keys: Option<&BTr
         return false;
     }
     key_type(redis, &key).await.is_ok_and(|kind| kind == "hash")
-}
-
-/// Returns the `TYPE` of `key`.
-pub(super) async fn key_type(redis: &RedisContext, key: &str) -> Result<String, StoreError> {
-    let reply = redis.admin.send_by_key(key, redis::cmd("TYPE").arg(key)).await?;
-    text(&reply).ok_or_else(|| StoreError::Unexpected("expected a string from TYPE".to_owned()))
-}
-
-/// Returns the `PTTL` of `key`: -1 if it has no TTL, -2 if it does not exist.
-pub(super) async fn ttl_ms(redis: &RedisContext, key: &str) -> Result<i64, StoreError> {
-    match redis.admin.send_by_key(key, redis::cmd("PTTL").arg(key)).await? {
-        Value::Int(left) => Ok(left),
-        _ => Err(StoreError::Unexpected("expected an integer from PTTL".to_owned())),
-    }
 }

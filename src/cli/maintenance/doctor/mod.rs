@@ -6,6 +6,7 @@ mod acl;
 mod auxiliary_keys;
 mod clock;
 mod durability;
+mod format;
 mod groups;
 mod mutexes;
 mod query;
@@ -18,13 +19,13 @@ mod timeouts;
 use std::process::ExitCode;
 
 use clap::Args;
-use rsc_protocol::pluralize;
 use rsc_redis::Hint;
 use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
 use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
+use format::{addresses, count, mode_name};
 use query::{FailureBudget, ServerInfo};
 use report::Report;
 
@@ -55,15 +56,6 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::
         crate::print(&text)?;
         Ok(if report.has_errors() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
-}
-
-/// Returns the value of `redis.mode`.
-fn mode_name(mode: RedisMode) -> &'static str {
-    match mode {
-        RedisMode::Standalone => "standalone",
-        RedisMode::Cluster => "cluster",
-        RedisMode::Sentinel => "sentinel",
-    }
 }
 
 /// Runs the checks, ordered so that causes are reported before their symptoms.
@@ -235,22 +227,4 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
 /// The configured URLs, without passwords.
 fn urls(redis: &RedisContext) -> String {
     redis.config.redis.urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn addresses(servers: &[ServerInfo]) -> String {
-    super::abbreviate_list(&servers.iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
-}
-
-/// Groups servers by value and returns `(addresses, value)` pairs.
-fn grouped<'s>(rows: impl Iterator<Item = (&'s ServerInfo, String)>) -> Vec<(String, String)> {
-    let mut groups: std::collections::BTreeMap<String, Vec<ServerInfo>> = std::collections::BTreeMap::new();
-    for (server, what) in rows {
-        groups.entry(what).or_default().push(server.clone());
-    }
-    groups.into_iter().map(|(what, servers)| (addresses(&servers), what)).collect()
-}
-
-/// `1 server`, `2 servers`.
-fn count(number: usize, what: &str) -> String {
-    pluralize(u64::try_from(number).unwrap_or(u64::MAX), what)
 }

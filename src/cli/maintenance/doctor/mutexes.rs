@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::shell_quote;
 
-use super::count;
-use super::groups::{Inventory, key_type, ttl_ms};
-use super::query::FailureBudget;
+use super::format::count;
+use super::groups::Inventory;
+use super::query::{FailureBudget, key_type, ttl_ms};
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 

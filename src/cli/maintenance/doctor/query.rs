@@ -1,4 +1,4 @@
-//! Collects `INFO`, `CONFIG GET` and `COMMAND INFO` data, any of which managed services may deny.
+//! Queries shared by the checks. Managed services may deny any of them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -157,6 +157,20 @@ fn parse_config_value(reply: &Value) -> Option<String> {
         Value::Array(items) => items.get(1).and_then(text),
         Value::Map(pairs) => pairs.first().and_then(|(_, value)| text(value)),
         _ => None,
+    }
+}
+
+/// Returns the `TYPE` of `key`.
+pub(super) async fn key_type(redis: &RedisContext, key: &str) -> Result<String, StoreError> {
+    let reply = redis.admin.send_by_key(key, redis::cmd("TYPE").arg(key)).await?;
+    text(&reply).ok_or_else(|| StoreError::Unexpected("expected a string from TYPE".to_owned()))
+}
+
+/// Returns the `PTTL` of `key`: -1 if it has no TTL, -2 if it does not exist.
+pub(super) async fn ttl_ms(redis: &RedisContext, key: &str) -> Result<i64, StoreError> {
+    match redis.admin.send_by_key(key, redis::cmd("PTTL").arg(key)).await? {
+        Value::Int(left) => Ok(left),
+        _ => Err(StoreError::Unexpected("expected an integer from PTTL".to_owned())),
     }
 }
 

@@ -2,9 +2,9 @@
 
 use rsc_store::{NodeRole, REQUIRED_COMMANDS, RedisNode, StoreError};
 
+use super::format::{addresses, grouped, mode_name};
 use super::query::{Info, ServerInfo, missing_commands, rejection_reason, text};
 use super::report::Report;
-use super::{addresses, grouped, mode_name};
 use crate::cli::maintenance::RedisContext;
 use crate::config::RedisMode;
 

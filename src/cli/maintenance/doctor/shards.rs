@@ -7,7 +7,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::shell_quote;
 use rsc_store::{BlockReason, DrainBlocker, ShardView, StoreError, StreamReads};
 
-use super::count;
+use super::format::count;
 use super::groups::Inventory;
 use super::query::FailureBudget;
 use super::report::Report;

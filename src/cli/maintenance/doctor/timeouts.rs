@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use humantime::format_duration;
 
-use super::addresses;
+use super::format::addresses;
 use super::query::{Queried, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;

@@ -1,6 +1,41 @@
 //! Decides whether a backup may overwrite the stored state.
 
-use rsc_core::{Loaded, Tombstone};
+use rsc_core::{LoadError, Loaded, RawFields, Tombstone};
+use rsc_protocol::GroupKey;
+
+use crate::cli::maintenance::RedisContext;
+use crate::cli::maintenance::backup_file::SavedGroup;
+
+/// A group from the backup whose metadata loads successfully.
+pub(super) struct Backup<'s> {
+    pub(super) group: GroupKey,
+    pub(super) saved: &'s SavedGroup,
+    pub(super) fields: RawFields,
+    pub(super) loaded: Loaded,
+}
+
+pub(super) fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields: &RawFields) -> Current {
+    if is_same(fields, &backup.fields) {
+        return Current::Same;
+    }
+    let group = &backup.group;
+    match rsc_core::load(group, fields, &redis.timing) {
+        Ok(loaded) => Current::Valid(Box::new(loaded)),
+        Err(LoadError::Collision { stream_prefix, consumer_group }) => {
+            Current::KeyCollision(format!("{stream_prefix}:{consumer_group}"))
+        }
+        Err(error) => Current::Unreadable(error.to_string()),
+    }
+}
+
+/// Compares two hashes, ignoring JSON formatting.
+fn is_same(one: &RawFields, other: &RawFields) -> bool {
+    let json = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).ok();
+    let is_same_value =
+        |one: &[u8], other: &[u8]| one == other || json(one).is_some_and(|one| Some(one) == json(other));
+    one.len() == other.len()
+        && one.iter().all(|(name, value)| other.get(name).is_some_and(|other| is_same_value(value, other)))
+}
 
 /// The current content of the metadata key.
 #[derive(Debug)]

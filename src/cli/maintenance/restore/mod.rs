@@ -1,6 +1,7 @@
 //! `rsc restore`: restores each group of a backup atomically, under its mutex.
 
 mod decision;
+mod result;
 mod validate;
 mod write;
 
@@ -10,19 +11,18 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use redis::Value;
-use rsc_core::{LoadError, Loaded as LoadedRecord, RawFields, Tombstone};
+use rsc_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_store::{GroupStore, ReadResult, StoreError};
-use serde::Serialize;
 use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
 use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
 use crate::cli::args::StoreArguments;
 use crate::config::LoadedConfig;
-use decision::{Current, Decision, decide};
+use decision::{Backup, Current, Decision, classify_current, decide};
+use result::{GroupResult, Outcome, unchanged};
 
 const RESTORE_TOMBSTONE: &str = include_str!("restore_tombstone.lua");
 
@@ -45,65 +45,6 @@ pub(crate) struct RestoreArguments {
     output: Output,
     #[command(flatten)]
     filter: GroupFilter,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-enum Outcome {
-    Restored,
-    RestoredNotIndexed,
-    RestoredWithoutHistory,
-    WouldBeRestored,
-    Unchanged,
-    Skipped,
-    Refused,
-    Failed,
-}
-
-impl Outcome {
-    fn is_failure(self) -> bool {
-        matches!(
-            self,
-            Outcome::RestoredNotIndexed
-                | Outcome::RestoredWithoutHistory
-                | Outcome::Refused
-                | Outcome::Failed
-        )
-    }
-
-    fn label(self) -> &'static str {
-        match self {
-            Outcome::Restored => "restored",
-            Outcome::RestoredNotIndexed => "restored, index not written: rsc repair index",
-            Outcome::RestoredWithoutHistory => "restored, history not written: rsc doctor",
-            Outcome::WouldBeRestored => "would restore",
-            Outcome::Unchanged => "unchanged",
-            Outcome::Skipped => "skipped",
-            Outcome::Refused => "refused",
-            Outcome::Failed => "failed",
-        }
-    }
-}
-
-/// One row of the output.
-#[derive(Clone, Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct GroupResult {
-    stream_prefix: String,
-    consumer_group: String,
-    outcome: Outcome,
-    message: String,
-}
-
-impl GroupResult {
-    fn new(group: &GroupKey, outcome: Outcome, message: impl Into<String>) -> Self {
-        GroupResult {
-            stream_prefix: group.stream_prefix().to_owned(),
-            consumer_group: group.consumer_group().to_owned(),
-            outcome,
-            message: message.into(),
-        }
-    }
 }
 
 /// Restores a backup. Exits with 1 if any group was not fully restored.
@@ -173,14 +114,6 @@ fn line(result: &GroupResult) -> String {
     format!("{:<13} {}: {}\n", result.outcome.label(), one_line(&group), one_line(&result.message))
 }
 
-/// A group from the backup whose metadata loads successfully.
-struct Backup<'s> {
-    group: GroupKey,
-    saved: &'s SavedGroup,
-    fields: RawFields,
-    loaded: LoadedRecord,
-}
-
 async fn restore(
     redis: &RedisContext,
     arguments: &RestoreArguments,
@@ -219,33 +152,10 @@ async fn restore(
     }
     let backup = Backup { group, saved, fields, loaded };
     if !arguments.dry_run {
-        return Some(write::restore_group(redis, arguments, &backup).await);
+        return Some(write::restore_group(redis, arguments.force, &backup).await);
     }
     let result = dry_run(redis, arguments, &backup).await;
     Some(result.unwrap_or_else(|error| GroupResult::new(&backup.group, Outcome::Failed, error.to_string())))
-}
-
-/// Compares two hashes, ignoring JSON formatting.
-fn is_same(one: &RawFields, other: &RawFields) -> bool {
-    let json = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).ok();
-    let is_same_value =
-        |one: &[u8], other: &[u8]| one == other || json(one).is_some_and(|one| Some(one) == json(other));
-    one.len() == other.len()
-        && one.iter().all(|(name, value)| other.get(name).is_some_and(|other| is_same_value(value, other)))
-}
-
-fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields: &RawFields) -> Current {
-    if is_same(fields, &backup.fields) {
-        return Current::Same;
-    }
-    let group = &backup.group;
-    match rsc_core::load(group, fields, &redis.timing) {
-        Ok(loaded) => Current::Valid(Box::new(loaded)),
-        Err(LoadError::Collision { stream_prefix, consumer_group }) => {
-            Current::KeyCollision(format!("{stream_prefix}:{consumer_group}"))
-        }
-        Err(error) => Current::Unreadable(error.to_string()),
-    }
 }
 
 async fn dry_run(
@@ -261,7 +171,7 @@ async fn dry_run(
         }
         ReadResult::WrongType { now, found } => (now, Current::WrongType(found)),
     };
-    if let Some(reason) = validate::rejection_reason(redis, arguments, &backup.loaded.group, now) {
+    if let Some(reason) = validate::rejection_reason(redis, arguments.force, &backup.loaded.group, now) {
         return Ok(GroupResult::new(group, Outcome::Refused, reason));
     }
     Ok(match decide(&backup.loaded, &current, arguments.force) {
@@ -269,28 +179,6 @@ async fn dry_run(
         Decision::Unchanged => unchanged(group),
         Decision::Reject(reason) => GroupResult::new(group, Outcome::Refused, reason),
     })
-}
-
-fn unchanged(group: &GroupKey) -> GroupResult {
-    GroupResult::new(group, Outcome::Unchanged, "the stored metadata matches the backup")
-}
-
-fn reply_status(reply: Value) -> Result<String, StoreError> {
-    let nothing = || StoreError::Unexpected("empty reply from the restore script".to_owned());
-    parse_reply(reply)?.into_iter().next().ok_or_else(nothing)
-}
-
-fn parse_reply(reply: Value) -> Result<Vec<String>, StoreError> {
-    let words = match reply {
-        Value::Array(items) => items,
-        other => vec![other],
-    };
-    let word = |word| match word {
-        Value::BulkString(word) => Ok(String::from_utf8_lossy(&word).into_owned()),
-        Value::SimpleString(word) => Ok(word),
-        other => Err(StoreError::Unexpected(format!("the restore script returned {other:?}"))),
-    };
-    words.into_iter().map(word).collect()
 }
 
 async fn restore_tombstone(
@@ -333,7 +221,7 @@ async fn write_tombstone(
     for (name, value) in fields {
         call.arg(name).arg(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     }
-    Ok(match reply_status(redis.admin.send_by_key(&metadata, &call).await?)?.as_str() {
+    Ok(match rsc_redis::text(redis.admin.send_by_key(&metadata, &call).await?)?.as_str() {
         "restored" => (Outcome::Restored, "it was missing"),
         _ => (Outcome::Skipped, "metadata or a tombstone already exists"),
     })

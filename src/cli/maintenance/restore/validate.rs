@@ -3,7 +3,6 @@
 use rsc_core::Group;
 use rsc_protocol::{Timestamp, pluralize};
 
-use super::RestoreArguments;
 use crate::cli::maintenance::RedisContext;
 
 /// How far timestamps may be ahead of Redis time. A group's clock never goes back, so no lease,
@@ -13,13 +12,13 @@ const MAX_FUTURE_MS: i64 = 24 * 60 * 60 * 1000;
 /// Returns why the group must not be restored. `--force` overrides all but future timestamps.
 pub(super) fn rejection_reason(
     redis: &RedisContext,
-    arguments: &RestoreArguments,
+    force: bool,
     group: &Group,
     now: Timestamp,
 ) -> Option<String> {
     find_future_timestamp(group, now).or_else(|| {
         let violation = find_violation(group, redis.config.streams.max_shard_count)?;
-        (!arguments.force).then(|| format!("{violation}; use --force to restore it anyway"))
+        (!force).then(|| format!("{violation}; use --force to restore it anyway"))
     })
 }
 

@@ -6,10 +6,9 @@ use rsc_core::{RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, shell_quote};
 use rsc_store::{GroupStore, LockResult, MutexToken, StoreError};
 
-use super::decision::{Current, Decision, decide};
-use super::{
-    Backup, GroupResult, Outcome, RestoreArguments, classify_current, parse_reply, unchanged, validate,
-};
+use super::decision::{Backup, Current, Decision, classify_current, decide};
+use super::result::{GroupResult, Outcome, unchanged};
+use super::validate;
 use crate::cli::maintenance::{INSTANCE, RedisContext};
 
 const RESTORE: &str = include_str!("restore.lua");
@@ -58,11 +57,7 @@ impl InDoubtWrite {
     }
 }
 
-pub(super) async fn restore_group(
-    redis: &RedisContext,
-    arguments: &RestoreArguments,
-    backup: &Backup<'_>,
-) -> GroupResult {
+pub(super) async fn restore_group(redis: &RedisContext, force: bool, backup: &Backup<'_>) -> GroupResult {
     let group = &backup.group;
     let restore_id = uuid::Uuid::new_v4().simple().to_string();
     let mut in_doubt: Option<InDoubtWrite> = None;
@@ -103,11 +98,11 @@ pub(super) async fn restore_group(
                 return lost.unresolved(group, "the stored metadata has changed since");
             }
         }
-        if let Some(reason) = validate::rejection_reason(redis, arguments, &backup.loaded.group, locked.now) {
+        if let Some(reason) = validate::rejection_reason(redis, force, &backup.loaded.group, locked.now) {
             unlock(redis, group, &token).await;
             return GroupResult::new(group, Outcome::Refused, reason);
         }
-        let (observed, reason) = match decide(&backup.loaded, &locked.current, arguments.force) {
+        let (observed, reason) = match decide(&backup.loaded, &locked.current, force) {
             Decision::Restore { observed, reason } => (observed, reason),
             decision => {
                 unlock(redis, group, &token).await;
@@ -273,5 +268,6 @@ async fn write(
     for name in locked.fields.keys().filter(|name| !fields.contains_key(*name)) {
         call.arg(name);
     }
-    parse_reply(redis.admin.send_by_key(&metadata, &call).await?)
+    let reply = redis.admin.send_by_key(&metadata, &call).await?;
+    reply.into_sequence().unwrap_or_else(|single| vec![single]).into_iter().map(rsc_redis::text).collect()
 }

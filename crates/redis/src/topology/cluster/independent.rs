@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use ::redis::{Cmd, Value};
+use redis::{Cmd, Value};
 
 use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot};
-use crate::client::{ConnectionRole, pad_replies};
-use crate::connection::reconnect::Deadlines;
+use crate::connection::pool::ConnectionRole;
+use crate::connection::reconnect::{Deadlines, pad_replies};
 use crate::error::{CommandError, ServerError};
 
 impl Cluster {

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use ::redis::{Cmd, Value};
+use redis::{Cmd, Value};
 use rsc_protocol::keys::shard_key;
 use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
 
@@ -146,7 +146,7 @@ impl RedisStore {
 fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
     let call = |name: &'static str, before: &[&str], after: &[&str]| {
         let mut parts = name.split('|');
-        let mut command = ::redis::cmd(parts.next().unwrap_or_default());
+        let mut command = redis::cmd(parts.next().unwrap_or_default());
         command.arg(parts.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
         (name, command)
     };

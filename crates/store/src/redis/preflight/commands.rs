@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use ::redis::{Cmd, Value};
+use redis::{Cmd, Value};
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail};
 use tokio::time::Instant;
 
@@ -70,7 +70,7 @@ impl RedisStore {
 }
 
 pub(crate) fn command_info(commands: &[&str]) -> Cmd {
-    let mut command = ::redis::cmd("COMMAND");
+    let mut command = redis::cmd("COMMAND");
     command.arg("INFO").arg(commands);
     command
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use ::redis::{Cmd, Value};
+use redis::{Cmd, Value};
 use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole};
 use tokio::time::Instant;
@@ -166,7 +166,7 @@ impl RedisStore {
         calls: &[(String, Vec<String>)],
     ) -> Result<Vec<rsc_redis::Reply>, StoreError> {
         let command = |name: &str, script: &str, arguments: &[String]| {
-            ::redis::cmd(name).arg(script).arg(0).arg(arguments).to_owned()
+            redis::cmd(name).arg(script).arg(0).arg(arguments).to_owned()
         };
         let script = &SCRIPTS.acl_check;
         let commands: Vec<(String, Cmd)> = calls
@@ -205,7 +205,7 @@ impl RedisStore {
 
     /// Returns all of the key's commands if access to it is denied, and none otherwise.
     async fn denied_before_redis_7(&self, usage: &KeyUsage) -> Result<Vec<String>, StoreError> {
-        let kind = ::redis::cmd("TYPE").arg(&usage.key).to_owned();
+        let kind = redis::cmd("TYPE").arg(&usage.key).to_owned();
         match self.send_probes(&[(usage.key.clone(), kind)]).await?.pop() {
             Some(Err(server_error)) if server_error.is_permission_denied() => {
                 Ok(usage.calls.iter().map(|(name, _)| (*name).to_owned()).collect())

@@ -93,10 +93,7 @@ async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant)
     if store.wait_replicas == 0 {
         return Ok(());
     }
-    match store
-        .client
-        .command(ConnectionRole::Durable, key, ::redis::cmd("WAIT").arg(0).arg(1), deadline)
-        .await
+    match store.client.command(ConnectionRole::Durable, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
     {
         Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
             Err(ErrorDetail::other(WaitDenied(error)).misconfigured())
@@ -110,7 +107,7 @@ async fn warn_if_replica(store: &RedisStore, deadline: Instant) {
     if store.uses_sentinel || matches!(store.client, RedisClient::Cluster(_)) {
         return;
     }
-    let reply = store.client.command(ConnectionRole::Default, "", &::redis::cmd("ROLE"), deadline).await;
+    let reply = store.client.command(ConnectionRole::Default, "", &redis::cmd("ROLE"), deadline).await;
     let role = reply.ok().and_then(|reply| text(reply.into_sequence().ok()?.into_iter().next()?).ok());
     if role.as_deref() == Some("slave") {
         tracing::warn!(

@@ -1,0 +1,120 @@
+//! The connections to one server, separated by role so that slow commands do not delay fast ones.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+use redis::Value;
+use tokio::time::Instant;
+
+use super::dial::Dialer;
+use super::reconnect::{Connection, Target};
+use super::runtime::{self, LocalRuntime};
+use crate::error::CommandError;
+
+/// Minimum pool size for [`ConnectionRole::Durable`].
+const DURABLE_CONNECTIONS: usize = 8;
+
+/// Selects which of a server's connections carries a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionRole {
+    /// Short, latency-sensitive commands.
+    Default,
+    /// Reads whose large replies must not delay other commands.
+    Monitoring,
+    /// Writes followed by `WAIT`, which blocks the connection.
+    Durable,
+    /// Blocking commands such as `XREADGROUP BLOCK`. Each key has its own connection until
+    /// [`close_blocking`](crate::RedisClient::close_blocking) is called.
+    Blocking,
+}
+
+/// The connections to one server.
+#[derive(Debug)]
+pub struct Node {
+    pool: Vec<Arc<Connection>>,
+    /// Indexed by thread ID.
+    thread_local: Mutex<HashMap<usize, Arc<Connection>>>,
+    monitoring: Arc<Connection>,
+    durable: Vec<Arc<Connection>>,
+    /// Indexed by Redis key.
+    blocking: Mutex<HashMap<String, Arc<Connection>>>,
+    dialer: Arc<Dialer>,
+    target: Target,
+    /// Whether too few replicas confirmed the last `WAIT` on this server.
+    pub(crate) replicas_lagging: AtomicBool,
+}
+
+impl Node {
+    /// Creates a pool whose connections open on first use.
+    pub fn new(dialer: &Arc<Dialer>, target: &Target, connections: usize) -> Self {
+        let connection = || Arc::new(Connection::new(Arc::clone(dialer), target.clone()));
+        let create_pool = |count| (0..count).map(|_| connection()).collect();
+        Node {
+            pool: create_pool(connections),
+            thread_local: Mutex::default(),
+            monitoring: connection(),
+            durable: create_pool(connections.max(DURABLE_CONNECTIONS)),
+            blocking: Mutex::default(),
+            dialer: Arc::clone(dialer),
+            target: target.clone(),
+            replicas_lagging: AtomicBool::new(false),
+        }
+    }
+
+    /// Picks a connection. The choice is stable for a given thread, role and key.
+    pub fn connection(&self, role: ConnectionRole, key: &str) -> Arc<Connection> {
+        let connections = match role {
+            ConnectionRole::Default => match runtime::local_runtime() {
+                Some(local_runtime) => return self.thread_local_connection(local_runtime),
+                None => &self.pool,
+            },
+            ConnectionRole::Durable => &self.durable,
+            ConnectionRole::Monitoring => return Arc::clone(&self.monitoring),
+            ConnectionRole::Blocking => {
+                let mut blocking = self.blocking.lock();
+                let create = || Arc::new(Connection::new(Arc::clone(&self.dialer), self.target.clone()));
+                return Arc::clone(blocking.entry(key.to_owned()).or_insert_with(create));
+            }
+        };
+        let mut hasher = DefaultHasher::new();
+        key.hash(&mut hasher);
+        let index = usize::try_from(hasher.finish() % connections.len() as u64).unwrap_or_default();
+        Arc::clone(&connections[index])
+    }
+
+    fn thread_local_connection(&self, local_runtime: LocalRuntime) -> Arc<Connection> {
+        let mut thread_local = self.thread_local.lock();
+        let create = || {
+            Arc::new(Connection::on_runtime(
+                local_runtime.runtime,
+                Arc::clone(&self.dialer),
+                self.target.clone(),
+            ))
+        };
+        Arc::clone(thread_local.entry(local_runtime.thread_id).or_insert_with(create))
+    }
+
+    /// Interrupts the blocking command on `key`. Returns whether there was one.
+    pub(crate) async fn unblock(&self, key: &str, deadline: Instant) -> Result<bool, CommandError> {
+        let blocked = self.blocking.lock().get(key).and_then(|connection| connection.client_id());
+        let Some(id) = blocked else { return Ok(false) };
+        let mut command = redis::cmd("CLIENT");
+        command.arg("UNBLOCK").arg(id);
+        let reply = self.connection(ConnectionRole::Default, key).command(&command, deadline).await?;
+        Ok(reply == Value::Int(1))
+    }
+
+    pub(crate) fn close_blocking(&self, key: &str) {
+        self.blocking.lock().remove(key);
+    }
+
+    /// Returns the connections of all roles.
+    pub fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
+        let mut others: Vec<_> = self.blocking.lock().values().cloned().collect();
+        others.extend(self.thread_local.lock().values().cloned());
+        self.pool.iter().chain([&self.monitoring]).chain(&self.durable).cloned().chain(others)
+    }
+}
