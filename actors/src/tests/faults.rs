@@ -10,7 +10,7 @@ use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    DrainStatus, GroupStore, HistoryPage, LockResult, MessagePage, MessageRange, MutexToken, ProvisionError,
+    DrainStatus, MetadataStore, GroupIndex, StreamAdmin, HealthCheck, GroupStore, HistoryPage, LockResult, MessagePage, MessageRange, MutexToken, ProvisionError,
     ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion, ShardView, StoreError, StreamReads,
     WriteOutcome,
 };
@@ -149,7 +149,7 @@ impl FaultyStore {
 }
 
 #[async_trait]
-impl GroupStore for FaultyStore {
+impl MetadataStore for FaultyStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -244,6 +244,10 @@ impl GroupStore for FaultyStore {
         self.intercept("read", self.inner.read(group)).await
     }
 
+}
+
+#[async_trait]
+impl GroupIndex for FaultyStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         self.intercept("index", self.inner.index()).await
     }
@@ -260,6 +264,10 @@ impl GroupStore for FaultyStore {
         self.intercept("index_remove", self.inner.index_remove(group)).await
     }
 
+}
+
+#[async_trait]
+impl StreamAdmin for FaultyStore {
     async fn lock_stream(&self, prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError> {
         self.intercept("lock_stream", self.inner.lock_stream(prefix, token)).await
     }
@@ -309,6 +317,10 @@ impl GroupStore for FaultyStore {
             .await
     }
 
+}
+
+#[async_trait]
+impl HealthCheck for FaultyStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         self.intercept("ping", self.inner.ping()).await
     }

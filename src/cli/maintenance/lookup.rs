@@ -2,7 +2,7 @@
 
 use rsc_core::{LoadError, Loaded, RawFields, Tombstone};
 use rsc_protocol::{GroupKey, Timestamp};
-use rsc_store::{GroupStore, ReadResult, StoreError};
+use rsc_store::{MetadataStore, ReadResult, StoreError};
 use serde::Deserialize;
 
 use super::RedisContext;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use rsc_store::{GroupStore, StoreError};
+use rsc_store::{GroupIndex, HealthCheck, StoreError};
 use serde::Serialize;
 use serde_json::json;
 

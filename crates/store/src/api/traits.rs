@@ -18,9 +18,14 @@ use crate::api::types::{
     StoreError, WriteOutcome,
 };
 
+/// A complete storage backend for the coordinator.
+pub trait GroupStore: MetadataStore + GroupIndex + StreamAdmin + StreamReads + HealthCheck {}
+
+impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamReads + HealthCheck> GroupStore for T {}
+
 /// Group metadata and the mutex that protects it.
 #[async_trait]
-pub trait GroupStore: StreamReads {
+pub trait MetadataStore: Send + Sync + 'static {
     /// Acquires the group mutex and loads the metadata unless it is still at version `cached`.
     ///
     /// `takeover` is the token of an earlier attempt with an unknown outcome. If it still holds the
@@ -129,7 +134,11 @@ pub trait GroupStore: StreamReads {
             ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
         })
     }
+}
 
+/// The set of all groups, used to discover them after a restart.
+#[async_trait]
+pub trait GroupIndex: Send + Sync + 'static {
     /// Returns the metadata keys in the index, in no particular order.
     async fn index(&self) -> Result<Vec<String>, StoreError>;
 
@@ -141,7 +150,11 @@ pub trait GroupStore: StreamReads {
 
     /// Removes the group from the index.
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError>;
+}
 
+/// Locks streams, and creates, checks and deletes their shards.
+#[async_trait]
+pub trait StreamAdmin: Send + Sync + 'static {
     /// Acquires the stream mutex, which serializes group creation on one stream prefix.
     ///
     /// Returns the holder if another token has it.
@@ -208,7 +221,11 @@ pub trait GroupStore: StreamReads {
         coordinated: &[String],
         not_after: Timestamp,
     ) -> Result<ShardDeletion, StoreError>;
+}
 
+/// Checks that the store is reachable and usable.
+#[async_trait]
+pub trait HealthCheck: Send + Sync + 'static {
     /// Returns Redis `TIME`.
     async fn ping(&self) -> Result<Timestamp, StoreError>;
 

@@ -20,7 +20,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 pub use self::clock::{Clock, ManualClock};
 pub use self::keyspace::{Content, Keyspace};
 use crate::api::drain::{DrainStatus, ShardDeletion};
-use crate::api::traits::GroupStore;
+use crate::api::traits::{GroupIndex, HealthCheck, MetadataStore, StreamAdmin};
 use crate::api::types::{
     Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome,
 };
@@ -329,7 +329,7 @@ fn apply(fields: &mut RawFields, update: &HashUpdate<'_>) {
 }
 
 #[async_trait]
-impl GroupStore for MemoryStore {
+impl MetadataStore for MemoryStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -392,7 +392,10 @@ impl GroupStore for MemoryStore {
         let (keyspace, now) = self.locked();
         Ok(self.read_group(&keyspace, group, now))
     }
+}
 
+#[async_trait]
+impl GroupIndex for MemoryStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         self.with_index(|index| index.iter().cloned().collect())
     }
@@ -408,7 +411,10 @@ impl GroupStore for MemoryStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.with_index(|index| index.remove(&self.keys.metadata(group))).map(|_| ())
     }
+}
 
+#[async_trait]
+impl StreamAdmin for MemoryStore {
     async fn lock_stream(
         &self,
         stream_prefix: &str,
@@ -460,7 +466,10 @@ impl GroupStore for MemoryStore {
     ) -> Result<ShardDeletion, StoreError> {
         Ok(ShardDeletion::Absent)
     }
+}
 
+#[async_trait]
+impl HealthCheck for MemoryStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         Ok(self.clock.now())
     }

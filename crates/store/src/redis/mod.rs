@@ -37,7 +37,7 @@ use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
 use crate::api::drain::{DrainStatus, ShardDeletion};
-use crate::api::traits::GroupStore;
+use crate::api::traits::{GroupIndex, HealthCheck, MetadataStore, StreamAdmin};
 use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
     StoreError, WriteOutcome,
@@ -235,7 +235,7 @@ fn version_args(version: &StoreVersion) -> [String; 3] {
 }
 
 #[async_trait]
-impl GroupStore for RedisStore {
+impl MetadataStore for RedisStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -378,7 +378,10 @@ impl GroupStore for RedisStore {
         }
         Ok(rsc_core::read_version(&fields).ok())
     }
+}
 
+#[async_trait]
+impl GroupIndex for RedisStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         let key = self.keys.groups();
         let members = self.run_command("index", &key, redis::cmd("SMEMBERS").arg(&key)).await;
@@ -400,7 +403,10 @@ impl GroupStore for RedisStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.index_command("SREM", "index_remove", group).await.map(|_| ())
     }
+}
 
+#[async_trait]
+impl StreamAdmin for RedisStore {
     async fn lock_stream(
         &self,
         stream_prefix: &str,
@@ -455,7 +461,10 @@ impl GroupStore for RedisStore {
     ) -> Result<ShardDeletion, StoreError> {
         drain::delete(self, stream_prefix, shard, coordinated, not_after).await
     }
+}
 
+#[async_trait]
+impl HealthCheck for RedisStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         reply::parse_time(self.run_command("ping", &self.keys.groups(), &redis::cmd("TIME")).await?)
     }

@@ -7,7 +7,7 @@ use crate::support::{create_group, eventually, expect_applied, full_write, group
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    Conflict, DrainStatus, GroupStore, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
+    Conflict, DrainStatus, MetadataStore, GroupIndex, StreamAdmin, HealthCheck, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
     ShardDeletion, StoreError, StreamReads, WriteOutcome,
 };
 use rsc_testkit::{Announced, ClusterSettings, RedisCluster};

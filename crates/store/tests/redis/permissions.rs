@@ -5,7 +5,7 @@ use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    GroupStore, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
+    MetadataStore, GroupIndex, StreamAdmin, HealthCheck, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
 

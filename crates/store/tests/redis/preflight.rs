@@ -3,7 +3,7 @@
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, group};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rsc_store::{GroupStore, RedisMode, RedisSettings, RedisStore, StoreError, TlsSettings};
+use rsc_store::{HealthCheck, RedisMode, RedisSettings, RedisStore, StoreError, TlsSettings};
 use rsc_testkit::RedisServer;
 use tempfile::TempDir;
 

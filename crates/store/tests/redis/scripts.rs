@@ -10,7 +10,7 @@ use crate::support::{
 use rsc_core::{ShardSet, StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    DrainStatus, GroupStore, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
+    DrainStatus, MetadataStore, GroupIndex, StreamAdmin, HealthCheck, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
     StreamReads,
 };
 use rsc_testkit::RedisServer;

@@ -4,7 +4,7 @@ use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    BlockReason, GroupStore, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamReads,
+    BlockReason, StreamAdmin, HealthCheck, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamReads,
     StreamView, Undelivered,
 };
 use rsc_testkit::RedisServer;

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, pluralize};
-use rsc_store::{GroupStore, StoreError, StreamReads};
+use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamReads};
 
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
 use super::lookup::{KeyState, lookup};

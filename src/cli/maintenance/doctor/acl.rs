@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redis::Cmd;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{GroupKey, shell_quote};
-use rsc_store::{GroupStore, NodeRole, RedisNode, ServerError, StoreError};
+use rsc_store::{GroupIndex, NodeRole, RedisNode, ServerError, StoreError};
 
 use super::query::ServerInfo;
 use super::report::Report;

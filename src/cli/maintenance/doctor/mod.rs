@@ -20,7 +20,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use rsc_redis::Hint;
-use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
+use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
 use crate::cli::args::StoreArguments;

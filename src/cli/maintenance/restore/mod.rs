@@ -14,7 +14,7 @@ use clap::Args;
 use rsc_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_store::{GroupStore, ReadResult, StoreError};
+use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
 use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};

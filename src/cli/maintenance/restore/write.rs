@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use rsc_core::{RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, shell_quote};
-use rsc_store::{GroupStore, LockResult, MutexToken, StoreError};
+use rsc_store::{GroupIndex, LockResult, MetadataStore, MutexToken, StoreError};
 
 use super::decision::{Backup, Current, Decision, classify_current, decide};
 use super::result::{GroupResult, Outcome, unchanged};
