@@ -21,6 +21,6 @@ pub fn text(value: Value) -> Result<String, RedisClientError> {
 
 /// Creates the error for a malformed reply.
 #[must_use]
-pub fn unexpected(what: &str) -> RedisClientError {
-    RedisClientError::Unexpected(what.to_owned())
+pub fn unexpected(problem: &str) -> RedisClientError {
+    RedisClientError::Unexpected(problem.to_owned())
 }

@@ -131,16 +131,21 @@ impl<W: Write> Writer<W> {
 }
 
 /// An invalid backup file. Line numbers start at 1.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Debug, Error)]
 pub(super) enum FileError {
     #[error("not an rsc backup: {0}")]
     NotABackup(String),
+#[error("not an rsc backup")]
+Header(#[source] serde_json::Error),
     #[error("format version {0} is not supported (maximum: {VERSION}): upgrade rsc")]
     Version(u64),
-    #[error("line {line}: {problem}")]
-    Line { line: usize, problem: String },
+    #[error("line {line}")]
+Line { line: usize, source: serde_json::Error },
+#[error("line {0}: unexpected header or trailer")]
+MisplacedLine(usize),
     #[error(
-        "duplicate group {stream_prefix}:{consumer_group} on lines {first} and {second}: remove one and update the count in the last line; nothing was restored"
+        "duplicate group {stream_prefix}:{consumer_group} on lines {first} and {second}: remove \
+         one and update the count in the last line; nothing was restored"
     )]
     Duplicate { stream_prefix: String, consumer_group: String, first: usize, second: usize },
     /// The trailer is missing or its counts are wrong.
@@ -210,9 +215,9 @@ impl<'t> BackupFile<'t> {
             Ok(Line::Group(group)) => Ok(Entry::Group(group)),
             Ok(Line::Tombstone(tombstone)) => Ok(Entry::Tombstone(tombstone)),
             Ok(Line::Header(_) | Line::End { .. }) => {
-                Err(FileError::Line { line: *line, problem: "unexpected header or trailer".to_owned() })
+                Err(FileError::MisplacedLine(*line))
             }
-            Err(error) => Err(FileError::Line { line: *line, problem: error.to_string() }),
+            Err(error) => Err(FileError::Line { line: *line, source: error }),
         })
     }
 }
@@ -226,8 +231,7 @@ fn header(line: &str) -> Result<Header, FileError> {
         format: String,
         version: u64,
     }
-    let not_a_backup = |error: serde_json::Error| FileError::NotABackup(error.to_string());
-    let prefix: HeaderPrefix = serde_json::from_str(line).map_err(not_a_backup)?;
+    let prefix: HeaderPrefix = serde_json::from_str(line).map_err(FileError::Header)?;
     if prefix.format != FORMAT {
         return Err(FileError::NotABackup(format!("its format is {:?}", prefix.format)));
     }
@@ -237,7 +241,7 @@ fn header(line: &str) -> Result<Header, FileError> {
     if prefix.kind != "header" {
         return Err(FileError::NotABackup(format!("its first line has type {:?}", prefix.kind)));
     }
-    serde_json::from_str(line).map_err(not_a_backup)
+    serde_json::from_str(line).map_err(FileError::Header)
 }
 
 #[cfg(test)]
@@ -293,7 +297,7 @@ mod tests {
         assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_))));
         for first in ["\"type\":\"group\"", "\"kind\":\"header\""] {
             let other = text.replacen("\"type\":\"header\"", first, 1);
-            assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_))), "{first}");
+            assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_) | FileError::Header(_))), "{first}");
         }
         let broken = text.replacen("orders", "or\u{1}ders", 1);
         assert!(matches!(BackupFile::read(&broken), Err(FileError::Line { line: 2, .. })));

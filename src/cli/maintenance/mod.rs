@@ -31,8 +31,8 @@ const INSTANCE: &str = "operator";
 pub(crate) struct UsageError(String);
 
 impl UsageError {
-    pub(crate) fn new(what: String) -> Self {
-        UsageError(what)
+    pub(crate) fn new(message: String) -> Self {
+        UsageError(message)
     }
 }
 

@@ -66,8 +66,8 @@ async fn connection_failure_is_the_only_finding() {
         report.findings[0].clone()
     };
     let port = redis.port();
-    let wrong = only(&format!("redis://anna:geheim@127.0.0.1:{port}"), "wrong user or password").await;
-    assert!(!format!("{wrong:?}").contains("geheim"), "{wrong:?}");
+    let wrong = only(&format!("redis://anna:hunter2@127.0.0.1:{port}"), "wrong user or password").await;
+    assert!(!format!("{wrong:?}").contains("hunter2"), "{wrong:?}");
     assert!(wrong.message.contains("redis.password"), "{wrong:?}");
     redis.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]).await;
     assert!(only(&redis.url(), "NOAUTH").await.message.contains("redis.password"));

@@ -40,7 +40,7 @@ fn daemon(redis: &RedisServer) -> DaemonBuilder {
 }
 
 /// Returns the entries of `ACL LOG`.
-async fn refused(redis: &RedisServer) -> Vec<String> {
+async fn acl_log(redis: &RedisServer) -> Vec<String> {
     let rows: Vec<Vec<redis::Value>> = redis.command(&["ACL", "LOG"]).await;
     rows.iter().map(|row| format!("{row:?}")).collect()
 }
@@ -102,9 +102,9 @@ async fn coordinator_needs_exactly_the_shipped_permissions() {
     let redis = server(&directory);
     let daemon = daemon(&redis).start();
     exercise_all_commands(&daemon.api(), &redis).await;
-    assert_eq!(refused(&redis).await, [""; 0]);
+    assert_eq!(acl_log(&redis).await, [""; 0]);
     assert_eq!(unused(&redis).await, [""; 0]);
-    assert!(!daemon.log().contains("rights are missing"), "{}", daemon.log());
+    assert!(!daemon.log().contains("permissions are missing"), "{}", daemon.log());
 }
 
 /// The runbooks end with a clean doctor run, so that must be possible for the recommended user.

@@ -91,15 +91,15 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     let others: Vec<String> = (0..3_000).map(|number| format!("other:{number}")).collect();
     let pairs: Vec<&str> = others.iter().flat_map(|key| [key.as_str(), "x"]).collect();
     run(&redis, &[&["MSET"], &pairs[..]].concat()).await;
-    let whole = index(&redis).await;
-    assert_eq!(whole, groups.iter().map(key_of).collect());
+    let complete = index(&redis).await;
+    assert_eq!(complete, groups.iter().map(key_of).collect());
     let tool = Tool::on(&redis);
     assert_eq!(repair(&tool, &[]).await, []);
     let text = tool.run(&["repair", "index"]).await.expect_success().stdout;
     assert_eq!(text, "nothing to repair: the index matches the stored groups\n");
 
     run(&redis, &["DEL", &Keys::default().groups()]).await;
-    let added: BTreeSet<(String, String)> = whole.iter().map(|key| ("add".to_owned(), key.clone())).collect();
+    let added: BTreeSet<(String, String)> = complete.iter().map(|key| ("add".to_owned(), key.clone())).collect();
     let planned = repair(&tool, &["--dry-run"]).await;
     assert_eq!(planned.into_iter().collect::<BTreeSet<_>>(), added);
     assert_eq!(index(&redis).await, BTreeSet::new(), "a dry run writes nothing");
@@ -110,7 +110,7 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     // `COUNT` is only a hint, so the number of calls is approximate.
     let done = repair(&tool, &["--scan-count", "10", "--scan-pause", "0ms"]).await;
     assert_eq!(done.into_iter().collect::<BTreeSet<_>>(), added);
-    assert_eq!(index(&redis).await, whole);
+    assert_eq!(index(&redis).await, complete);
     let stats: String = redis.command(&["INFO", "commandstats"]).await;
     let scans = stats.lines().find(|line| line.starts_with("cmdstat_scan:")).unwrap();
     let calls: u64 = scans.split(['=', ',']).nth(1).unwrap().parse().unwrap();

@@ -66,8 +66,8 @@ async fn reports_wrong_type_of_mutex_and_index() {
         (keys.mutex(&rsc_protocol::GroupKey::new("other", "other").unwrap()), "holds a list, not a mutex"),
     ] {
         run(&redis, &["RPUSH", &key, "x"]).await;
-        let refused = api.post("/coord/v1/streams/other", &create).await;
-        let message = refused.expect_error(ErrorCode::RedisUnavailable);
+        let response = api.post("/coord/v1/streams/other", &create).await;
+        let message = response.expect_error(ErrorCode::RedisUnavailable);
         assert!(message.contains(part) && message.contains(&format!("DEL {key}")), "{message}");
         assert!(!message.contains("try again"), "{message}");
         run(&redis, &["DEL", &key]).await;

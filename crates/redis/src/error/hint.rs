@@ -117,7 +117,8 @@ impl Hint {
             }
             Self::ChangeMode { configured, found } => {
                 let advice = format!(
-                    "{mode} is {configured}, but must match the server: correct {urls}, or set {mode} to {found}"
+                    "{mode} is {configured}, but must match the server: correct {urls}, or set \
+                     {mode} to {found}"
                 );
                 if *found == "sentinel" {
                     format!("{advice} and set {}", name(Setting::SentinelMaster))
@@ -140,7 +141,8 @@ impl Hint {
             ),
             Self::ConnectToMaster => {
                 format!(
-                    "the server is a replica: point {urls} to the master, or set {mode} to sentinel or cluster"
+                    "the server is a replica: point {urls} to the master, or set {mode} to \
+                     sentinel or cluster"
                 )
             }
             Self::GrantPermission if style == SettingNameStyle::ConfigKeys => {

@@ -10,7 +10,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_redis::CommandError;
 
 use super::RedisStore;
-use super::reply::{self, text, unexpected};
+use super::reply::{self, list, bytes, number, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
 use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 use crate::api::types::StoreError;
@@ -163,21 +163,5 @@ pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
     })
 }
 
-pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
-    match value {
-        Value::Array(items) => Ok(items),
-        _ => Err(unexpected("expected an array")),
-    }
-}
 
-pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
-    match value {
-        Value::BulkString(bytes) => Ok(bytes),
-        _ => Err(unexpected("expected a bulk string")),
-    }
-}
 
-pub(super) fn number(value: Value) -> Result<u64, StoreError> {
-    let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
-    number.ok_or_else(|| unexpected("expected a non-negative integer"))
-}

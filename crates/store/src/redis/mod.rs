@@ -46,9 +46,9 @@ use crate::fields::{
     HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
 };
 use crate::metrics::{self, Operation};
-pub use admin::{NodeRole, RedisAdmin, RedisNode};
-pub use preflight::acl_probe::AclProbe;
-pub use preflight::commands::REQUIRED_COMMANDS;
+pub use self::admin::{NodeRole, RedisAdmin, RedisNode};
+pub use self::preflight::acl_probe::AclProbe;
+pub use self::preflight::commands::REQUIRED_COMMANDS;
 
 /// Group metadata in Redis.
 #[derive(Debug)]
@@ -413,8 +413,8 @@ impl StreamAdmin for RedisStore {
         token: &MutexToken,
     ) -> Result<Option<String>, StoreError> {
         let mutex = self.keys.stream_mutex(stream_prefix);
-        let answer = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
-        let (kind, mut reply) = ScriptReply::parse(answer.map_err(CommandError::into_error)?, &mutex)?;
+        let result = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
+        let (kind, mut reply) = ScriptReply::parse(result.map_err(CommandError::into_error)?, &mutex)?;
         if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
     }
 

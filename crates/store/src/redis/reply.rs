@@ -162,6 +162,25 @@ pub(super) fn parse_time(reply: Value) -> Result<Timestamp, StoreError> {
     timestamp(parts.try_into().map_err(|_| unexpected("expected 2 elements from TIME"))?)
 }
 
+pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
+    match value {
+        Value::Array(items) => Ok(items),
+        _ => Err(unexpected("expected an array")),
+    }
+}
+
+pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
+    match value {
+        Value::BulkString(bytes) => Ok(bytes),
+        _ => Err(unexpected("expected a bulk string")),
+    }
+}
+
+pub(super) fn number(value: Value) -> Result<u64, StoreError> {
+    let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
+    number.ok_or_else(|| unexpected("expected a non-negative integer"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

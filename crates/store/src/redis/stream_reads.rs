@@ -14,8 +14,8 @@ use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
 
 use super::RedisStore;
-use super::drain::{bytes, list, number, parse_blocker};
-use super::reply::{text, unexpected};
+use super::drain::parse_blocker;
+use super::reply::{bytes, list, number, text, unexpected};
 use super::scripts::SCRIPTS;
 use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,

@@ -121,14 +121,16 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
     if groups == 0 && existing.is_some() {
         warnings.iter().for_each(warn);
         bail!(
-            "no group was found, so {display} was not replaced: check the redis URL and database, or choose another file name"
+            "no group was found, so {display} was not replaced: check the redis URL and database, \
+             or choose another file name"
         );
     }
     file.as_file().sync_all().with_context(|| format!("cannot write to {display}"))?;
     let persisted = if arguments.force { file.persist(path) } else { file.persist_noclobber(path) };
     if persisted.as_ref().is_err_and(|error| error.error.kind() == io::ErrorKind::AlreadyExists) {
         bail!(
-            "{display} was created by another process during the backup: choose another name, or replace it with --force"
+            "{display} was created by another process during the backup: choose another name, or \
+             replace it with --force"
         );
     }
     persisted
@@ -256,8 +258,8 @@ async fn read_group(
     {
         match history(redis, &group).await {
             Ok(lines) => saved.history = lines,
-            Err(StoreError::WrongType(what)) => {
-                warnings.push(Warning::incomplete(format!("group saved without its history: {what}")));
+            Err(StoreError::WrongType(error)) => {
+                warnings.push(Warning::incomplete(format!("group saved without its history: {error}")));
             }
             Err(error) => return Err(error.into()),
         }

@@ -110,7 +110,8 @@ fn report_skews(skews: &[(&str, Skew)], lease_ms: i64, report: &mut Report) {
                 "clock",
                 *address,
                 format!(
-                    "is at least {by} ms {relation} the local clock: leases are unaffected, but log timestamps will not match"
+                    "is at least {by} ms {relation} the local clock: leases are unaffected, but \
+                     log timestamps will not match"
                 ),
                 hint,
             );
@@ -125,7 +126,8 @@ fn report_skews(skews: &[(&str, Skew)], lease_ms: i64, report: &mut Report) {
                     "clock.nodes",
                     format!("{address}, {other}"),
                     format!(
-                        "clocks differ by at least {apart} ms, more than a tenth of a lease: a failover would temporarily suspend grants or expiry"
+                        "clocks differ by at least {apart} ms, more than a tenth of a lease: a \
+                         failover would temporarily suspend grants or expiry"
                     ),
                     hint,
                 );

@@ -30,12 +30,12 @@ fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     let (limit, used) = (info.number("maxmemory").unwrap_or(0), info.number("used_memory").unwrap_or(0));
     let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
     if policy != "noeviction" {
-        let what = format!("maxmemory-policy is {policy}");
+        let problem = format!("maxmemory-policy is {policy}");
         if limit > 0 {
-            let message = format!("{what} and maxmemory is set: group metadata and messages may be evicted");
+            let message = format!("{problem} and maxmemory is set: group metadata and messages may be evicted");
             report.error("eviction", address, message, hint);
         } else {
-            let message = format!("{what}: data may be evicted once maxmemory is set");
+            let message = format!("{problem}: data may be evicted once maxmemory is set");
             report.warning("eviction", address, message, hint);
         }
     }
@@ -75,7 +75,7 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
     const ID: &str = "persistence";
     let is_failing = |field: &str| info.get(field).is_some_and(|status| status != "ok");
     let mut failing = false;
-    for (field, what) in [
+    for (field, problem) in [
         ("rdb_last_bgsave_status", "the last snapshot (BGSAVE) failed; writes may be rejected (MISCONF)"),
         (
             "aof_last_write_status",
@@ -88,7 +88,7 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
             report.error(
                 ID,
                 address,
-                what,
+                problem,
                 "check the server's log, disk space and data directory permissions",
             );
         }
@@ -112,14 +112,16 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
         Ok(None | Some("")) => report.warning(
             ID,
             address,
-            "neither the append-only file nor snapshots are enabled: a restart loses all groups (GROUP_METADATA_MISSING)",
+            "neither the append-only file nor snapshots are enabled: a restart loses all groups \
+             (GROUP_METADATA_MISSING)",
             "CONFIG SET appendonly yes, and update redis.conf",
         ),
         Ok(Some(save)) => report.info(
             ID,
             address,
             format!(
-                "snapshots only (save {save}): a restart loses recent writes and triggers a metadata correction"
+                "snapshots only (save {save}): a restart loses recent writes and triggers a \
+                 metadata correction"
             ),
         ),
     }
@@ -144,7 +146,8 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 "replicas",
                 address,
                 format!(
-                    "redis.wait-replicas is {required}, but only {replicas} connected: no shards can be granted"
+                    "redis.wait-replicas is {required}, but only {replicas} connected: no shards \
+                     can be granted"
                 ),
                 "reconnect the replicas, or lower redis.wait-replicas",
             );
@@ -158,7 +161,8 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 "replicas",
                 address,
                 format!(
-                    "{replicas} connected, min-replicas-to-write is 0: an isolated master accepts writes that are later lost; set it to 1 to prevent this"
+                    "{replicas} connected, min-replicas-to-write is 0: an isolated master accepts \
+                     writes that are later lost; set it to 1 to prevent this"
                 ),
             ),
             Ok(Some(minimum)) => {

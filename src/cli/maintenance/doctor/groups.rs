@@ -37,8 +37,8 @@ impl Inventory {
     /// Explains why groups may be missing from the inventory.
     pub(super) fn incomplete_reason(&self) -> Option<String> {
         let read_failures = (self.read_failures > 0).then(|| {
-            let records = count(self.read_failures, "group");
-            format!("{records} could not be read and were not checked; see the `records` check")
+            let groups = count(self.read_failures, "group");
+            format!("{groups} could not be read and were not checked; see the `records` check")
         });
         self.listing_error.clone().or(read_failures)
     }
@@ -82,7 +82,9 @@ pub(super) async fn check(
             report.info(
                 "index.empty",
                 redis.keys.groups(),
-                "no groups exist. If there were groups, Redis has lost them: rsc restore a backup, or `rsc delete --force` and recreate each group (docs/runbooks/metadata-lost-or-corrupt.md)",
+                "no groups exist. If there were groups, Redis has lost them: rsc restore a \
+                 backup, or `rsc delete --force` and recreate each group \
+                 (docs/runbooks/metadata-lost-or-corrupt.md)",
             );
         } else if report.is_clean_since(index_mark) {
             let message = format!("matches the stored metadata: {}", count(indexed.len(), "group"));
@@ -268,7 +270,9 @@ fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
         LoadError::RevisionMismatch { .. } => ("record.revision", "rsc restore --force a backup of it"),
         LoadError::Collision { .. } | LoadError::Foreign { .. } => (
             "record.foreign",
-            "find out what copied the key. If a group of this name should exist, rsc restore --force a backup; otherwise RENAME the key and run rsc repair index --remove-missing",
+            "find out what copied the key. If a group of this name should exist, rsc restore \
+             --force a backup; otherwise RENAME the key and run rsc repair index \
+             --remove-missing",
         ),
         _ => ("record.unreadable", "rsc restore --force a backup, or force the group's deletion"),
     };
@@ -289,7 +293,8 @@ async fn check_metadata(
             key,
             "has a TTL: the group is lost when it expires",
             format!(
-                "PERSIST {}, and find out what sets the TTL; a running coordinator removes it with its next write",
+                "PERSIST {}, and find out what sets the TTL; a running coordinator removes it \
+                 with its next write",
                 shell_quote(key)
             ),
         );

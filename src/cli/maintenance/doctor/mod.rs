@@ -206,7 +206,8 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
         StoreError::Rejected(error) => match error.code.as_str() {
             "NOPERM" => "grant the permissions listed in docs/operations.md",
             "CLUSTERDOWN" => {
-                "point redis.urls to the right cluster, or assign slots with redis-cli --cluster create or --cluster fix"
+                "point redis.urls to the right cluster, or assign slots with redis-cli --cluster \
+                 create or --cluster fix"
             }
             "LOADING" => "wait until the server has loaded its data",
             _ => "check the server's log",

@@ -36,14 +36,16 @@ pub(super) async fn check(
                 Ok(-1) => report.error(
                     "mutex.ttl",
                     key,
-                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps the TTL at coordination.mutex-ttl",
+                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps \
+                     the TTL at coordination.mutex-ttl",
                     format!("DEL {}", shell_quote(key)),
                 ),
                 Ok(remaining) if remaining > max_ttl => report.error(
                     "mutex.ttl",
                     key,
                     format!(
-                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} ms): it blocks writers until it expires or a coordinator caps the TTL"
+                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} \
+                         ms): it blocks writers until it expires or a coordinator caps the TTL"
                     ),
                     format!("unless a coordinator is configured with a longer mutex-ttl: DEL {}", shell_quote(key)),
                 ),

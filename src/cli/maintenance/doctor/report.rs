@@ -98,7 +98,8 @@ pub(super) struct Finding {
     pub(super) subject: String,
     pub(super) message: String,
     /// The suggested fix, if any.
-    pub(super) remedy: Option<String>,
+    #[serde(rename = "remedy")]
+pub(super) hint: Option<String>,
 }
 
 /// All findings, in the order of the checks.
@@ -125,7 +126,7 @@ impl Report {
             level,
             subject: subject.into(),
             message: message.into(),
-            remedy: hint,
+            hint,
         });
     }
 
@@ -195,7 +196,7 @@ impl Report {
         for finding in &self.findings {
             let level = finding.level.label();
             let mut line = format!("{level:<8} {:<20} {}: {}", finding.id, finding.subject, finding.message);
-            if let Some(hint) = &finding.remedy {
+            if let Some(hint) = &finding.hint {
                 line.push_str("; hint: ");
                 line.push_str(hint);
             }

@@ -22,8 +22,8 @@ pub(super) async fn check(redis: &RedisContext, report: &mut Report) {
         if let Err(StoreError::Rejected(reason)) = reply
             && reason.is_permission_denied()
         {
-            let what = format!("SENTINEL REPLICAS: {reason}; unreachable servers may be missed");
-            report.unknown(ID, address, what);
+            let message = format!("SENTINEL REPLICAS: {reason}; unreachable servers may be missed");
+            report.unknown(ID, address, message);
         }
     }
     if report.is_clean_since(mark) && !healthy.is_empty() {

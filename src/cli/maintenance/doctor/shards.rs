@@ -318,7 +318,8 @@ impl StreamFindings {
                 "shard.unread",
                 shard_key(prefix, *shard),
                 format!("the shard is no longer read but has unconsumed messages: {}", abbreviate_list(&left)),
-                "scale out to read it again, or copy the messages to other shards and DEL it; check for a producer with stale routing",
+                "scale out to read it again, or copy the messages to other shards and DEL it; \
+                 check for a producer with stale routing",
             );
         }
     }

@@ -34,7 +34,8 @@ fn check_server(server: &ServerInfo, report: &mut Report) -> Queried<()> {
             ID,
             address,
             format!(
-                "timeout is {seconds}: idle connections are closed, which can fail a command sent at that moment"
+                "timeout is {seconds}: idle connections are closed, which can fail a command sent \
+                 at that moment"
             ),
             "CONFIG SET timeout 0, and update redis.conf",
         );
@@ -83,7 +84,8 @@ fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
         found.push((
             "redis.command-timeout",
             format!(
-                "{} is longer than a ninth of coordination.member-lease-ttl ({}): if Redis hangs, responses take more than a third of a lease",
+                "{} is longer than a ninth of coordination.member-lease-ttl ({}): if Redis hangs, \
+                 responses take more than a third of a lease",
                 display(redis.command_timeout),
                 display(coordination.member_lease_ttl)
             ),
@@ -96,7 +98,8 @@ fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
         found.push((
             "producer.publish-margin",
             format!(
-                "{} is shorter than coordination.mutex-ttl ({}): with retire KEEP, a removed shard may receive a message after consumers stop reading it",
+                "{} is shorter than coordination.mutex-ttl ({}): with retire KEEP, a removed \
+                 shard may receive a message after consumers stop reading it",
                 display(producer.publish_margin),
                 display(coordination.mutex_ttl),
             ),

@@ -70,9 +70,9 @@ pub(super) enum Decision {
 /// overwritten.
 pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
     let version = backup.group.metadata_version;
-    let restore = |reached: u64, what: &str| Decision::Restore {
+    let restore = |reached: u64, replaced: &str| Decision::Restore {
         observed: reached.max(version),
-        reason: format!("metadataVersion {version}, {what}"),
+        reason: format!("metadataVersion {version}, {replaced}"),
     };
     match current {
         Current::KeyCollision(owner) => {
@@ -99,7 +99,8 @@ pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decisio
         Current::Same => Decision::Unchanged,
         // Versions are unique per write, so equal versions should have equal content.
         Current::Valid(stored) if stored.store_version == backup.store_version && !force => Decision::Reject(
-            "the stored metadata and the backup have the same version but differ, so one of them was edited: use --force to overwrite it"
+            "the stored metadata and the backup have the same version but differ, so one of them \
+             was edited: use --force to overwrite it"
                 .to_owned(),
         ),
         Current::Valid(stored) => decide_overwrite(backup, stored, force, restore),
@@ -116,13 +117,15 @@ fn decide_overwrite(
     let (created, saved) = (stored.group.created_at, backup.group.created_at);
     if created > saved && !force {
         return Decision::Reject(format!(
-            "the group was recreated at {created}, and the backup is of the one created at {saved}: use --force to overwrite it"
+            "the group was recreated at {created}, and the backup is of the one created at \
+             {saved}: use --force to overwrite it"
         ));
     }
     let is_newer = revision > backup.store_version.revision || version >= backup.group.metadata_version;
     if is_newer && !force {
         return Decision::Reject(format!(
-            "the stored metadata is not older: revision {revision} and metadataVersion {version}, the backup has {} and {}; use --force to overwrite it",
+            "the stored metadata is not older: revision {revision} and metadataVersion {version}, \
+             the backup has {} and {}; use --force to overwrite it",
             backup.store_version.revision, backup.group.metadata_version
         ));
     }
@@ -141,8 +144,8 @@ mod tests {
         let now = Timestamp::from_millis(1_000);
         let mut group = lifecycle::create(&key, 4, now, "token", None, &Settings::default()).group;
         (group.store_revision, group.metadata_version) = (revision, version);
-        let stamp = StoreVersion { revision, live_revision: 5, write_id: write_id.to_owned() };
-        Loaded::from_snapshot(group, stamp)
+        let store_version = StoreVersion { revision, live_revision: 5, write_id: write_id.to_owned() };
+        Loaded::from_snapshot(group, store_version)
     }
 
     fn stored(revision: u64, version: u64) -> Current {

@@ -59,7 +59,8 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
         let (configured, backed_up) = (redis.keys.prefix(), file.header.key_prefix.as_str());
         if configured != backed_up {
             let problem = format!(
-                "{display} has key prefix {backed_up:?}, but store.key-prefix is {configured:?}: they must match"
+                "{display} has key prefix {backed_up:?}, but store.key-prefix is {configured:?}: \
+                 they must match"
             );
             return Err(UsageError(problem).into());
         }

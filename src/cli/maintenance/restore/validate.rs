@@ -34,11 +34,12 @@ fn find_future_timestamp(group: &Group, now: Timestamp) -> Option<String> {
     [("updatedAt".to_owned(), Some(group.updated_at)), ("createdAt".to_owned(), Some(group.created_at))]
         .into_iter()
         .chain(of_members)
-        .filter_map(|(what, at)| Some((what, at?)))
+        .filter_map(|(field, at)| Some((field, at?)))
         .find(|(_, at)| at.since(now) > MAX_FUTURE_MS)
-        .map(|(what, at)| {
+        .map(|(field, at)| {
             format!(
-                "invalid metadata in the backup: {what} is {at}, but Redis time is {now}, so leases would not expire; correct the clock or use another backup"
+                "invalid metadata in the backup: {field} is {at}, but Redis time is {now}, so \
+                 leases would not expire; correct the clock or use another backup"
             )
         })
 }

@@ -30,12 +30,12 @@ struct LockedState {
 
 impl LockedState {
     fn is_unchanged_since(&self, before: &LockedState) -> bool {
-        let stamp = |locked: &LockedState| VERSION_FIELDS.map(|field| locked.fields.get(field).cloned());
+        let version = |locked: &LockedState| VERSION_FIELDS.map(|field| locked.fields.get(field).cloned());
         let deletion = |locked: &LockedState| match &locked.current {
             Current::Missing(tombstone) => tombstone.clone(),
             _ => None,
         };
-        self.kind == before.kind && stamp(self) == stamp(before) && deletion(self) == deletion(before)
+        self.kind == before.kind && version(self) == version(before) && deletion(self) == deletion(before)
     }
 }
 
@@ -50,7 +50,8 @@ impl InDoubtWrite {
     /// Reports that the outcome could not be determined.
     fn unresolved(&self, group: &GroupKey, reason: &str) -> GroupResult {
         let message = format!(
-            "the group may have been restored: the reply was lost ({}) and {reason}. Before retrying, run rsc doctor and check the group's history for a RESTORED entry",
+            "the group may have been restored: the reply was lost ({}) and {reason}. Before \
+             retrying, run rsc doctor and check the group's history for a RESTORED entry",
             self.error
         );
         GroupResult::new(group, Outcome::Failed, message)
@@ -180,7 +181,8 @@ fn with_history_error(
     }
     let key = redis.keys.history(group);
     let message = format!(
-        "{}; the history was not written ({key}: {error}): if the key has the wrong type, RENAME {} <new-key>",
+        "{}; the history was not written ({key}: {error}): if the key has the wrong type, RENAME \
+         {} <new-key>",
         result.message,
         shell_quote(&key)
     );

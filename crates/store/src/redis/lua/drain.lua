@@ -139,7 +139,8 @@ local function find_blockers(key, coordinated, cursors, budget)
     end
     total_dangling = total_dangling + dangling
     if reason then
-      rows[#rows + 1] = { group.name, reason, undelivered, is_lower_bound, pending, is_upper_bound, dangling, oldest }
+      rows[#rows + 1] =
+        { group.name, reason, undelivered, is_lower_bound, pending, is_upper_bound, dangling, oldest }
       inconclusive = inconclusive or reason == 'PENDING_UNDECIDED'
       blocked = blocked or reason ~= 'PENDING_UNDECIDED'
     end
@@ -155,8 +156,8 @@ local function find_blockers(key, coordinated, cursors, budget)
   return { rows = rows, dangling = total_dangling, undecided = inconclusive and not blocked and next_cursors }
 end
 
--- Returns { 'absent' }, { 'wrong_type', type }, { 'drained', dangling }, { 'blocked', rows } or {
--- 'undecided', rows, cursors }.
+-- Returns { 'absent' }, { 'wrong_type', type }, { 'drained', dangling }, { 'blocked', rows } or
+-- { 'undecided', rows, cursors }.
 local function check_drained(key, coordinated, cursors, budget)
   local kind = redis.call('TYPE', key).ok
   if kind ~= 'none' and kind ~= 'stream' then

@@ -11,7 +11,7 @@ use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerEr
 use tokio::time::Instant;
 
 use super::RedisStore;
-use super::preflight::commands::unknown_command;
+use self::commands::unknown_command;
 use crate::api::types::{AccessCheck, StoreError};
 
 #[derive(Debug, thiserror::Error)]
