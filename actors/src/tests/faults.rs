@@ -10,9 +10,9 @@ use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    DrainStatus, MetadataStore, GroupIndex, StreamAdmin, HealthCheck, GroupStore, HistoryPage, LockResult, MessagePage, MessageRange, MutexToken, ProvisionError,
-    ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion, ShardView, StoreError, StreamReads,
-    WriteOutcome,
+    DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage, MessageRange,
+    MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion,
+    ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -243,7 +243,6 @@ impl MetadataStore for FaultyStore {
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         self.intercept("read", self.inner.read(group)).await
     }
-
 }
 
 #[async_trait]
@@ -263,7 +262,6 @@ impl GroupIndex for FaultyStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.intercept("index_remove", self.inner.index_remove(group)).await
     }
-
 }
 
 #[async_trait]
@@ -316,7 +314,6 @@ impl StreamAdmin for FaultyStore {
         self.intercept("delete_shard", self.inner.delete_shard(stream_prefix, shard, coordinated, not_after))
             .await
     }
-
 }
 
 #[async_trait]

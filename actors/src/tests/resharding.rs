@@ -6,7 +6,7 @@ use std::time::Duration;
 use rsc_core::Group;
 use rsc_protocol::GroupKey;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackRequest, ScaleRequest};
-use rsc_store::{MetadataStore, MemoryStore, ReadResult};
+use rsc_store::{MemoryStore, MetadataStore, ReadResult};
 
 use super::faults::{Fault, FaultyStore};
 use super::member::Member;

@@ -135,14 +135,14 @@ impl<W: Write> Writer<W> {
 pub(super) enum FileError {
     #[error("not an rsc backup: {0}")]
     NotABackup(String),
-#[error("not an rsc backup")]
-Header(#[source] serde_json::Error),
+    #[error("not an rsc backup")]
+    Header(#[source] serde_json::Error),
     #[error("format version {0} is not supported (maximum: {VERSION}): upgrade rsc")]
     Version(u64),
     #[error("line {line}")]
-Line { line: usize, source: serde_json::Error },
-#[error("line {0}: unexpected header or trailer")]
-MisplacedLine(usize),
+    Line { line: usize, source: serde_json::Error },
+    #[error("line {0}: unexpected header or trailer")]
+    MisplacedLine(usize),
     #[error(
         "duplicate group {stream_prefix}:{consumer_group} on lines {first} and {second}: remove \
          one and update the count in the last line; nothing was restored"
@@ -214,9 +214,7 @@ impl<'t> BackupFile<'t> {
         self.lines.iter().map(|(line, text)| match serde_json::from_str(text) {
             Ok(Line::Group(group)) => Ok(Entry::Group(group)),
             Ok(Line::Tombstone(tombstone)) => Ok(Entry::Tombstone(tombstone)),
-            Ok(Line::Header(_) | Line::End { .. }) => {
-                Err(FileError::MisplacedLine(*line))
-            }
+            Ok(Line::Header(_) | Line::End { .. }) => Err(FileError::MisplacedLine(*line)),
             Err(error) => Err(FileError::Line { line: *line, source: error }),
         })
     }
@@ -297,7 +295,10 @@ mod tests {
         assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_))));
         for first in ["\"type\":\"group\"", "\"kind\":\"header\""] {
             let other = text.replacen("\"type\":\"header\"", first, 1);
-            assert!(matches!(BackupFile::read(&other), Err(FileError::NotABackup(_) | FileError::Header(_))), "{first}");
+            assert!(
+                matches!(BackupFile::read(&other), Err(FileError::NotABackup(_) | FileError::Header(_))),
+                "{first}"
+            );
         }
         let broken = text.replacen("orders", "or\u{1}ders", 1);
         assert!(matches!(BackupFile::read(&broken), Err(FileError::Line { line: 2, .. })));

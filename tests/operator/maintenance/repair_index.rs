@@ -99,7 +99,8 @@ async fn lost_index_is_rebuilt_from_the_keys() {
     assert_eq!(text, "nothing to repair: the index matches the stored groups\n");
 
     run(&redis, &["DEL", &Keys::default().groups()]).await;
-    let added: BTreeSet<(String, String)> = complete.iter().map(|key| ("add".to_owned(), key.clone())).collect();
+    let added: BTreeSet<(String, String)> =
+        complete.iter().map(|key| ("add".to_owned(), key.clone())).collect();
     let planned = repair(&tool, &["--dry-run"]).await;
     assert_eq!(planned.into_iter().collect::<BTreeSet<_>>(), added);
     assert_eq!(index(&redis).await, BTreeSet::new(), "a dry run writes nothing");

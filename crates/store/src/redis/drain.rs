@@ -10,7 +10,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_redis::CommandError;
 
 use super::RedisStore;
-use super::reply::{self, list, bytes, number, text, unexpected};
+use super::reply::{self, bytes, list, number, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
 use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 use crate::api::types::StoreError;
@@ -162,6 +162,3 @@ pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
         oldest_id: (!oldest.is_empty()).then_some(oldest),
     })
 }
-
-
-

@@ -33,6 +33,9 @@ use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient
 use tokio::time::Instant;
 use tracing::Instrument;
 
+pub use self::admin::{NodeRole, RedisAdmin, RedisNode};
+pub use self::preflight::acl_probe::AclProbe;
+pub use self::preflight::commands::REQUIRED_COMMANDS;
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
@@ -46,9 +49,6 @@ use crate::fields::{
     HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
 };
 use crate::metrics::{self, Operation};
-pub use self::admin::{NodeRole, RedisAdmin, RedisNode};
-pub use self::preflight::acl_probe::AclProbe;
-pub use self::preflight::commands::REQUIRED_COMMANDS;
 
 /// Group metadata in Redis.
 #[derive(Debug)]

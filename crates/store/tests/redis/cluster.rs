@@ -7,8 +7,8 @@ use crate::support::{create_group, eventually, expect_applied, full_write, group
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    Conflict, DrainStatus, MetadataStore, GroupIndex, StreamAdmin, HealthCheck, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
-    ShardDeletion, StoreError, StreamReads, WriteOutcome,
+    Conflict, DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisMode,
+    RedisSettings, RedisStore, ShardDeletion, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use rsc_testkit::{Announced, ClusterSettings, RedisCluster};
 

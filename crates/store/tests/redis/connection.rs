@@ -8,7 +8,9 @@ use std::time::Duration;
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_protocol::GroupKey;
-use rsc_store::{MetadataStore, GroupIndex, HealthCheck, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
+use rsc_store::{
+    GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisSettings, RedisStore, StoreError,
+};
 use rsc_testkit::{Proxy, RedisServer, free_port};
 
 /// Waits out the reconnect backoff.

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use rsc_core::StoreVersion;
 use rsc_protocol::Timestamp;
-use rsc_store::{MetadataStore, HealthCheck, RedisStore, RenewOutcome};
+use rsc_store::{HealthCheck, MetadataStore, RedisStore, RenewOutcome};
 
 use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, store, stored_fields};
 use crate::support::{create_group, expect_applied, full_write, group, lease_write, lock_and_load};

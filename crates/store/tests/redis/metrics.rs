@@ -3,7 +3,7 @@
 use crate::support::stores::{HISTORY, METADATA, store};
 use crate::support::{create_group, expect_applied, full_write, group, lease_write, lock_and_load, token};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use rsc_store::{MetadataStore};
+use rsc_store::MetadataStore;
 use rsc_testkit::{RedisServer, free_port};
 
 #[tokio::test]

@@ -1,11 +1,14 @@
 //! Writes stay atomic and report the correct outcome when an ACL permission is missing.
 
-use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
+use crate::support::stores::{
+    HISTORY, METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields,
+};
 use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    MetadataStore, GroupIndex, StreamAdmin, HealthCheck, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
+    GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore, ShardDeletion, ShardView,
+    StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
 
@@ -146,9 +149,8 @@ fn documented(on: &str) -> Vec<String> {
     commands.map(|command| format!("+{}", command.replace("\\|", "|").to_lowercase())).collect()
 }
 
-#[tokio::test]
-async fn documented_permissions_are_sufficient() {
-    let server = RedisServer::start();
+/// Connects as a user that has exactly the documented permissions.
+fn restricted_store(server: &RedisServer) -> RedisStore {
     let everywhere = documented("everything").join(" ");
     let selector = |keys: &str, on: &str| format!("(~{keys} {everywhere} {})", documented(on).join(" "));
     let own = selector("redis-stream:coord:*", "the coordinator's keys");
@@ -159,7 +161,46 @@ async fn documented_permissions_are_sufficient() {
     let mut settings = settings(server.url());
     settings.connection.username = Some("rsc".into());
     settings.connection.password = Some("secret".into());
-    let store = RedisStore::new(&settings).unwrap();
+    RedisStore::new(&settings).unwrap()
+}
+
+#[tokio::test]
+async fn reloads_stale_cache_with_documented_permissions() {
+    let server = RedisServer::start();
+    let (store, group) = (restricted_store(&server), group("orders"));
+    let stale = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    expect_applied(store.commit(&group, &holder, &stale, &largest_write(2)).await);
+    let result = store.lock_and_load(&group, &token(), None, Some(&stale)).await.unwrap();
+    assert!(matches!(result, LockResult::Loaded { .. }), "{result:?}");
+}
+
+#[tokio::test]
+async fn follows_history_with_documented_permissions() {
+    let server = RedisServer::start();
+    let store = restricted_store(&server);
+    for id in ["1-0", "2-0", "3-0", "4-0"] {
+        server.exec(&["XADD", HISTORY, id, "entry", id]);
+    }
+    let entries = store.history_after(&[(group("orders"), "1-0".parse().unwrap())], 2).await.unwrap();
+    let texts: Vec<&str> = entries[0].iter().map(|(_, text)| text.as_str()).collect();
+    assert_eq!(texts, ["2-0", "3-0"]);
+}
+
+#[tokio::test]
+async fn probe_key_expires_if_del_is_denied() {
+    let server = RedisServer::start();
+    let store = store(server.url());
+    without_permission(&server, "del", store.preflight()).await.unwrap_err();
+    for key in server.query::<Vec<String>>(&["KEYS", "*"]) {
+        assert_ne!(server.query::<i64>(&["PTTL", &key]), -1, "{key} has no TTL");
+    }
+}
+
+#[tokio::test]
+async fn documented_permissions_are_sufficient() {
+    let server = RedisServer::start();
+    let store = restricted_store(&server);
 
     let group = group("orders");
     let version = create_group(&store, &group).await;

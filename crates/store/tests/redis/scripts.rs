@@ -10,8 +10,8 @@ use crate::support::{
 use rsc_core::{ShardSet, StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    DrainStatus, MetadataStore, GroupIndex, StreamAdmin, HealthCheck, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
-    StreamReads,
+    DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ProvisionError, RedisMode, RedisStore,
+    ShardDeletion, StoreError, StreamAdmin, StreamReads,
 };
 use rsc_testkit::RedisServer;
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use crate::support::stores::{METADATA, settings};
 use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
-use rsc_store::{MetadataStore, HealthCheck, LockResult, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome};
+use rsc_store::{
+    HealthCheck, LockResult, MetadataStore, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome,
+};
 use rsc_testkit::{RedisSentinel, SentinelSettings};
 
 /// Sentinel settings with generous timeouts.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use crate::support::stores::{store, store_with_timeout};
 use rsc_core::ShardSet;
-use rsc_store::{BlockReason, DrainBlocker, DrainStatus, StreamAdmin, HealthCheck, RedisStore, ShardDeletion, StoreError};
+use rsc_store::{
+    BlockReason, DrainBlocker, DrainStatus, HealthCheck, RedisStore, ShardDeletion, StoreError, StreamAdmin,
+};
 use rsc_testkit::{Proxy, RedisServer};
 
 const KEY: &str = "orders:0";

@@ -4,8 +4,8 @@ use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    BlockReason, StreamAdmin, HealthCheck, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamReads,
-    StreamView, Undelivered,
+    BlockReason, HealthCheck, MessagePage, MessageRange, RedisStore, ShardView, StoreError, StreamAdmin,
+    StreamReads, StreamView, Undelivered,
 };
 use rsc_testkit::RedisServer;
 

@@ -9,7 +9,9 @@ use crate::support::stores::{
 use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
 use rsc_core::{StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
-use rsc_store::{Conflict, MetadataStore, HealthCheck, LockResult, MutexToken, RedisStore, StoreError, WriteOutcome};
+use rsc_store::{
+    Conflict, HealthCheck, LockResult, MetadataStore, MutexToken, RedisStore, StoreError, WriteOutcome,
+};
 use rsc_testkit::{Proxy, RedisServer, free_port};
 
 #[track_caller]

@@ -32,7 +32,8 @@ fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     if policy != "noeviction" {
         let problem = format!("maxmemory-policy is {policy}");
         if limit > 0 {
-            let message = format!("{problem} and maxmemory is set: group metadata and messages may be evicted");
+            let message =
+                format!("{problem} and maxmemory is set: group metadata and messages may be evicted");
             report.error("eviction", address, message, hint);
         } else {
             let message = format!("{problem}: data may be evicted once maxmemory is set");
@@ -106,7 +107,9 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
     }
     match save {
         Err(reason) => {
-            let reason = format!("the append-only file is disabled and the snapshot settings cannot be read: {reason}");
+            let reason = format!(
+                "the append-only file is disabled and the snapshot settings cannot be read: {reason}"
+            );
             report.unknown(ID, address, reason);
         }
         Ok(None | Some("")) => report.warning(
@@ -166,7 +169,11 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 ),
             ),
             Ok(Some(minimum)) => {
-                report.info("replicas", address, format!("{replicas} connected, min-replicas-to-write is {minimum}"));
+                report.info(
+                    "replicas",
+                    address,
+                    format!("{replicas} connected, min-replicas-to-write is {minimum}"),
+                );
             }
         }
     }

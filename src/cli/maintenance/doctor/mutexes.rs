@@ -47,7 +47,10 @@ pub(super) async fn check(
                         "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} \
                          ms): it blocks writers until it expires or a coordinator caps the TTL"
                     ),
-                    format!("unless a coordinator is configured with a longer mutex-ttl: DEL {}", shell_quote(key)),
+                    format!(
+                        "unless a coordinator is configured with a longer mutex-ttl: DEL {}",
+                        shell_quote(key)
+                    ),
                 ),
                 Ok(_) => {}
             },

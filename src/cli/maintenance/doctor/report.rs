@@ -99,7 +99,7 @@ pub(super) struct Finding {
     pub(super) message: String,
     /// The suggested fix, if any.
     #[serde(rename = "remedy")]
-pub(super) hint: Option<String>,
+    pub(super) hint: Option<String>,
 }
 
 /// All findings, in the order of the checks.
@@ -121,13 +121,7 @@ impl Report {
     ) {
         let id = id.into();
         debug_assert!(IDS.contains(&id.as_ref()) || id.starts_with("invariant."), "unknown finding ID {id}");
-        self.findings.push(Finding {
-            id,
-            level,
-            subject: subject.into(),
-            message: message.into(),
-            hint,
-        });
+        self.findings.push(Finding { id, level, subject: subject.into(), message: message.into(), hint });
     }
 
     pub(super) fn ok(&mut self, id: &'static str, subject: impl Into<String>, message: impl Into<String>) {

@@ -317,7 +317,10 @@ impl StreamFindings {
             report.warning(
                 "shard.unread",
                 shard_key(prefix, *shard),
-                format!("the shard is no longer read but has unconsumed messages: {}", abbreviate_list(&left)),
+                format!(
+                    "the shard is no longer read but has unconsumed messages: {}",
+                    abbreviate_list(&left)
+                ),
                 "scale out to read it again, or copy the messages to other shards and DEL it; \
                  check for a producer with stale routing",
             );

@@ -86,16 +86,14 @@ pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decisio
             "the group was deleted at {}: use --force to restore it",
             tombstone.deleted_at
         )),
-        Current::Unreadable(error) if force => {
-            restore(0, &format!("replacing corrupt metadata: {error}"))
+        Current::Unreadable(error) if force => restore(0, &format!("replacing corrupt metadata: {error}")),
+        Current::Unreadable(error) => {
+            Decision::Reject(format!("the stored metadata is corrupt ({error}): use --force to overwrite it"))
         }
-        Current::Unreadable(error) => Decision::Reject(format!(
-            "the stored metadata is corrupt ({error}): use --force to overwrite it"
-        )),
         Current::WrongType(found) if force => restore(0, &format!("replacing a {found}")),
-        Current::WrongType(found) => {
-            Decision::Reject(format!("the key holds a {found}, not group metadata: use --force to overwrite it"))
-        }
+        Current::WrongType(found) => Decision::Reject(format!(
+            "the key holds a {found}, not group metadata: use --force to overwrite it"
+        )),
         Current::Same => Decision::Unchanged,
         // Versions are unique per write, so equal versions should have equal content.
         Current::Valid(stored) if stored.store_version == backup.store_version && !force => Decision::Reject(

@@ -10,8 +10,8 @@ use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
 use tokio::time::Instant;
 
-use super::RedisStore;
 use self::commands::unknown_command;
+use super::RedisStore;
 use crate::api::types::{AccessCheck, StoreError};
 
 #[derive(Debug, thiserror::Error)]
