@@ -115,6 +115,7 @@ impl AccessChecker {
         let check = self.store.check_access(&sample, self.provisioning_enabled);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
             Ok(Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected })) => {
+                let write_error = write_error.map(|error| error.to_string());
                 let is_denied = |stream: &String| {
                     missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
                 };

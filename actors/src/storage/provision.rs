@@ -37,7 +37,7 @@ pub(crate) async fn provision(services: &Services, group: &GroupKey, shards: &Sh
             ProvisionError::WrongType { .. } => {
                 CoordinatorError::new(code, format!("{context}: {error}")).with_source(error)
             }
-            ProvisionError::Store(StoreError::Rejected(reply)) if reply.starts_with("NOPERM") => {
+            ProvisionError::Store(cause) if cause.is_permission_denied() => {
                 services.health.access.record_provision_denial(group);
                 let keys = rsc_protocol::shell_quote(&format!("{}:*", group.stream_prefix()));
                 let message = format!("{context}: the Redis user may not run XGROUP CREATE on {keys}");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rsc_protocol::keys::Keys;
-use rsc_redis::{ConnectionSettings, SettingNameStyle, SettingsError};
+use rsc_redis::{ConnectionSettings, InvalidValue, Setting, SettingNameStyle, SettingsError};
 
 use super::scripts::SCRIPTS;
 
@@ -57,7 +57,7 @@ impl RedisSettings {
             [("coordination.mutex-ttl", self.mutex_ttl), ("redis.command-timeout", self.command_timeout)]
         {
             if duration.as_millis() == 0 {
-                return Err(SettingsError::TooShort(name));
+                return Err(self.connection.invalid(Setting::Other(name), InvalidValue::TooShort));
             }
         }
         let scripts = SCRIPTS.all().iter().map(|script| script.source).collect();
@@ -91,9 +91,9 @@ mod tests {
 
     #[test]
     fn secrets_stay_out_of_debug_and_errors() {
-        let mut settings = RedisSettings::new("redis://u:geheim@host:port");
-        settings.connection.password = Some("geheim".into());
-        assert!(!format!("{settings:?}").contains("geheim"));
-        assert!(!settings.check().unwrap_err().to_string().contains("geheim"));
+        let mut settings = RedisSettings::new("redis://u:secret@host:port");
+        settings.connection.password = Some("secret".into());
+        assert!(!format!("{settings:?}").contains("secret"));
+        assert!(!settings.check().unwrap_err().to_string().contains("secret"));
     }
 }

@@ -1,0 +1,118 @@
+//! Checks that the servers are usable, at startup and periodically afterwards.
+
+pub(crate) mod acl_probe;
+pub(crate) mod commands;
+pub(crate) mod key_acl;
+
+use std::sync::atomic::Ordering;
+
+use rsc_protocol::GroupKey;
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
+use tokio::time::Instant;
+
+use self::commands::unknown_command;
+use super::RedisStore;
+use crate::api::types::{AccessCheck, StoreError};
+
+#[derive(Debug, thiserror::Error)]
+#[error("the redis user may not run WAIT, which redis.wait-replicas requires: {0}")]
+struct WaitDenied(ServerError);
+
+/// Connects to every master and checks its commands and permissions.
+///
+/// Shard permissions depend on stream names, so only [`check_access`] covers them.
+pub(super) async fn preflight(store: &RedisStore) -> Result<(), StoreError> {
+    store.suppress_warnings.store(true, Ordering::Relaxed);
+    let result = run_preflight(store).await;
+    store.suppress_warnings.store(false, Ordering::Relaxed);
+    // The first real request must not fail with an error cached during startup.
+    store.client.reset_backoff();
+    result
+}
+
+async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
+    let deadline = Instant::now() + store.connect_timeout + store.command_timeout;
+    store.client.connect(deadline).await?;
+    if let Some(error) = store.missing_commands().await? {
+        return Err(error);
+    }
+    for key in store.probe_keys() {
+        let probe = store.probe_acl(&key).await.map_err(|error| {
+            let missing = error.server_error().and_then(|error| unknown_command(&error.message));
+            missing.map_or(error, StoreError::from)
+        })?;
+        if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
+            return Err(ErrorDetail::other(missing).misconfigured());
+        }
+        if let Some(error) = probe.write_error() {
+            return Err(error);
+        }
+        check_wait_permission(store, &key, deadline).await?;
+    }
+    if let Some(missing) = store.missing_metadata_permissions(&[]).await?.into_iter().next() {
+        return Err(ErrorDetail::other(missing).misconfigured());
+    }
+    warn_if_replica(store, deadline).await;
+    Ok(())
+}
+
+/// Finds revoked permissions, many of which are used too rarely for a failed command to show them.
+pub(super) async fn check_access(
+    store: &RedisStore,
+    groups: &[GroupKey],
+    provisioning: bool,
+) -> Result<AccessCheck, StoreError> {
+    let mut check = AccessCheck {
+        missing_permissions: Vec::new(),
+        write_error: store.missing_commands().await?,
+        all_masters_affected: true,
+    };
+    if check.write_error.is_some() {
+        return Ok(check);
+    }
+    for key in store.probe_keys() {
+        let probe = store.probe_acl(&key).await?;
+        let write_error = probe.write_error();
+        check.all_masters_affected &= write_error.is_some();
+        check.write_error = check.write_error.or(write_error);
+        if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
+            check.missing_permissions.push(missing);
+            break;
+        }
+    }
+    // Commands denied on the whole prefix would only be reported again for each key.
+    if check.missing_permissions.is_empty() {
+        check.missing_permissions = store.missing_metadata_permissions(groups).await?;
+    }
+    let streams = groups.iter().map(GroupKey::stream_prefix).collect();
+    check.missing_permissions.extend(store.missing_shard_permissions(&streams, provisioning).await?);
+    Ok(check)
+}
+
+async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant) -> Result<(), StoreError> {
+    if store.wait_replicas == 0 {
+        return Ok(());
+    }
+    match store.client.command(ConnectionRole::Durable, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
+    {
+        Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
+            Err(ErrorDetail::other(WaitDenied(error)).misconfigured())
+        }
+        reply => reply.map(|_| ()).map_err(CommandError::into_error),
+    }
+}
+
+/// A writable replica passes all other checks. Best effort, because `ROLE` may be denied.
+async fn warn_if_replica(store: &RedisStore, deadline: Instant) {
+    if store.uses_sentinel || matches!(store.client, RedisClient::Cluster(_)) {
+        return;
+    }
+    let reply = store.client.command(ConnectionRole::Default, "", &redis::cmd("ROLE"), deadline).await;
+    let role = reply.ok().and_then(|reply| text(reply.into_sequence().ok()?.into_iter().next()?).ok());
+    if role.as_deref() == Some("slave") {
+        tracing::warn!(
+            hint = "its next sync discards all writes; point redis.urls to the master",
+            "redis is a writable replica (replica-read-only no)"
+        );
+    }
+}

@@ -1,0 +1,31 @@
+// When Redis is out of memory, the page reports that instead of missing heartbeats.
+
+import assert from "node:assert/strict";
+import { call, createStream, Member, settle } from "../lib/member.mjs";
+
+export default async function ({ page, url, ask, until }) {
+  await createStream(url, "orders", 4);
+  const member = new Member(url, "worker-a");
+  await settle(url, [member]);
+  await page.goto(`${url}/console#/group/orders/billing`);
+  await page.locator(".cells .cell").first().waitFor();
+  await ask("full");
+  await member.beat().then(() => assert.fail("the heartbeat should fail"), () => null);
+  await until("the cause is shown", async () => /maxmemory.*give it more, or remove data/.test(await page.locator(".group-page .error").innerText()));
+  const { reason } = await call(url, "GET", "monitoring/health");
+  assert.ok((await page.locator(".group-page .error").innerText()).includes(reason), "matches the health endpoint");
+  assert.match(await page.locator(".group-head").innerText(), /REDIS_UNAVAILABLE/);
+  const expectPersistedState = async () => {
+    await until("the persisted state is shown", async () => /last persisted state/.test(await page.locator(".group-page").innerText()));
+    assert.equal(await page.locator(".cells .cell").count(), 4);
+    assert.match((await page.locator(".members tbody tr").innerText()).replace(/\s+/g, " "), /worker-a.* as last persisted 4 shards 0–3/);
+    await until("the history is there", async () => /worker-a joined/.test((await page.locator(".history").innerText()).replace(/\s+/g, " ")));
+    assert.doesNotMatch(await page.locator(".group-page").innerText(), /any moment|no heartbeat|missing heartbeats|not live/i);
+  };
+  await expectPersistedState();
+  // A fresh page load shows the same state.
+  await page.reload();
+  await expectPersistedState();
+  await ask("empty");
+  await until("the group recovers", async () => (await page.locator(".group-head").innerText()).includes("STABLE") && (await page.locator(".group-page .error").count()) === 0);
+}
