@@ -106,7 +106,7 @@ impl CachedGroup {
         self.loaded.group.metadata_version.max(self.version_before_load)
     }
 
-    /// Advances to `group`, which `write` stored at `version`. `write` is `None` if nothing changed.
+    /// Advances to `group`, which `write` stored at `version`. No `write` means no change.
     pub(super) fn apply_commit(
         &mut self,
         group: Group,

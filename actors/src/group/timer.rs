@@ -11,7 +11,7 @@ pub(super) enum Timer {
 }
 
 impl Timer {
-    /// Calls `on_fire` at `at`, replacing the previous schedule. Does nothing while the timer is due.
+    /// Calls `on_fire` at `at`, replacing the previous schedule. Does nothing if already due.
     ///
     /// Keeps the previous schedule if it is at most `slack` later.
     pub(super) fn schedule<A: Actor<Context = Context<A>>>(

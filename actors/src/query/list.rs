@@ -96,7 +96,9 @@ pub(crate) async fn groups(services: &Services) -> Result<GroupList> {
             }
             (IndexEntry::Missing { candidates }, None) => {
                 list.groups.extend(
-                    candidates.iter().map(|it| unhealthy_response(it, None, &CoordinatorError::missing(it))),
+                    candidates
+                        .iter()
+                        .map(|group| unhealthy_response(group, None, &CoordinatorError::missing(group))),
                 );
             }
             (IndexEntry::Deleted { .. } | IndexEntry::InvalidKey, None) => {}
@@ -137,8 +139,8 @@ pub(crate) async fn overviews(services: &Services) -> Result<Vec<GroupOverview>>
             // Report the candidates known to have existed. If none is known, as after a restart,
             // report all of them rather than hide the loss.
             IndexEntry::Missing { mut candidates } => {
-                if candidates.iter().any(|it| services.registry.is_known_to_exist(it)) {
-                    candidates.retain(|it| services.registry.is_known_to_exist(it));
+                if candidates.iter().any(|group| services.registry.is_known_to_exist(group)) {
+                    candidates.retain(|group| services.registry.is_known_to_exist(group));
                 }
                 for group in candidates {
                     let error = CoordinatorError::missing(&group);

@@ -135,7 +135,8 @@ async fn prepare(
     request: &ScaleRequest,
 ) -> Result<String> {
     let id = new_migration_id();
-    let newest = groups.iter().flat_map(|group| group.migrations.values()).map(|it| it.created_at).max();
+    let newest =
+        groups.iter().flat_map(|group| group.migrations.values()).map(|migration| migration.created_at).max();
     let now = redis_time(services, prefix).await?;
     let spec = MigrationSpec {
         resharding_id: id.clone(),
@@ -183,7 +184,7 @@ async fn undo_prepare(
             Ok(()) => {}
             Err(error) if error.code == ErrorCode::MigrationNotFound => {}
             Err(error) => {
-                tracing::warn!(group = %group.key, resharding_id = id, %error, "failed to undo partially prepared migration; it will continue");
+                tracing::warn!(group = %group.key, resharding_id = id, %error, "failed to undo migration");
                 is_undone = false;
             }
         }

@@ -157,10 +157,10 @@ pub(crate) fn code<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> &
 }
 
 /// Waits until `condition` holds.
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until: {description}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Deletes a group (protocol: "Group lifecycle").
 //!
-//! The deletion leaves a tombstone, so that a recreated group starts with higher epochs and versions.
+//! A tombstone makes a recreated group start with higher epochs and versions.
 
 use rsc_core::{Command, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::Timestamp;

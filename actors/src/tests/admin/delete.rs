@@ -82,12 +82,12 @@ fn requires_requester_and_reason() {
     in_system(async {
         let coordinator = start(long_lease("a"), &memory_store());
         create(&coordinator, &orders(), 4).await;
-        for (who, why) in [("", "x"), (" \t", "x"), ("x", ""), ("x", " ")] {
+        for (requester, reason) in [("", "x"), (" \t", "x"), ("x", ""), ("x", " ")] {
             let mut request = delete_request(true);
-            request.requested_by = who.to_owned();
-            request.reason = why.to_owned();
+            request.requested_by = requester.to_owned();
+            request.reason = reason.to_owned();
             let rejected = coordinator.delete_group(&orders(), request).await;
-            assert_eq!(code(rejected), "INVALID_REQUEST", "{who:?} {why:?}");
+            assert_eq!(code(rejected), "INVALID_REQUEST", "{requester:?} {reason:?}");
         }
         stored_group(&coordinator, &orders()).await;
     });
@@ -117,7 +117,7 @@ fn expired_members_do_not_block_deletion() {
         let group = stored_group(&coordinator, &orders()).await;
         assert!(group.members["m1"].is_live(), "maintenance has not run");
         // Retry in case a pause of the test machine started a grace period.
-        eventually("it can be deleted", || async {
+        eventually("the group can be deleted", || async {
             coordinator.delete_group(&orders(), delete_request(false)).await.is_ok()
         })
         .await;

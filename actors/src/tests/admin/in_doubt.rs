@@ -183,7 +183,7 @@ fn times_out_within_a_third_of_a_lease() {
                 coordinator.group(&orders()).await.is_ok_and(|group| !group.provisioning_pending)
             })
             .await;
-            eventually("it is deleted", async || {
+            eventually("the group is deleted", async || {
                 coordinator.delete_group(&orders(), delete_request(true)).await.is_ok()
             })
             .await;

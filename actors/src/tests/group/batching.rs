@@ -101,7 +101,7 @@ fn commits_after_caller_disconnects() {
         for call in ["lock_and_load", "commit"] {
             store.block(call);
             let before = store.calls(call);
-            let id = format!("gone-{call}");
+            let id = format!("disconnected-{call}");
             let heartbeat = spawn_join(&coordinator, &id);
             eventually("the transaction is blocked", || async { store.calls(call) > before }).await;
             heartbeat.abort();

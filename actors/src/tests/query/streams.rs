@@ -55,10 +55,10 @@ fn caches_identical_queries() {
         }
 
         // Different parameters miss the cache.
-        let (records, histories) = (store.calls("messages"), store.calls("history"));
+        let (messages, histories) = (store.calls("messages"), store.calls("history"));
         coordinator.messages(&group, &MessagesQuery { shard_index: 1, ..QUERY }).await.unwrap();
         coordinator.history(&group, None, 11).await.unwrap();
-        assert_eq!((store.calls("messages"), store.calls("history")), (records + 1, histories + 1));
+        assert_eq!((store.calls("messages"), store.calls("history")), (messages + 1, histories + 1));
 
         // Cached results expire.
         let before = CALLS.map(|call| store.calls(call));

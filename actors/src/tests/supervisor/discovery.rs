@@ -75,7 +75,7 @@ fn read_of_overdue_group_triggers_expiry() {
         let dying = start(short_lease("a"), &store);
         create(&dying, &orders(), 4).await;
         let survivor = start(short_lease("b"), &server.store());
-        eventually("it has seen the empty group", || async {
+        eventually("the survivor has loaded the empty group", || async {
             survivor.actor(&orders()).await.unwrap().turns == 1
         })
         .await;
@@ -125,7 +125,7 @@ fn serves_and_reindexes_unindexed_group() {
         let _: i64 = server.run(redis::cmd("DEL").arg(Keys::default().groups()));
         let other = start(refreshing(long_lease("b")), &server.store());
         MemberState::new("m1").heartbeat_ok(&other, &orders()).await;
-        eventually("it is in the index again", || async { in_index(&server) }).await;
+        eventually("the group is in the index again", || async { in_index(&server) }).await;
     });
 }
 
@@ -180,7 +180,7 @@ fn starts_while_redis_is_unavailable() {
         assert_eq!(code(coordinator.groups().await), "REDIS_UNAVAILABLE");
         wait_for_refreshes(&store, 2).await;
         store.set_disconnected(false);
-        eventually("it is ready", || async { coordinator.ready().await.is_ok() }).await;
+        eventually("the coordinator is ready", || async { coordinator.ready().await.is_ok() }).await;
         eventually("the group is found", || has_actor(&coordinator)).await;
         MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
     });
