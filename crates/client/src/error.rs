@@ -1,43 +1,136 @@
-//! Why a consumer or a producer did not start.
+//! Errors shared by the consumer and producer.
+//!
+//! As in `rsc_redis`, `Display` includes the underlying error so that one log line is complete. The
+//! underlying error is a public field rather than `Error::source`, which would print it twice.
 
+use std::io;
+use std::time::Duration;
+
+use reqwest::StatusCode;
 use rsc_protocol::NameError;
-use rsc_redis::RedisClientError;
+use rsc_redis::{RedisClientError, SettingsError, TlsError};
 use thiserror::Error;
 
-/// Why a consumer or a producer did not start.
-#[derive(Clone, Debug, Error)]
+use crate::http::{TransportError, UrlError};
+
+/// An error starting a consumer or producer.
+#[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A setting cannot work: which one, and why.
+    /// A setting is missing or out of range.
     #[error("{setting}: {reason}")]
     InvalidSetting {
-        /// The builder's method.
+        /// The name of the builder method.
         setting: &'static str,
-        /// What is wrong with it.
-        reason: String,
+        /// The requirement that was not met.
+        reason: &'static str,
     },
-    /// The name of the stream, the group or a member breaks a rule (protocol 1).
+    /// The stream, group or member name is invalid (protocol: "Terminology").
     #[error(transparent)]
     InvalidName(#[from] NameError),
-    /// Redis cannot be reached as the settings say.
-    #[error("{0}")]
-    Redis(String),
-    /// Redis is there and cannot be used as configured, or does not answer where that has to be known at the start.
+    /// A coordinator URL is invalid.
+    #[error("coordinator: {0}")]
+    CoordinatorUrl(UrlError),
+    /// The coordinator's CA certificates could not be loaded.
+    #[error("coordinator_ca_file: {0}")]
+    CoordinatorTls(TlsError),
+    /// The HTTP client could not be created.
+    #[error("failed to create the HTTP client: {0}")]
+    HttpClient(TransportError),
+    /// The coordinator permanently rejected the first routing request.
     #[error(transparent)]
-    Link(#[from] RedisClientError),
-    /// The coordinator refuses what it is asked for, and will until a person has changed something.
-    #[error("{0}; then start it again")]
-    Rejected(String),
-    /// The server has not the command that was asked for.
-    #[error("{0}")]
-    Unsupported(String),
-    /// The system gave no thread.
-    #[error("no thread: {0}")]
-    Thread(String),
+    Rejected(RequestError),
+    /// The Redis settings are invalid.
+    #[error(transparent)]
+    RedisSettings(#[from] SettingsError),
+    /// Redis is reachable but cannot be used with these settings.
+    #[error(transparent)]
+    Redis(#[from] RedisClientError),
+    /// The settings require a command that the server does not have.
+    #[error("the server does not support {command}, which requires Redis {since}")]
+    Unsupported {
+        /// The command name.
+        command: &'static str,
+        /// The first Redis version with the command.
+        since: &'static str,
+    },
+    /// The settings require a command whose availability could not be checked.
+    #[error("failed to check whether the server supports {command}: {cause}")]
+    SupportUnknown {
+        /// The command name.
+        command: &'static str,
+        /// The error from the check.
+        cause: RedisClientError,
+    },
+    /// The background thread could not be started.
+    #[error("failed to start the background thread: {0}")]
+    Thread(io::Error),
 }
 
 impl StartError {
-    pub(crate) fn invalid_setting(setting: &'static str, reason: &str) -> Self {
-        StartError::InvalidSetting { setting, reason: reason.to_owned() }
+    pub(crate) fn invalid_setting(setting: &'static str, reason: &'static str) -> Self {
+        StartError::InvalidSetting { setting, reason }
+    }
+}
+
+/// A failed request to the coordinator.
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// No valid response arrived.
+    #[error("request to coordinator {url} failed: {cause}")]
+    Transport {
+        /// The coordinator's URL, without credentials.
+        url: String,
+        /// The connection, timeout or decoding error.
+        cause: TransportError,
+    },
+    /// The coordinator returned an HTTP error.
+    #[error("coordinator {url} returned {code}: {message}{}", hint(code))]
+    Status {
+        /// The coordinator's URL, without credentials.
+        url: String,
+        /// The HTTP status.
+        status: StatusCode,
+        /// The response's `errorCode`, or the HTTP status if there is none.
+        code: String,
+        /// The response's `message`.
+        message: String,
+        /// The `Retry-After` header.
+        retry_after: Option<Duration>,
+    },
+    /// The routing uses a hash function that this client does not implement.
+    #[error("routing uses the unsupported shard hash {0:?}; upgrade the client")]
+    UnsupportedHash(String),
+    /// The routing does not list each shard exactly once.
+    #[error("the routing's shard list does not match its shard count")]
+    InconsistentRouting,
+}
+
+impl RequestError {
+    /// Returns whether the request will keep failing until an operator intervenes.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        matches!(self, Self::Status { status, .. }
+            if status.is_client_error() && *status != StatusCode::TOO_MANY_REQUESTS)
+    }
+
+    /// Returns the coordinator's error code, such as `GROUP_NOT_FOUND`.
+    #[must_use]
+    pub fn code(&self) -> Option<&str> {
+        if let Self::Status { code, .. } = self { Some(code) } else { None }
+    }
+
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        if let Self::Status { retry_after, .. } = self { *retry_after } else { None }
+    }
+}
+
+fn hint(code: &str) -> &'static str {
+    match code {
+        "UNAUTHORIZED" => "; check the client's token or password",
+        "FORBIDDEN" => "; check the roles of the client's user",
+        "GROUP_METADATA_MISSING" | "GROUP_METADATA_CORRUPT" => "; ask an operator to run `rsc doctor`",
+        _ => "",
     }
 }

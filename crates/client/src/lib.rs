@@ -17,12 +17,19 @@ struct Producing;
 mod clock;
 pub mod consumer;
 mod error;
+#[doc(hidden)]
+pub mod http;
 pub mod producer;
 #[doc(hidden)]
 pub mod state;
 mod transport;
 
-pub use error::StartError;
-pub use rsc_redis::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
+pub use error::{RequestError, StartError};
 #[cfg(feature = "https")]
-pub use transport::crypto::install_crypto_provider;
+pub use http::install_crypto_provider;
+#[doc(inline)]
+pub use http::{TransportError, UrlError};
+pub use rsc_redis::{
+    ConnectionSettings, RedisClientError, RedisMode, ServerError, SettingNameStyle, SettingsError, TlsError,
+    TlsSettings,
+};

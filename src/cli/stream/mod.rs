@@ -12,16 +12,19 @@ use crate::cli::maintenance::UsageError;
 
 /// Converts a startup error, naming the CLI flag instead of the builder method.
 pub(crate) fn start_error(error: StartError) -> anyhow::Error {
-    match error {
+    let message = match error {
         StartError::InvalidSetting { setting, reason } => {
             let flag = match setting {
-                "bearer_token" => "token".to_owned(),
-                "redis" => "redis-url".to_owned(),
-                "trim" => "max-len".to_owned(),
-                setting => setting.replace('_', "-"),
+                "bearer_token" => "token",
+                "redis" => "redis-url",
+                "trim" => "max-len",
+                setting => &setting.replace('_', "-"),
             };
-            UsageError::new(format!("--{flag}: {reason}")).into()
+            format!("--{flag}: {reason}")
         }
-        other => other.into(),
-    }
+        StartError::CoordinatorUrl(error) => format!("--coordinator: {error}"),
+        StartError::CoordinatorTls(error) => format!("--coordinator-ca-file: {error}"),
+        other => return other.into(),
+    };
+    UsageError::new(message).into()
 }

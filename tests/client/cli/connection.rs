@@ -92,10 +92,7 @@ async fn trusts_private_ca_from_flag_or_environment() {
     // The system roots do not include this certificate.
     let (code, stderr) = fixture.produce(&https, &[]).await;
     assert_eq!((code, fixture.published().await), (Some(1), 1), "{stderr}");
-    assert!(
-        stderr.contains("name the authority that signed its certificate: coordinator_ca_file"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("trust its CA with --coordinator-ca-file"), "{stderr}");
     let (code, stderr) = fixture.produce(&https, &["--coordinator-ca-file", "/nowhere.pem"]).await;
     assert_eq!(code, Some(2), "{stderr}");
     assert!(stderr.contains("error: --coordinator-ca-file: /nowhere.pem"), "{stderr}");
@@ -108,11 +105,11 @@ async fn hints_at_wrong_url_scheme() {
     let clear = format!("http://localhost:{}", daemon.port());
     let (code, stderr) = fixture.produce(&clear, &[]).await;
     assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains("if it speaks TLS there, write https://"), "{stderr}");
+    assert!(stderr.contains("if the server uses TLS, use https://"), "{stderr}");
     let https = format!("https://localhost:{}", fixture.open.port());
     let (code, stderr) = fixture.produce(&https, &["--coordinator-ca-file", text(&certificate)]).await;
     assert_eq!(code, Some(1), "{stderr}");
-    assert!(stderr.contains("it does not speak TLS there; write http://"), "{stderr}");
+    assert!(stderr.contains("the server does not use TLS, so use http://"), "{stderr}");
 }
 
 #[tokio::test]
@@ -123,14 +120,14 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
             let (code, stderr) =
                 ended(&mut fixture.command(subcommand, &fixture.open.url(), &["--token", token])).await;
             assert_eq!(code, Some(2), "{token:?}: {stderr}");
-            assert!(stderr.contains("error: --token: is empty, or has blanks"), "{stderr}");
+            assert!(stderr.contains("error: --token: must be non-empty printable ASCII"), "{stderr}");
         }
     }
     let daemon = fixture.secure();
     let (code, stderr) = fixture.produce(&daemon.url(), &["--token", "made-up"]).await;
     assert_eq!(code, Some(2), "{stderr}");
     assert!(
-        stderr.contains("UNAUTHORIZED") && stderr.contains("a token or a user and password that are valid"),
+        stderr.contains("UNAUTHORIZED") && stderr.contains("check the client's token or password"),
         "{stderr}"
     );
     assert!(!stderr.contains("create the group"), "{stderr}");
@@ -141,7 +138,7 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
     unknown.args(arguments).env_remove("RSC_TOKEN").stdin(Stdio::null()).stderr(Stdio::piped());
     let (code, stderr) = ended(&mut unknown).await;
     assert_eq!(code, Some(2), "{stderr}");
-    assert!(stderr.contains("create it first, or check its name; then start it again"), "{stderr}");
+    assert!(stderr.contains("create it first, or check its name"), "{stderr}");
     assert!(!stderr.contains("token"), "{stderr}");
 }
 

@@ -229,7 +229,7 @@ async fn count_is_exact_with_concurrency() {
 async fn exits_2_on_invalid_arguments() {
     let fixture = Fixture::new(1).await;
     for (arguments, expected) in [
-        (&["--ack-mode", "xackdel"][..], "XACKDEL was asked for, and the server has no such command"),
+        (&["--ack-mode", "xackdel"][..], "the server does not support XACKDEL"),
         (&["--concurrency", "0"], "error: --concurrency: must be between 1 and 1000"),
         (&["--redis-mode", "cluster"], "--redis-mode is cluster, but"),
         (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
@@ -244,10 +244,7 @@ async fn exits_2_on_invalid_arguments() {
         (&["--redeliver-after", "0s"], "--redeliver-after: "),
         (&["--coordinator-ca-file", "/nowhere/ca.pem"], "https://"),
         (&["--member-id", ""], "--member-id: must not be empty"),
-        (
-            &["--coordinator", "http://x:1/coord/v1"],
-            "whose paths are added by the client: write http://x:1\n",
-        ),
+        (&["--coordinator", "http://x:1/coord/v1"], "must not include /coord/v1; use http://x:1\n"),
         (&["--redis-url", "redis://"], "--redis-url: not a redis URL (Missing hostname); write"),
         (
             &["--dead-letter-stream", "orders:0"],

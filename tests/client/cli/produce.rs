@@ -175,7 +175,7 @@ async fn logs_failures_and_exits_1() {
     assert_eq!(failed.len(), 12);
     assert!(failed.iter().all(|line| line["mayBePublished"] == false && line["id"].is_null()));
     assert!(
-        failed.iter().all(|line| line["error"].as_str().unwrap().contains("holds 8 of 8 allowed records"))
+        failed.iter().all(|line| line["error"].as_str().unwrap().contains("holds 8 of 8 allowed messages"))
     );
 }
 

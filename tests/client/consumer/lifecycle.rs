@@ -303,22 +303,22 @@ async fn rejects_invalid_settings() {
     for (builder, expected) in [
         (
             builder().ack_mode(AckMode::XackDel),
-            "XACKDEL was asked for, and the server has no such command: it needs Redis 8.2",
+            "the server does not support XACKDEL, which requires Redis 8.2",
         ),
         (
             builder().failure_mode(FailureMode::Xnack),
-            "XNACK was asked for, and the server has no such command: it needs Redis 8.8",
+            "the server does not support XNACK, which requires Redis 8.8",
         ),
         (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
         (builder().batch(0), "batch: must be between 1 and 10000"),
         (builder().block(Duration::ZERO), "block: must be at least 1 ms"),
         (builder().dead_letter_stream(0, "dead"), "dead_letters"),
-        (builder().stream(".."), "stream: \"..\" cannot stand in a URL"),
-        (builder().group("."), "group: \".\" cannot stand in a URL"),
+        (builder().stream(".."), "stream: must not be `.` or `..`"),
+        (builder().group("."), "group: must not be `.` or `..`"),
         (builder().stream(""), "streamPrefix is blank"),
         (builder().group("a{b}"), "consumerGroup"),
         (builder().member_id("a\nb"), "memberId"),
-        (builder().coordinator("localhost:8080"), "is neither http:// nor https://"),
+        (builder().coordinator("localhost:8080"), "must start with http:// or https://"),
         (builder().redis("localhost"), "not a redis URL"),
         (
             builder().redis_settings(ConnectionSettings {
@@ -336,10 +336,7 @@ async fn rejects_invalid_settings() {
     let error = start_error(builder().redis(url("wrong"))).await;
     assert!(error.contains("login failed") && !error.contains("wrong-"), "{error}");
     let error = start_error(builder().redis(url("pw")).ack_mode(AckMode::XackDel)).await;
-    assert!(
-        error.starts_with("XACKDEL was asked for, and whether the server has it is not known: "),
-        "{error}"
-    );
+    assert!(error.starts_with("failed to check whether the server supports XACKDEL: "), "{error}");
     // `AckMode::Auto` works without capability detection.
     let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
     add_message(&redis, 0, 1).await;

@@ -127,7 +127,7 @@ async fn resharding_loses_and_misroutes_nothing() {
     let mut expected = HashMap::new();
     for run in runs {
         let (acknowledged, failed) = run.await.unwrap();
-        assert_eq!(failed, []);
+        assert!(failed.is_empty(), "{failed:?}");
         for (number, published) in acknowledged {
             let key = format!("key-{number}");
             let is_routed =
@@ -169,7 +169,7 @@ async fn publishes_until_routing_expires_without_coordinator() {
     };
     assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
-    assert!(error.to_string().contains("did not answer"), "{error}");
+    assert!(error.to_string().contains("request to coordinator"), "{error}");
     // Publishing stops close to the expiry time.
     let last = last.unwrap();
     assert!(until - Duration::from_millis(500) < last, "{:?} too early", until - last);
@@ -186,7 +186,7 @@ async fn publishes_until_routing_expires_without_coordinator() {
     let daemon = configure(Daemon::redis(&redis)).start();
     proxy.set_upstream(Some(daemon.port()));
     wait_until("it publishes again", async || publish(&producer, number).await.is_ok()).await;
-    assert_eq!(producer.health().last_refresh_error, None);
+    assert!(producer.health().last_refresh_error.is_none());
 }
 
 #[tokio::test]
@@ -229,7 +229,7 @@ async fn fails_immediately_with_zero_shards() {
     wait_until("the producer knows", async || producer.health().shard_count == Some(0)).await;
     let started = Instant::now();
     let error = publish(&producer, 1).await.unwrap_err();
-    assert_eq!(error, PublishError::NoShards { stream: "orders".to_owned() });
+    assert!(matches!(&error, PublishError::NoShards { stream } if stream == "orders"), "{error}");
     assert!(started.elapsed() < Duration::from_secs(1));
     assert!(!producer.health().can_route() && !error.is_retryable() && !error.may_be_published());
     stream.settle_at(0).await;
@@ -241,9 +241,9 @@ async fn fails_immediately_with_zero_shards() {
 async fn reports_missing_group_at_start_and_on_publish() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).short_routing_ttl().start();
-    let refused = builder(&daemon.url(), &redis).start().await.unwrap_err();
-    let StartError::Rejected(event) = &refused else { panic!("{refused}") };
-    assert!(event.contains("GROUP_NOT_FOUND"), "{event}");
+    let error = builder(&daemon.url(), &redis).start().await.unwrap_err();
+    let StartError::Rejected(cause) = &error else { panic!("{error}") };
+    assert_eq!(cause.code(), Some("GROUP_NOT_FOUND"));
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let forced = json!({"requestedBy": "test", "reason": "over", "force": true});
@@ -255,7 +255,7 @@ async fn reports_missing_group_at_start_and_on_publish() {
     })
     .await;
     assert!(
-        matches!(&last, Some(PublishError::RoutingRejected { reason: error, .. }) if error.contains("GROUP_NOT_FOUND")),
+        matches!(&last, Some(PublishError::RoutingRejected { cause, .. }) if cause.code() == Some("GROUP_NOT_FOUND")),
         "{last:?}"
     );
     daemon.api().create_group(stream.group(), 2).await;

@@ -139,20 +139,23 @@ async fn rejects_messages_beyond_capacity() {
     let outcomes: Vec<_> = here.into_iter().chain(there).collect();
     assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 3);
     let error = outcomes.into_iter().find_map(Result::err).unwrap();
-    let full = PublishError::StreamFull { stream_key: "orders:0".to_owned(), length: 3, capacity: 3 };
-    assert_eq!(error, full);
+    let is_full = |error: &PublishError| {
+        matches!(error, PublishError::StreamFull { stream_key, length: 3, capacity: 3 }
+            if stream_key == "orders:0")
+    };
+    assert!(is_full(&error), "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
     assert_eq!(fixture.length().await, 3);
     fixture.redis.command::<u64>(&["XTRIM", "orders:0", "MAXLEN", "=", "2"]).await;
     publish(&producer).await.unwrap();
-    assert_eq!(publish(&producer).await, Err(full));
+    assert!(is_full(&publish(&producer).await.unwrap_err()));
     // The script does not recreate a deleted shard, and reports a key of the wrong type.
     fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
     assert!(matches!(publish(&producer).await, Err(PublishError::StaleRoute { .. })));
     assert_eq!(fixture.redis.command::<u64>(&["EXISTS", "orders:0"]).await, 0);
     fixture.redis.command::<()>(&["SET", "orders:0", "x"]).await;
     let error = publish(&producer).await.unwrap_err();
-    assert!(matches!(&error, PublishError::Rejected { code, .. } if code == "WRONGTYPE"), "{error}");
+    assert!(matches!(&error, PublishError::Rejected { cause, .. } if cause.code == "WRONGTYPE"), "{error}");
     assert!(!error.is_retryable());
 }
 
@@ -211,7 +214,7 @@ async fn retries_while_redis_is_read_only() {
     fixture.redis.command::<()>(&["REPLICAOF", "127.0.0.1", &master.port().to_string()]).await;
     let error = publish(&producer).await.unwrap_err();
     assert!(
-        matches!(&error, PublishError::Rejected { code, .. } if ["READONLY", "LOADING"].contains(&code.as_str())),
+        matches!(&error, PublishError::Rejected { cause, .. } if ["READONLY", "LOADING"].contains(&cause.code.as_str())),
         "{error}"
     );
     assert!(error.is_retryable() && !error.may_be_published());
@@ -243,8 +246,8 @@ async fn rejects_empty_and_oversized_messages() {
         Message::new("key").field("field", vec![b'x'; 95]),
     ];
     let outcomes = producer.publish_batch(messages.to_vec()).await;
-    assert_eq!(outcomes[0], Err(PublishError::NoFields));
-    assert_eq!(outcomes[1], Err(PublishError::TooLarge { size: 101, max: 100, unit: "bytes" }));
+    assert!(matches!(outcomes[0], Err(PublishError::NoFields)));
+    assert!(matches!(outcomes[1], Err(PublishError::TooLarge { size: 101, max: 100, unit: "bytes" })));
     assert!(outcomes[2].is_ok());
     assert_eq!(fixture.length().await, 1);
 }
@@ -255,7 +258,7 @@ async fn rejects_invalid_settings() {
     let mut cluster = ConnectionSettings::new(fixture.redis.url());
     cluster.mode = RedisMode::Cluster;
     let error = fixture.builder().redis_settings(cluster).start().await.unwrap_err();
-    assert!(matches!(error, StartError::Link(_)) && error.to_string().contains("cluster"), "{error}");
+    assert!(matches!(error, StartError::Redis(_)) && error.to_string().contains("cluster"), "{error}");
     let wrong: [(ProducerBuilder, &str); 7] = [
         (fixture.builder().trim(Trim::max_len(0)), "trim"),
         (fixture.builder().trim(Trim::older_than(Duration::ZERO)), "trim"),
@@ -291,7 +294,7 @@ async fn close_and_drop_release_connections() {
     let clone = closed.clone();
     closed.close().await;
     wait_until("its connection is gone", async || connections().await == 1).await;
-    assert_eq!(publish(&clone).await, Err(PublishError::Closed));
+    assert!(matches!(publish(&clone).await, Err(PublishError::Closed)));
     assert!(clone.health().is_closed && !clone.health().can_route());
     drop(dropped);
     wait_until("the other's is gone too", async || connections().await == 0).await;

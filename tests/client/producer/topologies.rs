@@ -131,7 +131,7 @@ fn check_outcomes(outcomes: &Outcomes, stored: &[u64], on_dead_master: impl Fn(&
     for (number, error) in &outcomes.failed {
         assert!(error.is_retryable(), "{number}: {error}");
         let is_clear = error.to_string().contains(if error.may_be_published() {
-            "published or not"
+            "may have been published"
         } else {
             "not published"
         });

@@ -357,7 +357,7 @@ impl ConsumerBuilder {
             .thread_name("rsc-consumer")
             .enable_all()
             .build()
-            .map_err(|error| StartError::Thread(error.to_string()))?;
+            .map_err(StartError::Thread)?;
         if let Some(key) = self.options.dead_letter_stream.clone() {
             self.callbacks.dead_letter = Some(dead_letter_to_stream(key));
         }
@@ -422,7 +422,7 @@ impl ConsumerBuilder {
             ("redeliver_after", options.redeliver_after),
             ("command_timeout", options.command_timeout),
             ("request_timeout", options.request_timeout),
-            ("retry_pause", options.retry_backoff),
+            ("retry_backoff", options.retry_backoff),
         ] {
             if duration.as_millis() == 0 {
                 return Err(StartError::invalid_setting(name, "must be at least 1 ms"));
@@ -433,7 +433,8 @@ impl ConsumerBuilder {
 
     /// Checks that Redis has the required commands, and returns whether to use `XACKDEL`.
     async fn detect_xackdel(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
-        let (needs_xackdel, needs_xnack) = acks::needs(self.options.ack_mode, self.options.failure_mode);
+        let needs_xackdel = self.options.ack_mode == AckMode::XackDel;
+        let needs_xnack = self.options.failure_mode == FailureMode::Xnack;
         let found = match redis.connect().await {
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => Err(error),
@@ -444,11 +445,9 @@ impl ConsumerBuilder {
         };
         let capabilities = match found {
             Ok(capabilities) => capabilities,
-            Err(error) if needs_xackdel || needs_xnack => {
+            Err(cause) if needs_xackdel || needs_xnack => {
                 let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
-                return Err(StartError::Unsupported(format!(
-                    "{command} was asked for, and whether the server has it is not known: {error}"
-                )));
+                return Err(StartError::SupportUnknown { command, cause });
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to detect Redis capabilities; assuming XACKDEL support");
@@ -456,13 +455,11 @@ impl ConsumerBuilder {
             }
         };
         for (needed, has, command, since) in [
-            (needs_xackdel, capabilities.xackdel, "XACKDEL", "Redis 8.2"),
-            (needs_xnack, capabilities.xnack, "XNACK", "Redis 8.8"),
+            (needs_xackdel, capabilities.xackdel, "XACKDEL", "8.2"),
+            (needs_xnack, capabilities.xnack, "XNACK", "8.8"),
         ] {
             if needed && !has {
-                return Err(StartError::Unsupported(format!(
-                    "{command} was asked for, and the server has no such command: it needs {since}"
-                )));
+                return Err(StartError::Unsupported { command, since });
             }
         }
         Ok(capabilities.xackdel && self.options.ack_mode != AckMode::Xack)

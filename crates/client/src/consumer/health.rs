@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use ::redis::Value;
 use rsc_protocol::pluralize;
-use rsc_redis::{RedisClientError, text};
+use rsc_redis::{CommandError, RedisClientError, text};
 
 use super::runtime::member::Member;
 use super::shard::entries;
 use super::shard::entries::MessageId;
 use super::shard::session::{Phase, ShardSession};
-use crate::transport::redis::told;
 
 /// The health of a consumer's members and shards.
 #[derive(Clone, Debug)]
@@ -58,7 +57,7 @@ pub struct ShardHealth {
     /// Whether the shard has a backlog and has not been read for `stalled_after`.
     pub is_stalled: bool,
     /// The error from querying `lag`, if any.
-    pub last_error: Option<String>,
+    pub last_error: Option<RedisClientError>,
 }
 
 impl Health {
@@ -114,7 +113,7 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let core = &session.member.core;
     let (lag, last_error) = match lag(session).await {
         Ok(lag) => (lag, None),
-        Err(reason) => (None, Some(reason)),
+        Err(error) => (None, Some(error)),
     };
     let (now, view) = (core.clock.now(), session.progress());
     let since_read = now.saturating_sub(view.read_at);
@@ -134,19 +133,17 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
 }
 
 /// Queries the number of undelivered messages in the shard.
-async fn lag(session: &ShardSession) -> Result<Option<u64>, String> {
+async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
     let core = &session.member.core;
     let mut groups = ::redis::cmd("XINFO");
     groups.arg("GROUPS").arg(&session.key);
     let mut last = ::redis::cmd("XREVRANGE");
     last.arg(&session.key).arg("+").arg("-").arg("COUNT").arg(1);
-    let replies = core.redis.pipeline_within(&session.key, &[groups, last], Duration::MAX).await;
-    let replies = replies.map_err(|failure| told(&failure))?;
-    let mut replies = replies.into_iter();
+    let replies =
+        core.redis.pipeline(&session.key, &[groups, last]).await.map_err(CommandError::into_error)?;
+    let mut replies = replies.into_iter().map(|reply| reply.map_err(RedisClientError::Rejected));
     let (Some(groups), Some(last)) = (replies.next(), replies.next()) else { return Ok(None) };
-    let groups = groups.map_err(|server_error| server_error.to_string())?;
-    let last = last.map_err(|server_error| server_error.to_string())?;
-    parse_lag(groups, last, core.group.consumer_group()).map_err(|error| error.to_string())
+    parse_lag(groups?, last?, core.group.consumer_group())
 }
 
 fn parse_lag(groups: Value, last: Value, group: &str) -> Result<Option<u64>, RedisClientError> {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
+use super::options::BoxError;
+
 use super::shard::session::ShardSession;
 
 /// A handler error that leaves the message pending without counting a delivery.
@@ -30,7 +32,7 @@ pub enum DecodeError {
         field: String,
     },
     /// The field's value has the wrong format.
-    #[error("failed to decode field {field:?} of message {id} in {stream_key}: {reason}")]
+    #[error("failed to decode field {field:?} of message {id} in {stream_key}: {cause}")]
     Malformed {
         /// The shard's stream key.
         stream_key: String,
@@ -39,7 +41,7 @@ pub enum DecodeError {
         /// The field name.
         field: String,
         /// The decoder's error.
-        reason: String,
+        cause: BoxError,
     },
 }
 
@@ -121,7 +123,7 @@ impl Message {
     /// Fails if the field is missing or is not UTF-8.
     pub fn text(&self, name: &str) -> Result<&str, DecodeError> {
         let value = self.required(name)?;
-        std::str::from_utf8(value).map_err(|error| self.malformed(name, &error.to_string()))
+        std::str::from_utf8(value).map_err(|error| self.malformed(name, error.into()))
     }
 
     /// Deserializes a field's value from JSON.
@@ -130,7 +132,7 @@ impl Message {
     /// Fails if the field is missing or is not a valid `T`.
     pub fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T, DecodeError> {
         let value = self.required(name)?;
-        serde_json::from_slice(value).map_err(|error| self.malformed(name, &error.to_string()))
+        serde_json::from_slice(value).map_err(|error| self.malformed(name, error.into()))
     }
 
     /// Returns whether this consumer still owns the shard and may process the message.
@@ -160,12 +162,12 @@ impl Message {
         })
     }
 
-    fn malformed(&self, name: &str, reason: &str) -> DecodeError {
+    fn malformed(&self, name: &str, cause: BoxError) -> DecodeError {
         DecodeError::Malformed {
             stream_key: self.stream_key().to_owned(),
             id: self.id.clone(),
             field: name.to_owned(),
-            reason: reason.to_owned(),
+            cause,
         }
     }
 }

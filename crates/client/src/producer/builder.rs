@@ -211,7 +211,7 @@ impl ProducerBuilder {
         // Created first so that an early return drops it and stops the refresh thread.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
         match shared.first_response(Instant::now() + routing.request_timeout).await {
-            Some(rejected) => Err(StartError::Rejected(rejected.what)),
+            Some(rejected) => Err(StartError::Rejected(rejected)),
             None => Ok(producer),
         }
     }

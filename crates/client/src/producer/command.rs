@@ -145,7 +145,7 @@ impl XaddOptions {
                 // The command ran, but its result is unknown.
                 Err(error) => XaddReply::Failed(PublishError::Indeterminate {
                     stream_key: stream_key.to_owned(),
-                    reason: error.to_string(),
+                    cause: error.into(),
                 }),
             },
         }
@@ -157,7 +157,7 @@ pub(super) fn rejected(stream_key: &str, server_error: ServerError) -> PublishEr
     let stream_key = stream_key.to_owned();
     // Redis 6.2 prefixes errors raised inside a script, which hides the code.
     if server_error.code == "OOM" || server_error.message.contains("OOM command not allowed") {
-        return PublishError::OutOfMemory { stream_key, message: server_error.message };
+        return PublishError::OutOfMemory { stream_key, cause: server_error.into() };
     }
-    PublishError::Rejected { stream_key, message: server_error.to_string(), code: server_error.code }
+    PublishError::Rejected { stream_key, cause: server_error.into() }
 }

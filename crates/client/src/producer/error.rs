@@ -1,124 +1,131 @@
-//! Why a record was not published, or perhaps was.
+//! Publish errors.
 
+use rsc_redis::{RedisClientError, ServerError};
 use thiserror::Error;
 
-/// Why a record was not published, or perhaps was: what happened, to what, and what to do.
+use crate::error::RequestError;
+
+/// An error publishing a message.
 ///
-/// [`may_be_published`](PublishError::may_be_published) tells whether publishing it again may make a second one;
-/// [`is_retryable`](PublishError::is_retryable) whether publishing it again may help.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+/// Check [`is_retryable`](Self::is_retryable) and [`may_be_published`](Self::may_be_published)
+/// before retrying.
+#[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// What was known of the routing is too old to be used, and no coordinator could be asked (protocol 11).
-    #[error(
-        "stream {stream}: no valid routing ({reason}): not published; publish again once a coordinator tells routing"
-    )]
+    /// The cached routing expired and could not be refreshed.
+    #[error("message not published to {stream}: no valid routing{}", suffix(cause.as_deref()))]
     RoutingExpired {
         /// The stream prefix.
         stream: String,
-        /// What the last request for routing came to.
-        reason: String,
+        /// The error from the last routing request, if it failed.
+        cause: Option<Box<RequestError>>,
     },
-    /// The same, and the coordinator refuses for good: the group does not exist, or the user may not read it.
-    #[error("stream {stream}: no routing ({reason}): not published")]
+    /// The coordinator permanently rejects routing requests, for example for a deleted group.
+    #[error("message not published to {stream}: {cause}")]
     RoutingRejected {
         /// The stream prefix.
         stream: String,
-        /// What the coordinator said.
-        reason: String,
+        /// The coordinator's response.
+        cause: Box<RequestError>,
     },
-    /// The stream has been scaled to no shards (protocol 7).
-    #[error("stream {stream} has no shards: not published; scale it up first")]
+    /// The stream has been scaled to zero shards.
+    #[error("message not published to {stream}: the stream has no shards; scale it out first")]
     NoShards {
         /// The stream prefix.
         stream: String,
     },
-    /// The shard's key does not exist, also not by routing that was asked for afterwards (`NOMKSTREAM`).
+    /// The shard's key did not exist, and the message could not be rerouted.
     #[error(
-        "{stream_key} does not exist ({reason}): not published; if it was deleted, see rsc doctor: shard.missing"
+        "message not published to {stream_key}: the key does not exist{}; run `rsc doctor`",
+        suffix(cause.as_deref())
     )]
     StaleRoute {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// What is known of it.
-        reason: String,
+        /// The error from the last routing request, if it failed.
+        cause: Option<Box<RequestError>>,
     },
-    /// The shard holds as many records as [`capacity`](super::ProducerBuilder::capacity) allows.
-    #[error(
-        "{stream_key} holds {length} of {capacity} allowed records: not published; wait until consumers' records are trimmed or deleted"
-    )]
+    /// The shard has reached its [`capacity`](super::ProducerBuilder::capacity).
+    #[error("message not published to {stream_key}: the shard holds {length} of {capacity} allowed messages")]
     StreamFull {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// How many records it holds.
+        /// The number of messages in the shard.
         length: u64,
-        /// How many it may hold.
+        /// The configured limit.
         capacity: u64,
     },
     /// Redis has reached `maxmemory`.
-    #[error("{stream_key}: {message}: not published; give Redis more memory, or remove data")]
+    #[error("message not published to {stream_key}: {cause}")]
     OutOfMemory {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// Redis' words.
-        message: String,
+        /// The error reply.
+        cause: Box<ServerError>,
     },
-    /// The record is larger than [`largest_record`](super::ProducerBuilder::largest_record), or has more fields than one
-    /// command takes.
-    #[error("the record has {size} {unit}, of {max} allowed: not published; make it smaller")]
+    /// The message exceeds [`max_message_size`](super::ProducerBuilder::max_message_size) or has
+    /// too many fields.
+    #[error("message not published: it has {size} {unit}, but the limit is {max}")]
     TooLarge {
-        /// How much it has.
+        /// The actual size.
         size: usize,
-        /// How much it may have.
+        /// The limit.
         max: usize,
-        /// Of what: `bytes` or `fields`.
+        /// Either `bytes` or `fields`.
         unit: &'static str,
     },
-    /// The record has no fields.
-    #[error("the record has no fields, which Redis takes for no entry: not published; give it one")]
+    /// The message has no fields.
+    #[error("message not published: it needs at least one field")]
     NoFields,
-    /// Redis refused it and has written nothing: `WRONGTYPE`, `NOPERM`, `READONLY`, `CLUSTERDOWN` …
-    #[error("{stream_key}: Redis refused with {message}: not published")]
+    /// Redis returned an error such as `WRONGTYPE`, `NOPERM` or `READONLY`.
+    #[error("message not published to {stream_key}: {cause}")]
     Rejected {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// The first word of Redis' answer.
-        code: String,
-        /// All of it, with what to do about it where that is known.
-        message: String,
+        /// The error reply.
+        cause: Box<ServerError>,
     },
-    /// Redis could not be reached, and the record certainly was not sent.
-    #[error("{stream_key}: {reason}: not published; publish it again once Redis is there")]
+    /// Redis cannot be used with the configured mode, password or certificates.
+    #[error("message not published to {stream_key}: {cause}")]
+    Misconfigured {
+        /// The shard's stream key.
+        stream_key: String,
+        /// The underlying error.
+        cause: Box<RedisClientError>,
+    },
+    /// Redis is unreachable. The message was not sent.
+    #[error("message not published to {stream_key}: {cause}")]
     Unavailable {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// What is wrong.
-        reason: String,
+        /// The underlying error.
+        cause: Box<RedisClientError>,
     },
-    /// The record was sent, and no answer came: it may be in the stream or not. The producer never sends it again by itself.
-    #[error(
-        "{stream_key}: {reason}: the record may be published or not; publishing it again may make a second one"
-    )]
+    /// The message was sent but no valid reply arrived. The producer never retries this itself.
+    #[error("message may have been published to {stream_key}: {cause}; a retry could duplicate it")]
     Indeterminate {
-        /// The shard's stream.
+        /// The shard's stream key.
         stream_key: String,
-        /// What is wrong.
-        reason: String,
+        /// The underlying error.
+        cause: Box<RedisClientError>,
     },
-    /// The producer was closed.
-    #[error("the producer was closed: not published")]
+    /// The producer is closed.
+    #[error("message not published: the producer is closed")]
     Closed,
 }
 
+fn suffix(cause: Option<&RequestError>) -> String {
+    cause.map(|cause| format!(" ({cause})")).unwrap_or_default()
+}
+
 impl PublishError {
-    /// Whether the record may be in the stream all the same: publishing it again may make a second one. `false`: it
-    /// certainly is not, and will not come later.
+    /// Returns whether the message may have been written, so that a retry could duplicate it.
     #[must_use]
     pub fn may_be_published(&self) -> bool {
         matches!(self, PublishError::Indeterminate { .. })
     }
 
-    /// Whether publishing the same record again may succeed without a person changing something first.
+    /// Returns whether a retry may succeed without operator intervention.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -127,8 +134,9 @@ impl PublishError {
             | PublishError::OutOfMemory { .. }
             | PublishError::Unavailable { .. }
             | PublishError::Indeterminate { .. } => true,
-            PublishError::Rejected { code, .. } => is_transient(code),
-            PublishError::RoutingRejected { .. }
+            PublishError::Rejected { cause, .. } => is_transient(&cause.code),
+            PublishError::Misconfigured { .. }
+            | PublishError::RoutingRejected { .. }
             | PublishError::NoShards { .. }
             | PublishError::StaleRoute { .. }
             | PublishError::TooLarge { .. }
@@ -137,7 +145,7 @@ impl PublishError {
         }
     }
 
-    /// The label of the metric.
+    /// Returns the `reason` label for metrics.
     pub(super) fn reason(&self) -> &'static str {
         match self {
             PublishError::RoutingExpired { .. } => "routing_expired",
@@ -148,7 +156,7 @@ impl PublishError {
             PublishError::OutOfMemory { .. } => "out_of_memory",
             PublishError::TooLarge { .. } => "too_large",
             PublishError::NoFields => "no_fields",
-            PublishError::Rejected { .. } => "refused",
+            PublishError::Rejected { .. } | PublishError::Misconfigured { .. } => "refused",
             PublishError::Unavailable { .. } => "unavailable",
             PublishError::Indeterminate { .. } => "unknown",
             PublishError::Closed => "closed",
@@ -156,7 +164,7 @@ impl PublishError {
     }
 }
 
-/// Whether a refusal tells of a state that servers leave by themselves.
+/// Returns whether a Redis error code indicates a condition that clears on its own.
 pub(super) fn is_transient(code: &str) -> bool {
     matches!(
         code,

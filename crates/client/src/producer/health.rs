@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use crate::error::RequestError;
+
 /// The state of a producer's routing.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Health {
     /// The number of shards, or `None` without valid routing.
@@ -13,7 +15,7 @@ pub struct Health {
     /// Time since the cached routing was requested, even if it has expired.
     pub routing_age: Option<Duration>,
     /// The error from the last routing request, if it failed.
-    pub last_refresh_error: Option<String>,
+    pub last_refresh_error: Option<RequestError>,
     /// Whether [`close`](super::Producer::close) was called.
     pub is_closed: bool,
 }

@@ -75,16 +75,16 @@ async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) 
     };
     let mut pending: Vec<_> = valid()
         .zip(admitted)
-        .map(|((index, message), (publish_id, wait))| {
-            (Job { index, message, guard: publish_id, last_stream_key: None }, wait)
+        .map(|((index, message), (guard, route))| {
+            (Job { index, message, guard, last_stream_key: None }, route)
         })
         .collect();
     // Runs at most twice, because a message is rerouted only once.
     while !pending.is_empty() {
         let mut batches: Vec<ShardBatch<'_>> = Vec::new();
         let mut by_key: HashMap<String, usize> = HashMap::new();
-        for (job, wait) in pending {
-            match wait.resolve(deadline).await {
+        for (job, route) in pending {
+            match route.resolve(deadline).await {
                 Some(Route::Shard { shard, stream_key, valid_until }) => {
                     let index = *by_key.entry(stream_key).or_insert_with_key(|stream_key| {
                         let stream_key = stream_key.clone();
@@ -117,8 +117,8 @@ async fn deliver(shared: &Arc<Shared>, messages: &[Message], deadline: Instant) 
                 Attempt::RouteExpired => true,
             };
             job.last_stream_key = Some(stream_key);
-            let wait = job.guard.reroute(route_expired);
-            pending.push((job, wait));
+            let route = job.guard.reroute(route_expired);
+            pending.push((job, route));
         }
     }
     outcomes
@@ -141,12 +141,12 @@ async fn send<'r>(
     let mut backoff = INITIAL_BACKOFF;
     let mut previous: Vec<Attempt> = Vec::new();
     loop {
-        let replies = redis.each(&stream_key, &commands[attempts.len()..], &left).await;
+        let replies = redis.send_independent(&stream_key, &commands[attempts.len()..], &left).await;
         let timed_out = left().is_zero();
         let mut previous_attempts = std::mem::take(&mut previous).into_iter();
         attempts.extend(replies.into_iter().map(|reply| {
-            let now = classify(shared, shard, &stream_key, reply);
-            most_informative(previous_attempts.next().filter(|_| timed_out), now)
+            let latest = classify(shared, shard, &stream_key, reply);
+            most_informative(previous_attempts.next().filter(|_| timed_out), latest)
         }));
         let settled = attempts.iter().rposition(|attempt| !matches!(attempt, Attempt::Transient(_)));
         let settled = settled.map_or(0, |last| last + 1);
@@ -172,13 +172,13 @@ async fn send<'r>(
 }
 
 /// Prefers an earlier error reply from Redis over a last attempt that ran out of time.
-fn most_informative(previous: Option<Attempt>, now: Attempt) -> Attempt {
-    match (previous, now) {
+fn most_informative(previous: Option<Attempt>, latest: Attempt) -> Attempt {
+    match (previous, latest) {
         (
-            Some(message @ Attempt::Transient(PublishError::Rejected { .. })),
+            Some(rejection @ Attempt::Transient(PublishError::Rejected { .. })),
             Attempt::Transient(PublishError::Unavailable { .. }),
-        ) => message,
-        (_, now) => now,
+        ) => rejection,
+        (_, latest) => latest,
     }
 }
 
@@ -187,9 +187,8 @@ fn keep_order(stream_key: &str, attempts: &mut [Attempt]) {
     let added = attempts.iter().rposition(|attempt| matches!(attempt, Attempt::Final(Ok(_)))).unwrap_or(0);
     for attempt in &mut attempts[..added] {
         if matches!(attempt, Attempt::NoStream | Attempt::RouteExpired) {
-            let reason = "it came into being while records were under way".to_owned();
             let stream_key = stream_key.to_owned();
-            *attempt = Attempt::Final(Err(PublishError::StaleRoute { stream_key, reason }));
+            *attempt = Attempt::Final(Err(PublishError::StaleRoute { stream_key, cause: None }));
         }
     }
 }
@@ -207,16 +206,14 @@ fn classify(shared: &Shared, shard: u32, stream_key: &str, reply: Result<Value, 
             let error = rejected(&stream_key, server_error);
             if transient { Attempt::Transient(error) } else { Attempt::Final(Err(error)) }
         }
-        Err(CommandError::NotSent(RedisClientError::Misconfigured(detail))) => {
-            let message = detail.to_string();
-            let code = "MISCONFIGURED".to_owned();
-            Attempt::Final(Err(PublishError::Rejected { stream_key, code, message }))
+        Err(CommandError::NotSent(error @ RedisClientError::Misconfigured(_))) => {
+            Attempt::Final(Err(PublishError::Misconfigured { stream_key, cause: error.into() }))
         }
         Err(CommandError::NotSent(error)) => {
-            Attempt::Transient(PublishError::Unavailable { stream_key, reason: error.to_string() })
+            Attempt::Transient(PublishError::Unavailable { stream_key, cause: error.into() })
         }
         Err(CommandError::Unknown(error)) => {
-            Attempt::Final(Err(PublishError::Indeterminate { stream_key, reason: error.to_string() }))
+            Attempt::Final(Err(PublishError::Indeterminate { stream_key, cause: error.into() }))
         }
     }
 }
@@ -233,10 +230,13 @@ mod tests {
     fn prefers_server_error_over_final_timeout() {
         let transient = |error: fn(String) -> PublishError| Attempt::Transient(error("s:0".to_owned()));
         let rejected = |stream_key| {
-            let (code, message) = ("READONLY".to_owned(), "READONLY x".to_owned());
-            PublishError::Rejected { stream_key, code, message }
+            let cause = rsc_redis::ServerError::parse("READONLY x".to_owned(), Default::default());
+            PublishError::Rejected { stream_key, cause: cause.into() }
         };
-        let unavailable = |stream_key| PublishError::Unavailable { stream_key, reason: String::new() };
+        let unavailable = |stream_key| PublishError::Unavailable {
+            stream_key,
+            cause: RedisClientError::Unexpected(String::new()).into(),
+        };
         let is_rejected = |attempt| matches!(attempt, Attempt::Transient(PublishError::Rejected { .. }));
         assert!(is_rejected(most_informative(Some(transient(rejected)), transient(unavailable))));
         assert!(!is_rejected(most_informative(None, transient(unavailable))));

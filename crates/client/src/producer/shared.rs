@@ -13,9 +13,8 @@ use super::error::PublishError;
 use super::health::Health;
 use super::metrics::Metrics;
 use crate::clock::Clock;
-use crate::state;
-use crate::state::{ProducerAction, ProducerEvent, ProducerSettings};
-use crate::transport::coordinator::RequestError;
+use crate::error::RequestError;
+use crate::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
 use crate::transport::redis::Redis;
 
 pub(super) struct Shared {
@@ -32,7 +31,7 @@ pub(super) struct Shared {
 }
 
 struct State {
-    machine: state::ProducerState,
+    machine: ProducerState,
     last_publish_id: u64,
     /// Messages waiting for a route, by publish ID.
     waiting: HashMap<u64, oneshot::Sender<Route>>,
@@ -63,7 +62,7 @@ pub(super) enum RefreshAction {
 #[derive(Debug)]
 pub(super) enum Route {
     Shard { shard: u32, stream_key: String, valid_until: Duration },
-    Failed(state::RouteError),
+    Failed(RouteError),
 }
 
 /// A route that may have to wait for a refresh.
@@ -134,7 +133,7 @@ impl Shared {
             xadd,
             publish_timeout,
             state: Mutex::new(State {
-                machine: state::ProducerState::new(settings),
+                machine: ProducerState::new(settings),
                 last_publish_id: 0,
                 waiting: HashMap::new(),
                 fetch: None,
@@ -173,28 +172,18 @@ impl Shared {
     /// Builds the error for an unroutable message. `stream_key` is the last shard tried.
     pub(super) fn routing_error(
         &self,
-        reason: Option<state::RouteError>,
+        reason: Option<RouteError>,
         stream_key: Option<String>,
     ) -> PublishError {
         let stream = self.group.stream_prefix().to_owned();
-        let failure = self.state().failure.clone();
-        let is_permanent = failure.as_ref().is_some_and(|failure| failure.is_permanent);
-        let receiver = failure.map(|failure| failure.what);
-        match (reason, stream_key) {
-            (Some(state::RouteError::NoShards), _) => PublishError::NoShards { stream },
-            (Some(state::RouteError::StreamMissing), Some(stream_key)) => {
-                let reason =
-                    receiver.unwrap_or_else(|| "routing asked for afterwards still leads to it".to_owned());
-                PublishError::StaleRoute { stream_key, reason }
+        let cause = self.state().failure.clone().map(Box::new);
+        match (reason, stream_key, cause) {
+            (Some(RouteError::NoShards), ..) => PublishError::NoShards { stream },
+            (Some(RouteError::StreamMissing), Some(stream_key), cause) => {
+                PublishError::StaleRoute { stream_key, cause }
             }
-            _ => {
-                let reason = receiver.unwrap_or_else(|| "no coordinator has answered in time".to_owned());
-                if is_permanent {
-                    PublishError::RoutingRejected { stream, reason }
-                } else {
-                    PublishError::RoutingExpired { stream, reason }
-                }
-            }
+            (.., Some(cause)) if cause.is_permanent() => PublishError::RoutingRejected { stream, cause },
+            (.., cause) => PublishError::RoutingExpired { stream, cause },
         }
     }
 
@@ -220,7 +209,7 @@ impl Shared {
         let mut state = self.state();
         match (&state.failure, &failure) {
             (None, Some(failure)) => {
-                tracing::warn!(group = %self.group, error = failure.what, "routing refresh failed; using cached routing until it expires");
+                tracing::warn!(group = %self.group, error = %failure, "routing refresh failed; using cached routing until it expires");
             }
             (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
             _ => {}
@@ -234,7 +223,7 @@ impl Shared {
     /// Waits until `deadline` for routing. Returns the error if it is permanently rejected.
     pub(super) async fn first_response(&self, deadline: Instant) -> Option<RequestError> {
         let on_response = self.until(|state, now| {
-            let rejected = state.failure.clone().filter(|failure| failure.is_permanent);
+            let rejected = state.failure.clone().filter(RequestError::is_permanent);
             (rejected.is_some() || state.machine.routing(now).is_some()).then_some(rejected)
         });
         timeout_at(deadline, on_response).await.ok().flatten()
@@ -274,7 +263,7 @@ impl Shared {
             shard_count: routing.map(|routing| routing.shard_count),
             valid_for: until.saturating_sub(now),
             routing_age: state.machine.lease().map(|_| now.saturating_sub(sent_at)),
-            last_refresh_error: state.failure.as_ref().map(|failure| failure.what.clone()),
+            last_refresh_error: state.failure.clone(),
             is_closed: state.redis.is_none(),
         }
     }

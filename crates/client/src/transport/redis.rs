@@ -5,7 +5,7 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use rsc_redis::{
     CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
-    RedisClientError, Reply, ServerError,
+    RedisClientError, Reply,
 };
 use tokio::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::error::StartError;
 /// A Redis client that routes each command by its key.
 #[derive(Debug)]
 pub(crate) struct Redis {
-    servers: RedisClient,
+    client: RedisClient,
     command_timeout: Duration,
     connect_timeout: Duration,
     _io_runtime: IoRuntime,
@@ -36,67 +36,44 @@ impl Redis {
             return Err(StartError::invalid_setting("command_timeout", "must be greater than zero"));
         }
         let connect_timeout = settings.connect_timeout;
-        let Deployment { client: servers, io_runtime, .. } =
-            Deployment::new(settings).map_err(|error| StartError::Redis(error.to_string()))?;
-        Ok(Redis { servers, command_timeout, connect_timeout, _io_runtime: io_runtime })
+        let Deployment { client, io_runtime, .. } = Deployment::new(settings)?;
+        Ok(Redis { client, command_timeout, connect_timeout, _io_runtime: io_runtime })
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.command_timeout
     }
 
     /// Connects to every master.
     pub(crate) async fn connect(&self) -> Result<(), RedisClientError> {
-        let result = self.servers.connect(Instant::now() + self.connect_timeout + self.command_timeout).await;
-        self.servers.reset_backoff();
+        let result = self.client.connect(Instant::now() + self.connect_timeout + self.command_timeout).await;
+        self.client.reset_backoff();
         result
     }
 
     pub(crate) async fn command(&self, key: &str, command: &Cmd) -> Result<Value, CommandError> {
-        self.command_within(key, command, self.command_timeout).await
+        self.client.command(ConnectionRole::Default, key, command, self.deadline()).await
     }
 
-    pub(crate) async fn command_within(
-        &self,
-        key: &str,
-        command: &Cmd,
-        max: Duration,
-    ) -> Result<Value, CommandError> {
-        let deadline = Instant::now() + self.command_timeout.min(max);
-        self.servers.command(ConnectionRole::Default, key, command, deadline).await
-    }
-
-    pub(crate) async fn pipeline_within(
-        &self,
-        key: &str,
-        commands: &[Cmd],
-        max: Duration,
-    ) -> Result<Vec<Reply>, CommandError> {
-        let deadline = Instant::now() + self.command_timeout.min(max);
-        self.servers.pipeline(ConnectionRole::Default, key, commands, deadline).await
+    pub(crate) async fn pipeline(&self, key: &str, commands: &[Cmd]) -> Result<Vec<Reply>, CommandError> {
+        self.client.pipeline(ConnectionRole::Default, key, commands, self.deadline()).await
     }
 
     /// Pipelines independent commands and returns one result each.
     ///
     /// `send_within` returns the time left for sending. Nothing is sent once it returns zero.
-    pub(crate) async fn each(
+    pub(crate) async fn send_independent(
         &self,
         key: &str,
         commands: &[Cmd],
         send_within: &(dyn Fn() -> Duration + Send + Sync),
     ) -> Vec<Result<Value, CommandError>> {
-        let deadlines = Deadlines::with_send_budget(send_within, Instant::now() + self.command_timeout);
-        self.servers.send_independent(ConnectionRole::Default, key, commands, deadlines).await
+        let deadlines = Deadlines::with_send_budget(send_within, self.deadline());
+        self.client.send_independent(ConnectionRole::Default, key, commands, deadlines).await
     }
 
-    /// Like [`Self::each`], for one command.
-    pub(crate) async fn command_gated(
-        &self,
-        key: &str,
-        command: &Cmd,
-        send_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> Result<Value, CommandError> {
-        only(self.each(key, std::slice::from_ref(command), send_within).await)
-    }
-
-    /// Like [`Self::each`], on the key's dedicated connection. The first command may block for
-    /// `block`.
+    /// Like [`Self::send_independent`], on the key's dedicated connection. The first command may
+    /// block for up to `block`.
     ///
     /// Sending is also limited by the command timeout, so a redirection that arrives late in the
     /// blocking period is returned instead of followed.
@@ -111,21 +88,21 @@ impl Redis {
         let send_within = || send_within().min(self.command_timeout.saturating_sub(started.elapsed()));
         let deadlines = Deadlines::with_send_budget(&send_within, started + self.command_timeout * 2 + block);
         let mut outcomes = self
-            .servers
+            .client
             .send_independent(ConnectionRole::Blocking, key, commands, deadlines)
             .await
             .into_iter();
-        std::array::from_fn(|_| outcomes.next().unwrap_or_else(missing))
+        std::array::from_fn(|_| outcomes.next().unwrap_or_else(|| Err(CommandError::missing_reply())))
     }
 
     /// Interrupts the key's blocking read. Returns `false` if there is none.
     pub(crate) async fn unblock(&self, key: &str) -> Result<bool, CommandError> {
-        self.servers.unblock(key, Instant::now() + self.command_timeout).await
+        self.client.unblock(key, self.deadline()).await
     }
 
     /// Closes the key's dedicated connection.
-    pub(crate) fn end_blocking(&self, key: &str) {
-        self.servers.close_blocking(key);
+    pub(crate) fn close_blocking(&self, key: &str) {
+        self.client.close_blocking(key);
     }
 
     /// Returns the commands that all masters support. Probes only `key` if the masters are unknown.
@@ -134,7 +111,7 @@ impl Redis {
         command.arg("INFO").arg("XACKDEL").arg("XNACK");
         let mut capabilities = Capabilities { xackdel: true, xnack: true };
         let probes = (0..MAX_PROBES).map(|number| format!("probe:{number}"));
-        let mut keys = self.servers.one_key_per_master(probes);
+        let mut keys = self.client.one_key_per_master(probes);
         if keys.is_empty() {
             keys.push(key.to_owned());
         }
@@ -142,8 +119,8 @@ impl Redis {
             let commands = match self.command(&key, &command).await?.into_sequence() {
                 Ok(commands) if commands.len() == 2 => commands,
                 _ => {
-                    let what = "expected two entries from COMMAND INFO".to_owned();
-                    return Err(CommandError::Unknown(RedisClientError::Unexpected(what)));
+                    let reason = "expected two entries from COMMAND INFO".to_owned();
+                    return Err(CommandError::Unknown(RedisClientError::Unexpected(reason)));
                 }
             };
             let has = |at: usize| !matches!(&commands[at], Value::Nil);
@@ -156,20 +133,3 @@ impl Redis {
 
 /// The number of candidate keys tried to find one on each master.
 const MAX_PROBES: u32 = 1_000;
-
-fn only(outcomes: Vec<Result<Value, CommandError>>) -> Result<Value, CommandError> {
-    outcomes.into_iter().next().unwrap_or_else(missing)
-}
-
-fn missing() -> Result<Value, CommandError> {
-    Err(CommandError::Unknown(RedisClientError::Unexpected("fewer replies than commands".to_owned())))
-}
-
-pub(crate) fn told(failure: &CommandError) -> String {
-    failure.clone().into_error().to_string()
-}
-
-/// Redis has no error code for this, so the message has to be checked.
-pub(crate) fn is_unknown_command(server_error: &ServerError) -> bool {
-    server_error.code == "ERR" && server_error.message.contains("unknown command")
-}

@@ -20,8 +20,8 @@ use crate::clock::wall_millis;
 use crate::consumer::metrics;
 use crate::consumer::shard::reader;
 use crate::consumer::shard::session::{Phase, Sessions, ShardSession};
+use crate::error::RequestError;
 use crate::state::{Action, ConsumerState as Decisions, Event, Identity, Settings, ShardState, Termination};
-use crate::transport::coordinator::RequestError;
 
 /// What the member's loop is told.
 #[derive(Debug)]
@@ -267,8 +267,8 @@ impl<'a> HeartbeatLoop<'a> {
             Err(error) => {
                 metrics::heartbeat_failed(&self.member.core.group, member);
                 // The same again is no news; nor is it that whom the coordinator refuses has to wait now and then.
-                let logged_failure = if error.is_permanent {
-                    LoggedFailure::Rejected(error.code.clone())
+                let logged_failure = if error.is_permanent() {
+                    LoggedFailure::Rejected(error.code().unwrap_or_default().to_owned())
                 } else {
                     LoggedFailure::Transient
                 };
@@ -276,19 +276,19 @@ impl<'a> HeartbeatLoop<'a> {
                     (before, now) if before == now => {}
                     (LoggedFailure::Rejected(_), LoggedFailure::Transient) => {}
                     (_, LoggedFailure::Rejected(_)) => {
-                        tracing::error!(member, error = %error.what, "the coordinator refuses heartbeats; it is tried again and again");
+                        tracing::error!(member, %error, "the coordinator refuses heartbeats; it is tried again and again");
                         self.logged_failure = logged_failure;
                     }
                     _ => {
-                        tracing::warn!(member, error = %error.what, "a heartbeat failed; it is tried again");
+                        tracing::warn!(member, %error, "a heartbeat failed; it is tried again");
                         self.logged_failure = logged_failure;
                     }
                 }
-                let retry_after = match error.is_permanent {
+                let retry_after = match error.is_permanent() {
                     true => Some(Duration::from_secs(3)),
-                    false => error.retry_after,
+                    false => error.retry_after(),
                 };
-                self.member.status().last_error = Some(error.what);
+                self.member.status().last_error = Some(error.to_string());
                 Event::Failed { request_id, retry_after }
             }
         }
@@ -414,7 +414,7 @@ impl<'a> HeartbeatLoop<'a> {
             if request.member_epoch == EPOCH_JOIN {
                 member.stops().await;
             }
-            member.core.coordinator.heartbeat(&member.core.group, &request, timeout).await
+            member.core.coordinator.heartbeat(&request, timeout).await
         });
         self.in_flight = Some((id, sent_at, call));
     }

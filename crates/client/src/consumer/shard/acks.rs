@@ -9,8 +9,7 @@ use rsc_redis::CommandError;
 use super::claims::{describe_failure, send};
 use super::session::ShardSession;
 use crate::consumer::metrics;
-use crate::consumer::options::{AckMode, FailureMode};
-use crate::transport::redis::is_unknown_command;
+use crate::consumer::options::FailureMode;
 
 const MAX_ACK_BATCH: usize = 512;
 /// Initial and maximum retry delay.
@@ -60,7 +59,7 @@ async fn send_with_retry(session: &ShardSession, kind: Kind, ids: &[String]) -> 
             Err(failure) => failure,
         };
         if let CommandError::Rejected(server_error) = &failure {
-            let unavailable = is_unknown_command(server_error) || server_error.code == "NOPERM";
+            let unavailable = server_error.is_unknown_command() || server_error.code == "NOPERM";
             match kind {
                 // The messages are redelivered even without `XNACK`.
                 Kind::Left if unavailable => {
@@ -128,9 +127,4 @@ fn command(session: &ShardSession, kind: Kind, ids: &[String]) -> Option<Cmd> {
         command.arg(id);
     }
     Some(command)
-}
-
-/// Whether this mode needs a command that not every server has.
-pub(crate) fn needs(ack_mode: AckMode, failure_mode: FailureMode) -> (bool, bool) {
-    (ack_mode == AckMode::XackDel, failure_mode == FailureMode::Xnack)
 }

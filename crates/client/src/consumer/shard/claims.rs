@@ -298,5 +298,7 @@ pub(crate) fn describe_failure(session: &ShardSession, failure: CommandError) ->
 
 /// Sends a command only if the lease is still valid at the time of sending.
 pub(crate) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
-    session.member.core.redis.command_gated(&session.key, command, &|| session.lease_left()).await
+    let (commands, lease_left) = (std::slice::from_ref(command), || session.lease_left());
+    let mut replies = session.member.core.redis.send_independent(&session.key, commands, &lease_left).await;
+    replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
 }

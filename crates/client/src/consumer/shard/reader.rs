@@ -64,7 +64,7 @@ async fn live(session: Arc<ShardSession>, previous: Option<Arc<ShardSession>>) {
         callbacks::invoke(&session, RebalanceEvent::Assigned, nobody_waits(&session)).await;
         let mut reader = Reader::new(&session);
         let outcome = reader.run_to_end().await;
-        member.core.redis.end_blocking(&session.key);
+        member.core.redis.close_blocking(&session.key);
         member.core.record_outcome(session.index(), outcome);
         match outcome {
             Outcome::Drained => {

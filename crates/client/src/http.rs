@@ -1,0 +1,144 @@
+//! HTTP client setup and error classification, shared with the `rsc` admin commands.
+
+use std::error::Error as StdError;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use reqwest::ClientBuilder;
+use thiserror::Error;
+use url::Url;
+
+/// An invalid coordinator URL. The message omits the URL, which may contain a password.
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum UrlError {
+    /// The text is not a URL.
+    #[error("invalid URL ({0}); expected http://host:8080")]
+    Syntax(url::ParseError),
+    /// The scheme is neither `http` nor `https`.
+    #[error("the URL must start with http:// or https://")]
+    Scheme,
+    /// The URL includes the API path, which the client adds itself.
+    #[error("the URL must not include /coord/v1; use {base}")]
+    ApiPath {
+        /// The URL without the API path or credentials.
+        base: String,
+    },
+}
+
+/// Parses a coordinator's base URL.
+///
+/// # Errors
+/// See [`UrlError`].
+pub fn parse_base_url(text: &str) -> Result<Url, UrlError> {
+    let url = Url::parse(text).map_err(UrlError::Syntax)?;
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err(UrlError::Scheme);
+    }
+    match redact(&url).split_once("/coord/v1") {
+        Some((base, _)) => Err(UrlError::ApiPath { base: base.to_owned() }),
+        None => Ok(url),
+    }
+}
+
+/// Formats a URL without its credentials or query.
+pub(crate) fn redact(url: &Url) -> String {
+    format!("{}{}", url.origin().ascii_serialization(), url.path())
+}
+
+/// Disables proxies and redirects, so that credentials go only to the configured URLs.
+pub(crate) fn base_builder() -> ClientBuilder {
+    reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none())
+}
+
+pub(crate) fn uses_tls(urls: &[Url]) -> bool {
+    urls.iter().any(|url| url.scheme() == "https")
+}
+
+/// Configures an HTTP client for `urls` that trusts `ca_file`, or else the system roots.
+///
+/// # Errors
+/// Fails if a URL uses TLS and the CA certificates cannot be loaded.
+#[cfg(feature = "https")]
+pub fn client_builder(
+    urls: &[Url],
+    ca_file: Option<&std::path::Path>,
+) -> Result<ClientBuilder, rsc_redis::TlsError> {
+    use rsc_redis::Trust;
+
+    let trust = if uses_tls(urls) { ca_file.map_or(Trust::System, Trust::File) } else { Trust::None };
+    Ok(base_builder().tls_backend_preconfigured(rsc_redis::client_config(trust)?))
+}
+
+/// Installs ring as the process-wide rustls crypto provider, unless one is already installed.
+///
+/// The `https` feature builds reqwest without a provider. Call this before creating your own
+/// `reqwest::Client`, which would otherwise panic unless your features enable a provider.
+#[cfg(feature = "https")]
+pub fn install_crypto_provider() {
+    // An error means that a provider is already installed.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+/// An HTTP request that got no valid response. Displays the root cause and a hint for TLS errors.
+#[derive(Clone, Debug, Error)]
+pub struct TransportError {
+    error: Arc<reqwest::Error>,
+    is_plaintext: bool,
+}
+
+impl From<reqwest::Error> for TransportError {
+    fn from(error: reqwest::Error) -> Self {
+        let is_plaintext = error.url().is_some_and(|url| url.scheme() == "http");
+        // The URL may contain secrets, which `Debug` would print.
+        TransportError { error: Arc::new(error.without_url()), is_plaintext }
+    }
+}
+
+impl TransportError {
+    /// Returns the underlying error.
+    #[must_use]
+    pub fn inner(&self) -> &reqwest::Error {
+        &self.error
+    }
+
+    fn root_cause(&self) -> &(dyn StdError + 'static) {
+        let mut cause: &(dyn StdError + 'static) = self.inner();
+        loop {
+            // `io::Error::source` skips the wrapped error, which is where rustls errors are.
+            let wrapped = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+            cause = match (wrapped, cause.source()) {
+                (Some(wrapped), _) => wrapped,
+                (None, Some(source)) => source,
+                (None, None) => return cause,
+            };
+        }
+    }
+
+    fn hint(&self) -> Option<&'static str> {
+        let cause = self.root_cause();
+        #[cfg(feature = "https")]
+        match cause.downcast_ref() {
+            Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+                return Some("the server does not use TLS, so use http://");
+            }
+            Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => {
+                return Some("trust its CA with --coordinator-ca-file (coordinator_ca_file in the library)");
+            }
+            _ => {}
+        }
+        // A TLS server responds to plaintext with an alert, which does not parse as HTTP.
+        (self.is_plaintext && cause.downcast_ref().is_some_and(hyper::Error::is_parse))
+            .then_some("if the server uses TLS, use https://")
+    }
+}
+
+impl fmt::Display for TransportError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.error.is_timeout() {
+            return formatter.write_str("request timed out");
+        }
+        write!(formatter, "{}", self.root_cause())?;
+        self.hint().map_or(Ok(()), |hint| write!(formatter, "; {hint}"))
+    }
+}
