@@ -127,7 +127,7 @@ async fn flushes_all_lines_to_slow_reader() {
     let output = slow.wait().await;
     assert_eq!(output.status.code(), Some(0));
     let stderr = reading.join().unwrap();
-    assert_eq!(stderr.matches("a handler failed; the record stays pending").count(), MESSAGES);
+    assert_eq!(stderr.matches("handler failed; message stays pending").count(), MESSAGES);
     assert!(stderr.ends_with("handled 0 messages; released 1 shard, abandoned 0\n"), "{stderr}");
 }
 

@@ -158,6 +158,6 @@ async fn logs_rejected_heartbeats_once() {
     running.signal(Signal::TERM);
     assert_eq!(running.wait().await.status.code(), Some(0));
     let stderr = std::fs::read_to_string(&log).unwrap();
-    assert_eq!(stderr.matches("the coordinator refuses heartbeats").count(), 1, "{stderr}");
-    assert!(!stderr.contains("a heartbeat failed"), "{stderr}");
+    assert_eq!(stderr.matches("heartbeat rejected").count(), 1, "{stderr}");
+    assert!(!stderr.contains("heartbeat failed"), "{stderr}");
 }

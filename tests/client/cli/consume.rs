@@ -268,10 +268,7 @@ async fn exits_1_on_duplicate_member_id() {
     let output = if one.has_exited() { one.wait().await } else { other.wait().await };
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(
-        stderr.contains("error: the coordinator refused member same-m0 for good: INVALID_REQUEST"),
-        "{stderr}"
-    );
+    assert!(stderr.contains("error: the coordinator rejected member same-m0: INVALID_REQUEST"), "{stderr}");
 }
 
 #[tokio::test]
@@ -300,7 +297,8 @@ async fn logs_missing_group() {
     let mut running = ChildGuard::new(command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap());
     wait_until("the error is logged", async || {
         let stderr = std::fs::read_to_string(&log).unwrap_or_default();
-        stderr.contains("the group does not exist: create it") && stderr.contains("group=\"nobody\"")
+        stderr.contains("group does not exist; waiting for its creation")
+            && stderr.contains("group=\"nobody\"")
     })
     .await;
     running.signal(Signal::TERM);

@@ -123,7 +123,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
     network.set_partitioned(false);
     // The coordinator is reachable, but joining would declare that all old work has stopped.
     wait_until("health reports the running handler", async || {
-        consumer.health().await.to_string().contains("has not ended yet")
+        consumer.health().await.to_string().contains("rejoin is waiting for a handler")
     })
     .await;
     assert!(consumer.health().await.members[0].lease_remaining.is_zero());

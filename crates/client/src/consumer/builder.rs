@@ -1,23 +1,20 @@
 //! Consumer configuration and startup.
 
-use std::future::Future;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 
-use super::Consumer;
-use super::message::Message;
-use super::options::{self, AckMode, BoxError, Callbacks, FailureMode, Handler, Options, Shard};
-use super::runtime::member::Member;
-use super::runtime::shared::{Context, Inner};
-use super::runtime::worker;
-use super::shard::acks;
+use super::context::Context;
+use super::handle::{Callbacks, Consumer, Shard};
+use super::message::{BoxError, DecodeError, Message};
+use super::options::{AckMode, FailureMode, Options};
+use super::runtime::callbacks::{DeadLetterSink, Handler, RebalanceEvent};
 use crate::clock::Clock;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
@@ -35,10 +32,12 @@ pub struct ConsumerBuilder {
     group: String,
     options: Options,
     callbacks: Callbacks,
+    dead_letters: Option<DeadLetterSink>,
 }
 
-impl ConsumerBuilder {
-    pub(super) fn new() -> Self {
+impl Consumer {
+    /// Creates a builder. The coordinator, Redis, stream and group are required.
+    pub fn builder() -> ConsumerBuilder {
         ConsumerBuilder {
             coordinator: CoordinatorSettings::default(),
             redis: None,
@@ -53,7 +52,6 @@ impl ConsumerBuilder {
                 drain_timeout: Duration::from_secs(30),
                 redeliver_after: Duration::from_secs(30),
                 max_deliveries: None,
-                dead_letter_stream: None,
                 ack_mode: AckMode::default(),
                 failure_mode: FailureMode::default(),
                 remove_idle_consumers_after: Duration::from_secs(600),
@@ -64,9 +62,12 @@ impl ConsumerBuilder {
                 max_wait: Duration::MAX,
             },
             callbacks: Callbacks::default(),
+            dead_letters: None,
         }
     }
+}
 
+impl ConsumerBuilder {
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
     /// Call once per instance. The consumer fails over to the next URL when a request fails.
@@ -180,19 +181,17 @@ impl ConsumerBuilder {
         E: Into<BoxError>,
     {
         self.options.max_deliveries = Some(max_deliveries);
-        self.options.dead_letter_stream = None;
-        self.callbacks.dead_letter = Some(options::handler(hook));
+        self.dead_letters = Some(DeadLetterSink::Hook(boxed_handler(hook)));
         self
     }
 
     /// Moves a message to the stream `key` after `max_deliveries` unsuccessful deliveries.
     ///
     /// The fields `rsc-stream`, `rsc-id` and `rsc-deliveries` are prepended. A crash between the
-    /// write and the acknowledgement produces a duplicate dead letter.
+    /// write and the acknowledgement produces a duplicate dead character.
     pub fn dead_letter_stream(mut self, max_deliveries: u64, key: impl Into<String>) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
-        self.options.dead_letter_stream = Some(key.into());
-        self.callbacks.dead_letter = None;
+        self.dead_letters = Some(DeadLetterSink::Stream(key.into()));
         self
     }
 
@@ -202,7 +201,7 @@ impl ConsumerBuilder {
         F: Fn(Shard) -> R + Send + Sync + 'static,
         R: Future<Output = ()> + Send + 'static,
     {
-        self.callbacks.assigned = Some(options::boxed(callback));
+        self.callbacks.insert(RebalanceEvent::Assigned, Arc::new(move |shard| callback(shard).boxed()));
         self
     }
 
@@ -214,7 +213,7 @@ impl ConsumerBuilder {
         F: Fn(Shard) -> R + Send + Sync + 'static,
         R: Future<Output = ()> + Send + 'static,
     {
-        self.callbacks.revoked = Some(options::boxed(callback));
+        self.callbacks.insert(RebalanceEvent::Revoked, Arc::new(move |shard| callback(shard).boxed()));
         self
     }
 
@@ -227,7 +226,7 @@ impl ConsumerBuilder {
         F: Fn(Shard) -> R + Send + Sync + 'static,
         R: Future<Output = ()> + Send + 'static,
     {
-        self.callbacks.lost = Some(options::boxed(callback));
+        self.callbacks.insert(RebalanceEvent::Lost, Arc::new(move |shard| callback(shard).boxed()));
         self
     }
 
@@ -309,7 +308,7 @@ impl ConsumerBuilder {
         R: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError>,
     {
-        self.start_boxed(options::handler(handler)).await
+        self.start_boxed(boxed_handler(handler)).await
     }
 
     /// Like [`start`](Self::start), but passes each message through `decode` first.
@@ -321,7 +320,7 @@ impl ConsumerBuilder {
     pub async fn start_decoded<T, D, F, R, E>(self, decode: D, handler: F) -> Result<Consumer, StartError>
     where
         T: Send + 'static,
-        D: Fn(&Message) -> Result<T, super::DecodeError> + Send + Sync + 'static,
+        D: Fn(&Message) -> Result<T, DecodeError> + Send + Sync + 'static,
         F: Fn(T, Message) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError>,
@@ -336,7 +335,6 @@ impl ConsumerBuilder {
     }
 
     async fn start_boxed(mut self, handler: Handler) -> Result<Consumer, StartError> {
-        let application = tokio::runtime::Handle::current();
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.validate()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &group)?;
@@ -351,47 +349,10 @@ impl ConsumerBuilder {
         }
         self.options.clamp_durations();
         let redis = Redis::new(&settings, self.options.command_timeout)?;
-        let xackdel = self.detect_xackdel(&redis, &group).await?;
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("rsc-consumer")
-            .enable_all()
-            .build()
-            .map_err(StartError::Thread)?;
-        if let Some(key) = self.options.dead_letter_stream.clone() {
-            self.callbacks.dead_letter = Some(dead_letter_to_stream(key));
-        }
-        let ConsumerBuilder { options, callbacks, .. } = self;
-        let members = options.concurrency;
-        let core = Arc::new(Context {
-            clock: Clock::new(),
-            redis,
-            coordinator,
-            group,
-            options,
-            callbacks,
-            handler,
-            runtime: runtime.handle().clone(),
-            application: application.clone(),
-            xackdel: AtomicBool::new(xackdel),
-            alive: OnceLock::new(),
-            is_stopping: AtomicBool::new(false),
-            outcomes: Mutex::default(),
-        });
-        let mut made = Vec::new();
-        let mut conversations = Vec::new();
-        for number in 0..members {
-            let (member, commands) = Member::new(&core, format!("{}-m{number}", core.options.member_id));
-            made.push(Arc::clone(&member));
-            conversations.push((member, commands));
-        }
-        let alive = Arc::new(Inner { members: made, runtime: Some(runtime) });
-        let _ = core.alive.set(Arc::downgrade(&alive));
-        for (member, commands) in conversations {
-            application.spawn(worker::run(Arc::clone(&member)));
-            core.runtime.spawn(member.converse(commands));
-        }
-        Ok(Consumer { core, alive })
+        let use_xackdel = self.detect_xackdel(&redis, &group).await?.into();
+        let context = Context { clock: Clock::new(), redis, group, options: self.options, use_xackdel };
+        Consumer::spawn(context, coordinator, handler, self.dead_letters, self.callbacks)
+            .map_err(StartError::Thread)
     }
 
     fn validate(&self) -> Result<(), StartError> {
@@ -403,7 +364,7 @@ impl ConsumerBuilder {
         if !(1..=MAX_BATCH).contains(&options.batch) {
             return Err(StartError::invalid_setting("batch", "must be between 1 and 10000"));
         }
-        if let Some(key) = &options.dead_letter_stream {
+        if let Some(DeadLetterSink::Stream(key)) = &self.dead_letters {
             let index = key.strip_prefix(&format!("{}:", self.stream));
             if key.is_empty() || index.is_some_and(|index| index.bytes().all(|digit| digit.is_ascii_digit()))
             {
@@ -470,41 +431,15 @@ impl ConsumerBuilder {
 fn random_member_id() -> String {
     let host = gethostname::gethostname();
     let host: String =
-        host.to_string_lossy().chars().filter(|letter| !letter.is_control()).take(64).collect();
+        host.to_string_lossy().chars().filter(|character| !character.is_control()).take(64).collect();
     format!("{host}-{:016x}", rand::random::<u64>())
 }
 
-/// Returns a dead-letter hook that appends messages to the stream `key`.
-fn dead_letter_to_stream(key: String) -> Handler {
-    Arc::new(move |message: Message| {
-        let key = key.clone();
-        Box::pin(async move {
-            let mut command = ::redis::cmd("XADD");
-            command.arg(&key).arg("*");
-            command.arg("rsc-stream").arg(message.stream_key());
-            command.arg("rsc-id").arg(message.id()).arg("rsc-deliveries").arg(message.delivery_count());
-            for (name, value) in message.fields() {
-                command.arg(name).arg(value);
-            }
-            let redis = &message.session.member.core.redis;
-            redis.command(&key, &command).await.map_err(|failure| dead_letter_error(failure, &key))?;
-            Ok(())
-        })
-    })
-}
-
-/// Adds the key to the error, because Redis does not name it.
-fn dead_letter_error(failure: CommandError, key: &str) -> RedisClientError {
-    match failure {
-        CommandError::Rejected(server_error) if server_error.code == "WRONGTYPE" => {
-            rsc_redis::WrongTypeError {
-                key: key.to_owned(),
-                found: None,
-                expected: "a stream for dead letters",
-                hint: rsc_redis::KeyHint::Rename,
-            }
-            .into()
-        }
-        failure => failure.with_key(key).into_error(),
-    }
+fn boxed_handler<F, R, E>(handler: F) -> Handler
+where
+    F: Fn(Message) -> R + Send + Sync + 'static,
+    R: Future<Output = Result<(), E>> + Send + 'static,
+    E: Into<BoxError>,
+{
+    Arc::new(move |message| handler(message).map(|result| result.map_err(Into::into)).boxed())
 }

@@ -7,10 +7,10 @@ use ::redis::Value;
 use rsc_protocol::pluralize;
 use rsc_redis::{CommandError, RedisClientError, text};
 
+use super::lease::Phase;
 use super::runtime::member::Member;
-use super::shard::entries;
-use super::shard::entries::MessageId;
-use super::shard::session::{Phase, ShardSession};
+use super::shard::entries::{self, MessageId};
+use super::shard::session::ShardSession;
 
 /// The health of a consumer's members and shards.
 #[derive(Clone, Debug)]
@@ -98,11 +98,11 @@ impl fmt::Display for Health {
 }
 
 pub(super) fn member(member: &Member) -> MemberHealth {
-    let status = member.status().clone();
-    let now = member.core.clock.now();
+    let status = member.status.lock().clone();
+    let now = member.shared.context.clock.now();
     MemberHealth {
-        member_id: member.id.clone(),
-        lease_remaining: member.lease_left(),
+        member_id: member.id().to_owned(),
+        lease_remaining: member.lease.remaining(),
         since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
         last_error: status.last_error,
         is_terminated: member.is_terminated(),
@@ -110,23 +110,23 @@ pub(super) fn member(member: &Member) -> MemberHealth {
 }
 
 pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
-    let core = &session.member.core;
+    let context = &session.context;
     let (lag, last_error) = match lag(session).await {
         Ok(lag) => (lag, None),
         Err(error) => (None, Some(error)),
     };
-    let (now, view) = (core.clock.now(), session.progress());
-    let since_read = now.saturating_sub(view.read_at);
-    let is_reading = session.phase() == Phase::Reading;
+    let (now, progress) = (context.clock.now(), session.progress());
+    let since_read = now.saturating_sub(progress.read_at);
+    let is_reading = session.lease.phase() == Phase::Reading;
     ShardHealth {
-        stream_key: session.key.clone(),
-        member_id: session.member.id.clone(),
+        stream_key: session.key().to_owned(),
+        member_id: session.lease.member.member_id.clone(),
         lag,
         since_read,
-        since_handled: now.saturating_sub(view.handled_at),
+        since_handled: now.saturating_sub(progress.handled_at),
         in_flight: session.in_flight(),
         is_stalled: is_reading
-            && since_read >= core.options.stalled_after
+            && since_read >= context.options.stalled_after
             && lag.is_some_and(|count| count > 0),
         last_error,
     }
@@ -134,16 +134,16 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
 
 /// Queries the number of undelivered messages in the shard.
 async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
-    let core = &session.member.core;
+    let context = &session.context;
     let mut groups = ::redis::cmd("XINFO");
-    groups.arg("GROUPS").arg(&session.key);
+    groups.arg("GROUPS").arg(session.key());
     let mut last = ::redis::cmd("XREVRANGE");
-    last.arg(&session.key).arg("+").arg("-").arg("COUNT").arg(1);
+    last.arg(session.key()).arg("+").arg("-").arg("COUNT").arg(1);
     let replies =
-        core.redis.pipeline(&session.key, &[groups, last]).await.map_err(CommandError::into_error)?;
+        context.redis.pipeline(session.key(), &[groups, last]).await.map_err(CommandError::into_error)?;
     let mut replies = replies.into_iter().map(|reply| reply.map_err(RedisClientError::Rejected));
     let (Some(groups), Some(last)) = (replies.next(), replies.next()) else { return Ok(None) };
-    parse_lag(groups?, last?, core.group.consumer_group())
+    parse_lag(groups?, last?, context.group.consumer_group())
 }
 
 fn parse_lag(groups: Value, last: Value, group: &str) -> Result<Option<u64>, RedisClientError> {

@@ -7,9 +7,10 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::options::BoxError;
+use super::lease::ShardLease;
 
-use super::shard::session::ShardSession;
+/// A type-erased handler error.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A handler error that leaves the message pending without counting a delivery.
 ///
@@ -48,7 +49,7 @@ pub enum DecodeError {
 /// A stream entry delivered to a handler.
 #[derive(Clone)]
 pub struct Message {
-    pub(super) session: Arc<ShardSession>,
+    pub(super) lease: Arc<ShardLease>,
     pub(super) id: String,
     pub(super) fields: Fields,
     pub(super) delivery_count: u64,
@@ -61,13 +62,13 @@ impl Message {
     /// Returns the shard index.
     #[must_use]
     pub fn shard(&self) -> u32 {
-        self.session.index()
+        self.lease.index
     }
 
     /// Returns the shard's stream key, such as `orders:3`.
     #[must_use]
     pub fn stream_key(&self) -> &str {
-        &self.session.key
+        &self.lease.stream_key
     }
 
     /// Returns the entry ID, in the form `milliseconds-sequence`.
@@ -79,7 +80,7 @@ impl Message {
     /// Returns the ID of the member handling the message.
     #[must_use]
     pub fn member_id(&self) -> &str {
-        &self.session.member.id
+        &self.lease.member.member_id
     }
 
     /// Returns the number of deliveries, including this one.
@@ -98,7 +99,7 @@ impl Message {
     /// writes from a previous owner, store it with your data and reject lower tokens.
     #[must_use]
     pub fn fencing_token(&self) -> Option<u64> {
-        self.session.fencing_token()
+        self.lease.fencing_token()
     }
 
     /// Returns all fields.
@@ -138,20 +139,20 @@ impl Message {
     /// Returns whether this consumer still owns the shard and may process the message.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.session.is_current()
+        self.lease.is_current()
     }
 
     /// Returns the time left on the lease. Heartbeats renew it, so this is not a handler deadline.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
-        self.session.lease_left()
+        self.lease.remaining()
     }
 
     /// Waits until this consumer may no longer process the message.
     ///
     /// The handler is cancelled automatically. Use this to stop tasks that it spawned.
     pub async fn lost(&self) {
-        self.session.invalidated().await;
+        self.lease.invalidated().await;
     }
 
     fn required(&self, name: &str) -> Result<&[u8], DecodeError> {

@@ -5,9 +5,6 @@ use std::time::Duration;
 use metrics::{counter, gauge, histogram};
 use rsc_protocol::GroupKey;
 
-use super::runtime::member::Member;
-use super::shard::session::Phase;
-
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum HandlerOutcome {
     Done,
@@ -27,22 +24,18 @@ fn labels_with(group: &GroupKey, name: &'static str, value: &str) -> [(&'static 
     [stream, group, (name, value.to_owned())]
 }
 
-/// Updates a member's gauges.
-pub(crate) fn member(member: &Member, now: Duration) {
-    let labels = labels_with(&member.core.group, "member", &member.id);
-    gauge!("rsc_client_lease_remaining_seconds", &labels).set(member.lease_left().as_secs_f64());
-    if let Some(at) = member.status().last_success_at {
-        let age = now.saturating_sub(at).as_secs_f64();
+pub(crate) fn lease(group: &GroupKey, member: &str, remaining: Duration, heartbeat_age: Option<Duration>) {
+    let labels = labels_with(group, "member", member);
+    gauge!("rsc_client_lease_remaining_seconds", &labels).set(remaining);
+    if let Some(age) = heartbeat_age {
         gauge!("rsc_client_heartbeat_age_seconds", &labels).set(age);
     }
-    let sessions = member.sessions().all();
-    for (state, phase) in [("owned", Phase::Reading), ("draining", Phase::Draining)] {
-        let count = sessions.iter().filter(|session| session.phase() == phase).count();
-        let [stream, group, member] = labels.clone();
-        let labels = [stream, group, member, ("state", state.to_owned())];
-        #[expect(clippy::cast_precision_loss, reason = "shard counts are small")]
-        gauge!("rsc_client_shards", &labels).set(count as f64);
-    }
+}
+
+pub(crate) fn shards(group: &GroupKey, member: &str, state: &str, count: usize) {
+    let [stream, group, member] = labels_with(group, "member", member);
+    let labels = [stream, group, member, ("state", state.to_owned())];
+    gauge!("rsc_client_shards", &labels).set(u32::try_from(count).unwrap_or(u32::MAX));
 }
 
 pub(crate) fn heartbeat_failed(group: &GroupKey, member: &str) {
@@ -75,7 +68,7 @@ pub(crate) fn vanished(group: &GroupKey) {
     counter!("rsc_client_records_vanished_total", &group_labels(group)).increment(1);
 }
 
-pub(crate) fn acks_refused(group: &GroupKey, messages: usize) {
+pub(crate) fn unacknowledged(group: &GroupKey, messages: usize) {
     counter!("rsc_client_acks_refused_total", &group_labels(group)).increment(count(messages));
 }
 

@@ -1,18 +1,8 @@
 //! Consumer options.
 
-use std::fmt::Display;
-use std::future::Future;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-
-use super::Consumer;
-use super::message::Message;
 use crate::clock::MAX_DURATION;
-
-/// A type-erased handler error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The command used to acknowledge messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,81 +27,6 @@ pub enum FailureMode {
     Xnack,
 }
 
-/// A shard that a callback is told about.
-#[derive(Clone, Debug)]
-pub struct Shard {
-    pub(crate) index: u32,
-    pub(crate) stream_key: String,
-    pub(crate) fencing_token: Option<u64>,
-    pub(crate) member_id: String,
-    pub(crate) consumer: Option<Consumer>,
-}
-
-impl Shard {
-    /// Its index.
-    #[must_use]
-    pub fn index(&self) -> u32 {
-        self.index
-    }
-
-    /// Its stream, e.g. `orders:3`.
-    #[must_use]
-    pub fn stream_key(&self) -> &str {
-        &self.stream_key
-    }
-
-    /// See [`Message::fencing_token`].
-    #[must_use]
-    pub fn fencing_token(&self) -> Option<u64> {
-        self.fencing_token
-    }
-
-    /// Which member of this consumer has it.
-    #[must_use]
-    pub fn member_id(&self) -> &str {
-        &self.member_id
-    }
-
-    /// The consumer itself; `None` when the application has dropped it.
-    #[must_use]
-    pub fn consumer(&self) -> Option<&Consumer> {
-        self.consumer.as_ref()
-    }
-}
-
-pub(crate) type Handler = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
-pub(crate) type Callback = Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>;
-pub(crate) type DeadLetterHook = Handler;
-
-/// What the application wants to know.
-#[derive(Clone, Default)]
-pub(crate) struct Callbacks {
-    pub(crate) assigned: Option<Callback>,
-    pub(crate) revoked: Option<Callback>,
-    pub(crate) lost: Option<Callback>,
-    pub(crate) dead_letter: Option<DeadLetterHook>,
-}
-
-pub(crate) fn boxed<F, R>(callback: F) -> Callback
-where
-    F: Fn(Shard) -> R + Send + Sync + 'static,
-    R: Future<Output = ()> + Send + 'static,
-{
-    Arc::new(move |shard| Box::pin(callback(shard)))
-}
-
-pub(crate) fn handler<F, R, E>(handler: F) -> Handler
-where
-    F: Fn(Message) -> R + Send + Sync + 'static,
-    R: Future<Output = Result<(), E>> + Send + 'static,
-    E: Into<BoxError>,
-{
-    Arc::new(move |message| {
-        let future = handler(message);
-        Box::pin(async move { future.await.map_err(Into::into) })
-    })
-}
-
 /// Each field is documented on its [`ConsumerBuilder`](super::ConsumerBuilder) method.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
@@ -123,7 +38,6 @@ pub(crate) struct Options {
     pub(crate) drain_timeout: Duration,
     pub(crate) redeliver_after: Duration,
     pub(crate) max_deliveries: Option<u64>,
-    pub(crate) dead_letter_stream: Option<String>,
     pub(crate) ack_mode: AckMode,
     pub(crate) failure_mode: FailureMode,
     pub(crate) remove_idle_consumers_after: Duration,
@@ -149,24 +63,5 @@ impl Options {
         ] {
             *duration = (*duration).min(MAX_DURATION);
         }
-    }
-}
-
-/// The text of an error with everything behind it.
-pub(crate) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(behind) = source {
-        append(&mut text, behind);
-        source = behind.source();
-    }
-    text
-}
-
-fn append(text: &mut String, behind: &dyn Display) {
-    let behind = behind.to_string();
-    if !text.contains(&behind) {
-        text.push_str(": ");
-        text.push_str(&behind);
     }
 }

@@ -1,9 +1,10 @@
 //! State shared by publishing tasks and the refresh thread. Its lock is never held during I/O.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -91,7 +92,7 @@ pub(super) struct InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         self.shared.handle(&mut state, ProducerEvent::NotAdded { publish_id: self.publish_id }, None);
         state.waiting.remove(&self.publish_id);
         state.in_flight -= 1;
@@ -112,7 +113,7 @@ impl InFlightGuard {
         } else {
             ProducerEvent::NoStream { publish_id }
         };
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         let route = self.shared.handle(&mut state, event, Some(publish_id));
         pending_route(&mut state, publish_id, route)
     }
@@ -152,7 +153,7 @@ impl Shared {
         self: &Arc<Self>,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Result<(Arc<Redis>, Vec<Admitted>), PublishError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(redis) = state.redis.clone() else { return Err(PublishError::Closed) };
         let admitted = keys.map(|key| {
             state.last_publish_id += 1;
@@ -176,7 +177,7 @@ impl Shared {
         stream_key: Option<String>,
     ) -> PublishError {
         let stream = self.group.stream_prefix().to_owned();
-        let cause = self.state().failure.clone().map(Box::new);
+        let cause = self.state.lock().failure.clone().map(Box::new);
         match (reason, stream_key, cause) {
             (Some(RouteError::NoShards), ..) => PublishError::NoShards { stream },
             (Some(RouteError::StreamMissing), Some(stream_key), cause) => {
@@ -188,7 +189,7 @@ impl Shared {
     }
 
     pub(super) fn next_action(&self) -> RefreshAction {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.redis.is_none() {
             return RefreshAction::Stop;
         }
@@ -206,7 +207,7 @@ impl Shared {
 
     pub(super) fn on_response(&self, event: ProducerEvent, failure: Option<RequestError>) {
         self.metrics.refreshed(failure.is_none());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match (&state.failure, &failure) {
             (None, Some(failure)) => {
                 tracing::warn!(group = %self.group, error = %failure, "routing refresh failed; using cached routing until it expires");
@@ -231,7 +232,7 @@ impl Shared {
 
     /// Rejects new messages and stops the refresh thread.
     pub(super) fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let redis = state.redis.take();
         // Dropping the senders wakes the tasks waiting for a route.
         let waiting = std::mem::take(&mut state.waiting);
@@ -246,16 +247,16 @@ impl Shared {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.state().redis.is_none()
+        self.state.lock().redis.is_none()
     }
 
     pub(super) fn thread_ended(&self) {
-        self.state().thread_ended = true;
+        self.state.lock().thread_ended = true;
         self.changed.notify_waiters();
     }
 
     pub(super) fn health(&self) -> Health {
-        let state = self.state();
+        let state = self.state.lock();
         let now = self.clock.now();
         let routing = state.machine.routing(now);
         let (sent_at, until) = state.machine.lease().unwrap_or((now, now));
@@ -273,7 +274,7 @@ impl Shared {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before checking, so that no notification is missed.
             changed.as_mut().enable();
-            let met = condition(&self.state(), self.clock.now());
+            let met = condition(&self.state.lock(), self.clock.now());
             if let Some(met) = met {
                 return met;
             }
@@ -310,10 +311,6 @@ impl Shared {
             self.wake.notify_one();
         }
         found
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -18,7 +18,7 @@ use super::shards::Shards;
 use rsc_testkit::wait_until;
 
 /// Identifies the warning for acknowledgements skipped after lease expiry.
-const UNACKNOWLEDGED_WARNING: &str = "handled records are not acknowledged: the lease is over";
+const UNACKNOWLEDGED_WARNING: &str = "reason=\"lease expired\"";
 
 #[derive(Clone, Debug)]
 pub(crate) struct ConsumerConfig {
@@ -183,7 +183,7 @@ impl Drop for Process {
 /// Sums the message counts in the warnings about skipped acknowledgements.
 fn refused_acks(stderr: &str) -> u64 {
     let messages = |line: &str| -> u64 {
-        let number = line.split_once(" records=").unwrap().1.split(' ').next().unwrap();
+        let number = line.split_once(" messages=").unwrap().1.split(' ').next().unwrap();
         number.parse().unwrap()
     };
     stderr.lines().filter(|line| line.contains(UNACKNOWLEDGED_WARNING)).map(messages).sum()

@@ -1,109 +1,76 @@
-//! Telling the application, on its own runtime.
+//! Runs application code, isolating the consumer from its panics and from calls to `stop`.
 
-use std::future::Future;
-use std::pin::Pin;
+use std::any::Any;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use thiserror::Error;
 use tokio::sync::Notify;
 
-use crate::consumer::options::Shard;
-use crate::consumer::shard::session::ShardSession;
+use crate::consumer::lease::ShardLease;
+use crate::consumer::message::{BoxError, Message};
 
-tokio::task_local! {
-    /// Set while a callback or a handler runs: who waits there for the consumer's end must not be waited for.
-    static DETACH: Arc<Notify>;
-}
+pub(crate) type Handler = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
 
-/// What a callback is told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Returns a future that runs the application's callback for an event, if it has one.
+pub(crate) type RebalanceListener =
+    Box<dyn Fn(RebalanceEvent, &ShardLease) -> Option<BoxFuture<'static, ()>> + Send + Sync>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RebalanceEvent {
     Assigned,
     Revoked,
     Lost,
 }
 
-/// Calls back and waits for the callback's end, or until `given_up` ends.
-pub(crate) async fn invoke(
-    session: &Arc<ShardSession>,
-    event: RebalanceEvent,
-    cancelled: impl Future<Output = ()>,
-) {
-    let core = &session.member.core;
-    let callback = match event {
-        RebalanceEvent::Assigned => &core.callbacks.assigned,
-        RebalanceEvent::Revoked => &core.callbacks.revoked,
-        RebalanceEvent::Lost => &core.callbacks.lost,
-    };
-    let Some(callback) = callback else { return };
-    let shard = Shard {
-        index: session.index(),
-        stream_key: session.key.clone(),
-        fencing_token: session.fencing_token(),
-        member_id: session.member.id.clone(),
-        consumer: core.consumer(),
-    };
-    let callback = Arc::clone(callback);
-    let calling = async move { callback(shard).await };
-    let _telling = session.enter_callback(event);
-    let mut ended = core.application.spawn(async move {
-        match run_detachable(AssertUnwind::new(calling)).await {
-            Completion::Finished(Ok(())) | Completion::Detached => true,
-            Completion::Finished(Err(_)) => false,
-        }
-    });
-    tokio::select! {
-        // An application whose runtime has ended hears nothing any more.
-        ended = &mut ended => if !ended.unwrap_or(true) {
-            tracing::error!(stream = session.key, ?event, "a callback panicked");
-        },
-        () = cancelled => {
-            // It is dropped at its next `.await`, as a handler is.
-            ended.abort();
-            tracing::error!(stream = session.key, ?event, "a callback has not ended and is given up");
-        }
-    }
+/// The destination of messages that exceed the delivery limit.
+#[derive(Clone)]
+pub(crate) enum DeadLetterSink {
+    Hook(Handler),
+    Stream(String),
 }
 
-/// How something of the application's ended.
-pub(crate) enum Completion<T> {
-    /// With this.
-    Finished(T),
-    /// It waits for the consumer's end, and goes on by itself.
+/// The reason application code did not return a result.
+#[derive(Debug, Error)]
+pub(super) enum Interrupted {
+    #[error("panicked: {0}")]
+    Panicked(String),
+    #[error("detached after calling `Consumer::stop`")]
     Detached,
+    #[error("cancelled because the shard was lost or its drain timed out")]
+    Cancelled,
 }
 
-/// Runs something of the application's; leaves it to itself as soon as it waits for the consumer's end.
-pub(crate) async fn run_detachable<T, F>(future: F) -> Completion<T>
-where
-    T: Send + 'static,
-    F: Future<Output = T> + Send + 'static,
-{
+tokio::task_local! {
+    /// Set while a handler or callback runs.
+    static DETACH: Arc<Notify>;
+}
+
+/// Awaits application code. If it calls [`detach`], it continues as an independent task.
+pub(super) async fn run_isolated<T: Send + 'static>(
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Interrupted> {
     let detached = Arc::new(Notify::new());
-    let mut future: Pin<Box<dyn Future<Output = T> + Send>> =
-        Box::pin(DETACH.scope(Arc::clone(&detached), future));
+    let mut future = DETACH.scope(Arc::clone(&detached), AssertUnwindSafe(future).catch_unwind()).boxed();
     tokio::select! {
-        ended = &mut future => Completion::Finished(ended),
+        result = &mut future => result.map_err(|panic| Interrupted::Panicked(panic_message(&*panic))),
         () = detached.notified() => {
             tokio::spawn(future);
-            Completion::Detached
+            Err(Interrupted::Detached)
         }
     }
 }
 
-/// Whoever calls this inside of a callback or a handler is not waited for any more.
+/// Stops the consumer from waiting for the current handler or callback, if called from one.
+///
+/// Without this, a handler that awaits `Consumer::stop` would wait for itself.
 pub(crate) fn detach() {
     let _ = DETACH.try_with(|detached| detached.notify_one());
 }
 
-/// A future that turns a panic into an error.
-pub(crate) struct AssertUnwind;
-
-impl AssertUnwind {
-    #[expect(clippy::new_ret_no_self, reason = "only a name for the future")]
-    pub(crate) fn new<F: Future + Send>(
-        future: F,
-    ) -> impl Future<Output = Result<F::Output, Box<dyn std::any::Any + Send>>> + Send {
-        std::panic::AssertUnwindSafe(future).catch_unwind()
-    }
+fn panic_message(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().copied();
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message").to_owned()
 }

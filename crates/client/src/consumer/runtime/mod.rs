@@ -4,7 +4,9 @@
 //! on a dedicated thread. Handlers and callbacks run on the application runtime, so they cannot
 //! delay a heartbeat.
 
-pub(crate) mod callbacks;
-pub(crate) mod member;
-pub(crate) mod shared;
-pub(crate) mod worker;
+pub(super) mod callbacks;
+pub(super) mod heartbeat;
+mod lifecycle;
+pub(super) mod member;
+pub(super) mod shared;
+pub(super) mod worker;

@@ -1,146 +1,172 @@
-//! The one place where a member's records are handled, one after the other.
+//! A member's worker, which passes messages to the handler one at a time.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 
-use super::callbacks::{AssertUnwind, Completion, run_detachable};
+use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+
+use super::callbacks::{DeadLetterSink, Interrupted, run_isolated};
 use super::member::Member;
-use crate::consumer::message::{Declined, DecodeError, Message};
-use crate::consumer::metrics;
-use crate::consumer::metrics::HandlerOutcome;
-use crate::consumer::options::{BoxError, error_chain};
+use super::shared::Shared;
+use crate::consumer::context::Context;
+use crate::consumer::lease::ShardLease;
+use crate::consumer::message::{BoxError, Declined, DecodeError, Message};
+use crate::consumer::metrics::{self, HandlerOutcome};
 use crate::consumer::shard::claims;
 use crate::consumer::shard::session::{Delivery, Disposition, ShardSession};
 
-/// Handles records until the member has ended.
+/// Handles messages until the member terminates.
 pub(crate) async fn run(member: Arc<Member>) {
     loop {
-        let taken = member.sessions().take();
-        match taken {
+        let next = member.sessions.lock().take();
+        match next {
             Some((session, delivery)) => {
                 member.is_busy.store(true, Ordering::Relaxed);
-                let disposition = handle(&session, delivery).await;
+                let disposition = dispatch(&member.shared, &session, delivery).await;
                 member.is_busy.store(false, Ordering::Relaxed);
                 session.complete(disposition);
             }
             None if member.is_terminated() => return,
-            None => member.work.notified().await,
+            None => member.wake_worker.notified().await,
         }
     }
 }
 
-/// One record, through the handler or the dead-letter hook.
-async fn handle(session: &Arc<ShardSession>, delivery: Delivery) -> Disposition {
-    let core = &session.member.core;
-    let exhausted = core.options.max_deliveries.is_some_and(|max| delivery.count > max);
-    // To be put away is no delivery, however often it has to be tried.
+/// Passes a message to the handler, or dead-letters it if it has reached the delivery limit.
+async fn dispatch(shared: &Shared, session: &ShardSession, delivery: Delivery) -> Disposition {
+    let message = |delivery_count| Message {
+        lease: Arc::clone(&session.lease),
+        id: delivery.id.clone(),
+        fields: Arc::clone(&delivery.fields),
+        delivery_count,
+    };
+    if let Some(sink) = &shared.dead_letters
+        && session.context.options.max_deliveries.is_some_and(|max| delivery.count > max)
+    {
+        // Dead-lettering does not count as a delivery.
+        return dead_letter(sink.clone(), session, message(delivery.count - 1)).await;
+    }
     if delivery.is_uncounted
-        && !exhausted
         && let Err(failure) = claims::count_delivery(session, &delivery).await
     {
-        let (stream, id, error) = (&session.key, &delivery.id, claims::describe_failure(session, failure));
-        tracing::warn!(stream, id, %error, "a delivery could not be counted; the record stays pending");
+        let (stream, error) = (session.key(), claims::describe_failure(session, failure));
+        tracing::warn!(stream, id = delivery.id, %error, "failed to count delivery; message stays pending");
         return Disposition::Retry;
     }
-    let message = Message {
-        session: Arc::clone(session),
-        id: delivery.id,
-        fields: delivery.fields,
-        delivery_count: if exhausted { delivery.count.saturating_sub(1) } else { delivery.count },
-    };
-    let (stream, id, deliveries) = (session.key.clone(), message.id.clone(), message.delivery_count);
-    if exhausted {
-        return match dead_letter(session, message).await {
-            Ok(()) => {
-                metrics::dead_letter(&core.group);
-                tracing::warn!(stream, id, deliveries, "a record is dead: its handler failed too often");
-                Disposition::Ack
-            }
-            Err(error) => {
-                tracing::error!(stream, id, error, "a dead record could not be put away; it stays pending");
-                Disposition::Retry
-            }
-        };
-    }
-    let started = core.clock.now();
-    let handler = Arc::clone(&core.handler);
-    let outcome = run_while_owned(session, AssertUnwind::new(async move { handler(message).await })).await;
-    let elapsed = core.clock.now().saturating_sub(started);
-    let (handled, disposition) = match outcome {
-        Some(Completion::Finished(Ok(Ok(())))) => (HandlerOutcome::Done, Disposition::Ack),
-        Some(Completion::Finished(Ok(Err(error)))) if error.is::<Declined>() => {
-            claims::undo_delivery(session, &id, deliveries).await;
-            tracing::debug!(stream, id, "a handler declined; the record stays pending");
-            (HandlerOutcome::Cancelled, Disposition::Retry)
+    handle(shared, session, &delivery.id, message(delivery.count)).await
+}
+
+async fn handle(shared: &Shared, session: &ShardSession, id: &str, message: Message) -> Disposition {
+    let (stream, deliveries) = (session.key(), message.delivery_count);
+    let started = session.context.clock.now();
+    let handler = Arc::clone(&shared.handler);
+    let result = run_while_owned(&session.lease, async move { handler(message).await }).await;
+    let elapsed = session.context.clock.now().saturating_sub(started);
+    let outcome = match result {
+        Ok(Ok(())) => HandlerOutcome::Done,
+        Ok(Err(error)) if error.is::<Declined>() => {
+            claims::undo_delivery(session, id, deliveries).await;
+            tracing::debug!(stream, id, "handler declined; message stays pending");
+            HandlerOutcome::Cancelled
         }
-        Some(Completion::Finished(Ok(Err(error)))) => {
-            let kind =
-                if error.is::<DecodeError>() { HandlerOutcome::Undecodable } else { HandlerOutcome::Failed };
+        Ok(Err(error)) => {
             tracing::warn!(
                 stream,
                 id,
                 deliveries,
-                error = told(&error),
-                "a handler failed; the record stays pending"
+                error = error_chain(&error),
+                "handler failed; message stays pending"
             );
-            (kind, Disposition::Retry)
+            if error.is::<DecodeError>() { HandlerOutcome::Undecodable } else { HandlerOutcome::Failed }
         }
-        Some(Completion::Finished(Err(panic))) => {
-            let panic = panic_message(&*panic);
-            tracing::error!(stream, id, deliveries, panic, "a handler panicked; the record stays pending");
-            (HandlerOutcome::Panicked, Disposition::Retry)
+        Err(Interrupted::Panicked(panic)) => {
+            tracing::error!(stream, id, deliveries, panic, "handler panicked; message stays pending");
+            HandlerOutcome::Panicked
         }
-        Some(Completion::Detached) => {
-            tracing::debug!(stream, id, "a handler waits for the consumer's end; its record stays pending");
-            (HandlerOutcome::Cancelled, Disposition::Retry)
+        Err(reason) => {
+            tracing::debug!(stream, id, %reason, "handler interrupted; message stays pending");
+            HandlerOutcome::Cancelled
         }
-        None => (HandlerOutcome::Cancelled, Disposition::Retry),
     };
-    metrics::handled(&core.group, handled, elapsed);
-    disposition
+    metrics::handled(&session.context.group, outcome, elapsed);
+    if matches!(outcome, HandlerOutcome::Done) { Disposition::Ack } else { Disposition::Retry }
 }
 
-/// Puts a record away that cannot be handled: the application's hook first, then the stream that it named.
-async fn dead_letter(session: &Arc<ShardSession>, message: Message) -> Result<(), String> {
-    let core = &session.member.core;
-    let Some(hook) = core.callbacks.dead_letter.clone() else { return Ok(()) };
-    match run_while_owned(session, AssertUnwind::new(async move { hook(message).await })).await {
-        Some(Completion::Finished(Ok(Ok(())))) => Ok(()),
-        Some(Completion::Finished(Ok(Err(error)))) => Err(told(&error)),
-        Some(Completion::Finished(Err(panic))) => Err(format!("it panicked: {}", panic_message(&*panic))),
-        Some(Completion::Detached) | None => Err("it was given up".to_owned()),
+async fn dead_letter(sink: DeadLetterSink, session: &ShardSession, message: Message) -> Disposition {
+    let (stream, id, deliveries) = (session.key(), message.id.clone(), message.delivery_count);
+    let context = Arc::clone(&session.context);
+    let store = async move {
+        match sink {
+            DeadLetterSink::Hook(hook) => hook(message).await,
+            DeadLetterSink::Stream(key) => append_dead_letter(&context, &key, &message).await,
+        }
+    };
+    if let Err(error) = run_while_owned(&session.lease, store).await.unwrap_or_else(|error| Err(error.into()))
+    {
+        let error = error_chain(&error);
+        tracing::error!(stream, id, error, "failed to store dead letter; message stays pending");
+        return Disposition::Retry;
+    }
+    metrics::dead_letter(&session.context.group);
+    tracing::warn!(stream, id, deliveries, "delivery limit reached; message dead-lettered");
+    Disposition::Ack
+}
+
+async fn append_dead_letter(context: &Context, key: &str, message: &Message) -> Result<(), BoxError> {
+    let mut command = redis::cmd("XADD");
+    command.arg(key).arg("*").arg("rsc-stream").arg(message.stream_key());
+    command.arg("rsc-id").arg(message.id()).arg("rsc-deliveries").arg(message.delivery_count());
+    for (name, value) in message.fields() {
+        command.arg(name).arg(value);
+    }
+    context.redis.command(key, &command).await.map_err(|failure| dead_letter_error(failure, key))?;
+    Ok(())
+}
+
+/// Adds the key to the error, because Redis does not name it.
+fn dead_letter_error(failure: CommandError, key: &str) -> RedisClientError {
+    match failure {
+        CommandError::Rejected(server_error) if server_error.code == "WRONGTYPE" => WrongTypeError {
+            key: key.to_owned(),
+            found: None,
+            expected: "a stream for dead letters",
+            hint: KeyHint::Rename,
+        }
+        .into(),
+        failure => failure.with_key(key).into_error(),
     }
 }
 
-/// Runs something of the application's for as long as the shard is ours; `None`: it was given up.
-async fn run_while_owned<T, F>(session: &Arc<ShardSession>, future: F) -> Option<Completion<T>>
-where
-    T: Send + 'static,
-    F: Future<Output = T> + Send + 'static,
-{
-    let (mut future, mut cancelled) = (pin!(run_detachable(future)), pin!(session.cancelled()));
-    poll_fn(|context| {
-        // After a standstill of the process this may come before the control loop knows that the lease is over: another owner may
-        // be at this very record, and not one step more of ours is to happen.
-        if !session.holds_lease() {
-            return Poll::Ready(None);
+/// Runs application code, and cancels it if the shard is lost or its drain times out.
+async fn run_while_owned<T: Send + 'static>(
+    lease: &ShardLease,
+    future: impl Future<Output = T> + Send + 'static,
+) -> Result<T, Interrupted> {
+    let (mut future, mut cancelled) = (pin!(run_isolated(future)), pin!(lease.cancelled()));
+    poll_fn(|cx| {
+        // Check before every poll. After a process pause, a new owner may already be handling this
+        // message while our heartbeat loop has not yet noticed that the lease expired.
+        if !lease.is_valid() {
+            return Poll::Ready(Err(Interrupted::Cancelled));
         }
-        match future.as_mut().poll(context) {
-            Poll::Ready(ended) => Poll::Ready(Some(ended)),
-            Poll::Pending => cancelled.as_mut().poll(context).map(|()| None),
+        match future.as_mut().poll(cx) {
+            Poll::Pending => cancelled.as_mut().poll(cx).map(|()| Err(Interrupted::Cancelled)),
+            ready => ready,
         }
     })
     .await
 }
 
-fn told(error: &BoxError) -> String {
-    error_chain(&**error)
-}
-
-fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without words")
+/// Formats an application error with its sources, skipping those that it already includes.
+fn error_chain(error: &BoxError) -> String {
+    let mut text = error.to_string();
+    for source in std::iter::successors(error.source(), |error| error.source()) {
+        if !text.contains(&source.to_string()) {
+            text = format!("{text}: {source}");
+        }
+    }
+    text
 }

@@ -15,8 +15,8 @@ use super::session::{Delivery, ShardSession};
 use crate::consumer::metrics;
 use crate::consumer::options::FailureMode;
 
-/// Initial and maximum delay between attempts to count a delivery.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 100;
 
@@ -70,7 +70,7 @@ pub(crate) async fn claim(
     let page = capacity.clamp(1, PAGE_SIZE);
     let mut query = command("XPENDING", session);
     // A message released by `XNACK` has no idle time, so `IDLE` would filter it out.
-    if !scan.min_idle.is_zero() && session.member.core.options.failure_mode == FailureMode::LeavePending {
+    if !scan.min_idle.is_zero() && session.context.options.failure_mode == FailureMode::LeavePending {
         query.arg("IDLE").arg(u64::try_from(scan.min_idle.as_millis()).unwrap_or(u64::MAX));
     }
     query.arg(&scan.from).arg("+").arg(page);
@@ -101,7 +101,7 @@ pub(crate) async fn claim(
     let mut claimed = Vec::with_capacity(candidates.len());
     for (count, ids) in by_count {
         let mut claim = command("XCLAIM", session);
-        claim.arg(&session.member.consumer_name).arg(0);
+        claim.arg(&session.consumer_name).arg(0);
         for id in ids {
             claim.arg(id);
         }
@@ -114,9 +114,9 @@ pub(crate) async fn claim(
     if claimed.len() < candidates.len() {
         ack_deleted(session, &candidates, &claimed).await?;
     }
-    let foreign = |row: &&PendingEntry| row.consumer != session.member.consumer_name;
+    let foreign = |row: &&PendingEntry| row.consumer != session.consumer_name;
     let foreign = candidates.iter().copied().filter(foreign).count();
-    metrics::claimed(&session.member.core.group, foreign, claimed.len());
+    metrics::claimed(&session.context.group, foreign, claimed.len());
     let deliveries = claimed.into_iter().map(|Entry { id, fields }| {
         let count = counts.get(id.as_str()).map_or(0, |row| handler_deliveries(session, row.count)) + 1;
         Delivery { id, fields, count, is_uncounted: true }
@@ -134,14 +134,14 @@ async fn ack_deleted(
 ) -> Result<(), CommandError> {
     for row in candidates.iter().filter(|row| !claimed.iter().any(|entry| entry.id == row.id)) {
         let mut query = ::redis::cmd("XRANGE");
-        query.arg(&session.key).arg(&row.id).arg(&row.id);
+        query.arg(session.key()).arg(&row.id).arg(&row.id);
         if !entries::parse_entries(send(session, &query).await?).map_err(CommandError::Unknown)?.is_empty() {
             continue;
         }
-        metrics::vanished(&session.member.core.group);
+        metrics::vanished(&session.context.group);
         tracing::warn!(
-            stream = session.key,
-            record = row.id,
+            stream = session.key(),
+            id = row.id,
             "pending message was trimmed or deleted before it was handled"
         );
         let mut remove = command("XACK", session);
@@ -157,22 +157,22 @@ async fn ack_deleted(
 /// Transient errors are retried for as long as we own the shard, because skipping to the next
 /// message would break shard order.
 pub(crate) async fn count_delivery(session: &ShardSession, delivery: &Delivery) -> Result<(), CommandError> {
-    let mut backoff = BACKOFF.0;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let failure = match set_count(session, stored_count(session, delivery.count), &[&delivery.id]).await {
             Err(failure) if is_transient(&failure) => failure,
             counted => return counted,
         };
-        if backoff == BACKOFF.0 {
-            let (stream, id, error) = (&session.key, &delivery.id, failure.clone().into_error());
+        if backoff == INITIAL_BACKOFF {
+            let (stream, id, error) = (session.key(), &delivery.id, failure.clone().into_error());
             tracing::debug!(stream, id, %error, "failed to count delivery; retrying");
         }
         tokio::select! {
             biased;
-            () = session.cancelled() => return Err(failure),
+            () = session.lease.cancelled() => return Err(failure),
             () = tokio::time::sleep(backoff) => {}
         }
-        backoff = (backoff * 2).min(BACKOFF.1);
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -216,13 +216,13 @@ fn count_offset(session: &ShardSession) -> u64 {
 
 /// Returns whether deliveries are counted exactly, which a delivery limit requires.
 pub(crate) fn counts_deliveries(session: &ShardSession) -> bool {
-    session.member.core.options.max_deliveries.is_some()
+    session.context.options.max_deliveries.is_some()
 }
 
 /// Reverts the delivery count of a message that the handler declined.
 pub(crate) async fn undo_delivery(session: &ShardSession, id: &str, count: u64) {
     if let Err(failure) = set_count(session, stored_count(session, count.saturating_sub(1)), &[id]).await {
-        tracing::debug!(stream = session.key, record = id, error = %failure.into_error(), "failed to revert delivery count");
+        tracing::debug!(stream = session.key(), id, error = %failure.into_error(), "failed to revert delivery count");
     }
 }
 
@@ -238,13 +238,13 @@ pub(crate) async fn reset_counts(session: &ShardSession, read: &[&str]) {
         return;
     }
     if let Err(failure) = set_count(session, 0, read).await {
-        tracing::debug!(stream = session.key, error = %failure.into_error(), "failed to reset delivery counts");
+        tracing::debug!(stream = session.key(), error = %failure.into_error(), "failed to reset delivery counts");
     }
 }
 
 async fn set_count(session: &ShardSession, count: u64, ids: &[&str]) -> Result<(), CommandError> {
     let mut claim = command("XCLAIM", session);
-    claim.arg(&session.member.consumer_name).arg(0);
+    claim.arg(&session.consumer_name).arg(0);
     for id in ids {
         claim.arg(id);
     }
@@ -258,24 +258,24 @@ pub(crate) async fn remove_idle_consumers(
     min_idle: Duration,
 ) -> Result<usize, CommandError> {
     let mut query = ::redis::cmd("XINFO");
-    query.arg("CONSUMERS").arg(&session.key).arg(session.member.core.group.consumer_group());
+    query.arg("CONSUMERS").arg(session.key()).arg(session.context.group.consumer_group());
     let names = entries::parse_consumers(send(session, &query).await?).map_err(CommandError::Unknown)?;
     let min = u64::try_from(min_idle.as_millis()).unwrap_or(u64::MAX);
     let mut removed = 0;
     for name in names {
-        if name.pending > 0 || name.idle < min || name.name == session.member.consumer_name {
+        if name.pending > 0 || name.idle < min || name.name == session.consumer_name {
             continue;
         }
         let mut remove = ::redis::cmd("EVAL");
         remove
             .arg(REMOVE_CONSUMER_SCRIPT)
             .arg(1)
-            .arg(&session.key)
-            .arg(session.member.core.group.consumer_group())
+            .arg(session.key())
+            .arg(session.context.group.consumer_group())
             .arg(&name.name);
         if send(session, &remove).await? == Value::Int(1) {
             removed += 1;
-            tracing::debug!(stream = session.key, name = name.name, "removed idle consumer name");
+            tracing::debug!(stream = session.key(), name = name.name, "removed idle consumer name");
         }
     }
     Ok(removed)
@@ -284,21 +284,21 @@ pub(crate) async fn remove_idle_consumers(
 /// Starts a command of the form `NAME key group`.
 pub(crate) fn command(name: &str, session: &ShardSession) -> Cmd {
     let mut command = ::redis::cmd(name);
-    command.arg(&session.key).arg(session.member.core.group.consumer_group());
+    command.arg(session.key()).arg(session.context.group.consumer_group());
     command
 }
 
 /// Describes a failure, without blaming Redis for a command that an expired lease blocked.
 pub(crate) fn describe_failure(session: &ShardSession, failure: CommandError) -> String {
     match failure {
-        CommandError::NotSent(_) if !session.holds_lease() => "lease expired".to_owned(),
+        CommandError::NotSent(_) if !session.lease.is_valid() => "lease expired".to_owned(),
         failure => failure.into_error().to_string(),
     }
 }
 
 /// Sends a command only if the lease is still valid at the time of sending.
 pub(crate) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
-    let (commands, lease_left) = (std::slice::from_ref(command), || session.lease_left());
-    let mut replies = session.member.core.redis.send_independent(&session.key, commands, &lease_left).await;
+    let (commands, lease_left) = (std::slice::from_ref(command), || session.lease.remaining());
+    let mut replies = session.context.redis.send_independent(session.key(), commands, &lease_left).await;
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
 }

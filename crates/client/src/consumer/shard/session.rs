@@ -1,29 +1,17 @@
 //! The state of one shard, shared by its reader, its ack task and the member's worker.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rsc_protocol::AssignedShard;
 use tokio::sync::{Notify, watch};
 
+use crate::consumer::context::Context;
+use crate::consumer::lease::{Phase, ShardLease};
 use crate::consumer::message::Fields;
-use crate::consumer::runtime::callbacks::RebalanceEvent;
-use crate::consumer::runtime::member::Member;
-
-/// Where a run is. It goes from `Reading` to `Draining` and back as often as the coordinator says, and ends through
-/// `Revoked` or `Lost`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Phase {
-    /// Records are read.
-    Reading,
-    /// No new reads; what the handler has is finished.
-    Draining,
-    /// Nothing is in flight, the application is being told: no way back.
-    Revoked,
-    /// Taken away: nothing is read, acknowledged or claimed any more.
-    Lost,
-}
 
 /// A message queued for the handler.
 #[derive(Clone, Debug)]
@@ -54,18 +42,16 @@ struct State {
     acknowledging: Vec<String>,
     last_delivered: Option<String>,
     last_acknowledged: Option<String>,
-    fencing_token: Option<u64>,
     /// The time of the last successful read, including empty reads.
     read_at: Duration,
     handled_at: Duration,
-    /// Whether the reader has no read in progress.
-    reads_ended: bool,
+    /// Whether the reader may have a read in progress.
+    is_reading: bool,
     /// IDs of all messages that are queued, in the handler or being acknowledged.
     in_flight: HashSet<String>,
     /// The earliest redelivery time of each failed message.
     retry_at: HashMap<String, Duration>,
     draining_since: Duration,
-    active_callback: Option<RebalanceEvent>,
 }
 
 /// Beyond this many failed messages, redelivery relies only on the idle time reported by Redis.
@@ -73,188 +59,102 @@ const MAX_TRACKED_FAILURES: usize = 10_000;
 
 /// One member's ownership of one shard, from the grant until it is released or lost.
 pub(crate) struct ShardSession {
-    pub(crate) member: Arc<Member>,
-    pub(crate) key: String,
-    index: u32,
-    /// Distinguishes successive sessions of the same shard.
-    pub(crate) number: u64,
-    phase: watch::Sender<Phase>,
+    pub(crate) context: Arc<Context>,
+    pub(crate) lease: Arc<ShardLease>,
+    /// The member's name in the Redis consumer group.
+    pub(super) consumer_name: String,
+    /// Whether a rebalance callback for this shard is running.
+    pub(crate) in_callback: AtomicBool,
     state: Mutex<State>,
     /// Signals free queue capacity, a completed acknowledgement or a phase change.
-    pub(crate) wake_reader: Notify,
-    pub(crate) wake_acks: Notify,
+    pub(super) wake_reader: Notify,
+    pub(super) wake_acks: Notify,
+    wake_worker: Arc<Notify>,
     is_finished: watch::Sender<bool>,
-    /// The handler is to be given up.
-    is_cancelled: watch::Sender<bool>,
 }
 
 impl ShardSession {
-    pub(crate) fn new(member: Arc<Member>, key: String, shard: AssignedShard, number: u64) -> Arc<Self> {
-        let now = member.core.clock.now();
-        let state = State {
-            read_at: now,
-            handled_at: now,
-            fencing_token: shard.fencing_token,
-            reads_ended: true,
-            ..State::default()
-        };
+    pub(crate) fn new(
+        context: Arc<Context>,
+        lease: ShardLease,
+        consumer_name: String,
+        wake_worker: Arc<Notify>,
+    ) -> Arc<Self> {
+        let now = context.clock.now();
         Arc::new(ShardSession {
-            member,
-            key,
-            index: shard.shard_index,
-            number,
-            phase: watch::Sender::new(Phase::Reading),
-            state: Mutex::new(state),
+            context,
+            lease: Arc::new(lease),
+            consumer_name,
+            in_callback: AtomicBool::new(false),
+            state: Mutex::new(State { read_at: now, handled_at: now, ..State::default() }),
             wake_reader: Notify::new(),
             wake_acks: Notify::new(),
+            wake_worker,
             is_finished: watch::Sender::new(false),
-            is_cancelled: watch::Sender::new(false),
         })
     }
 
-    pub(crate) fn index(&self) -> u32 {
-        self.index
+    pub(crate) fn key(&self) -> &str {
+        &self.lease.stream_key
     }
 
-    pub(crate) fn fencing_token(&self) -> Option<u64> {
-        self.state().fencing_token
+    pub(crate) fn start_draining(&self) {
+        if self.lease.transition(&[Phase::Reading], Phase::Draining) {
+            self.state.lock().draining_since = self.context.clock.now();
+            self.wake_all();
+        }
     }
 
     /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
     pub(crate) fn resume(&self, shard: AssignedShard) -> bool {
-        let resumed = self.transition(&[Phase::Draining], Phase::Reading);
-        if resumed {
-            self.state().fencing_token = shard.fencing_token;
-        }
+        let resumed = self.lease.resume(shard);
+        self.wake_all();
         resumed
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Marks the shard as lost, unless it has already been drained.
+    pub(crate) fn abandon(&self) {
+        self.lease.transition(&[Phase::Reading, Phase::Draining], Phase::Lost);
+        self.wake_all();
     }
 
-    pub(crate) fn phase(&self) -> Phase {
-        *self.phase.borrow()
-    }
-
-    /// Moves to `next` if the current phase is in `from`, and returns whether it did.
-    pub(crate) fn transition(&self, from: &[Phase], next: Phase) -> bool {
-        let changed = self.phase.send_if_modified(|phase| {
-            let allowed = from.contains(phase);
-            if allowed {
-                *phase = next;
-            }
-            allowed
-        });
-        if changed {
-            if next == Phase::Draining {
-                self.state().draining_since = self.member.core.clock.now();
-            }
-            if next == Phase::Reading {
-                self.is_cancelled.send_replace(false);
-            }
-            self.wake_reader.notify_one();
-            self.wake_acks.notify_one();
-            self.member.work.notify_one();
-        }
-        changed
-    }
-
-    /// Ends when the phase is another than `phase`.
-    pub(crate) async fn left_phase(&self, phase: Phase) {
-        let mut receiver = self.phase.subscribe();
-        let _ = receiver.wait_for(|now| *now != phase).await;
-    }
-
-    /// Whether records may be acknowledged and claimed.
-    pub(crate) fn holds_lease(&self) -> bool {
-        !self.lease_left().is_zero()
-    }
-
-    /// Whether the application may still work on records of it.
-    pub(crate) fn is_current(&self) -> bool {
-        matches!(self.phase(), Phase::Reading | Phase::Draining)
-            && !*self.is_cancelled.borrow()
-            && self.holds_lease()
-    }
-
-    /// Ends when the application may not work on records of it any more.
-    pub(crate) async fn invalidated(&self) {
-        let mut receiver = self.phase.subscribe();
-        tokio::select! {
-            _ = receiver.wait_for(|phase| matches!(phase, Phase::Revoked | Phase::Lost)) => {}
-            () = self.cancelled() => {}
-            () = self.finished() => {}
-        }
-    }
-
-    /// Marks a callback as running until the guard is dropped.
-    pub(crate) fn enter_callback(self: &Arc<Self>, event: RebalanceEvent) -> CallbackGuard {
-        self.state().active_callback = Some(event);
-        CallbackGuard(Arc::clone(self))
-    }
-
-    pub(crate) fn active_callback(&self) -> Option<RebalanceEvent> {
-        self.state().active_callback
+    fn wake_all(&self) {
+        self.wake_reader.notify_one();
+        self.wake_acks.notify_one();
+        self.wake_worker.notify_one();
     }
 
     pub(crate) fn draining_since(&self) -> Duration {
-        self.state().draining_since
+        self.state.lock().draining_since
     }
 
-    pub(crate) fn lease_left(&self) -> Duration {
-        if self.phase() == Phase::Lost { Duration::ZERO } else { self.member.lease_left() }
-    }
-
-    /// Ends when the run is lost.
-    pub(crate) async fn lost(&self) {
-        let mut receiver = self.phase.subscribe();
-        let _ = receiver.wait_for(|now| *now == Phase::Lost).await;
-    }
-
-    /// Ends when the handler is to be given up: the shard is lost, or its drain took too long.
-    pub(crate) async fn cancelled(&self) {
-        let mut cancelled = self.is_cancelled.subscribe();
-        tokio::select! {
-            () = self.lost() => {}
-            _ = cancelled.wait_for(|cancelled| *cancelled) => {}
-        }
-    }
-
-    /// The drain took too long.
-    pub(crate) fn cancel(&self) {
-        self.is_cancelled.send_replace(true);
-    }
-
-    /// Everything of this run is over.
+    /// Ends the session, which stops its ack task and lets the shard's next session start.
     pub(crate) fn finish(&self) {
+        self.set_reading(false);
+        self.clear_queue();
         self.is_finished.send_replace(true);
     }
 
     pub(crate) async fn finished(&self) {
         let mut receiver = self.is_finished.subscribe();
-        let _ = receiver.wait_for(|ended| *ended).await;
+        let _ = receiver.wait_for(|finished| *finished).await;
     }
 
-    pub(crate) fn reads_ended(&self) -> bool {
-        self.state().reads_ended
-    }
-
-    pub(crate) fn set_reads_ended(&self, ended: bool) {
-        self.state().reads_ended = ended;
+    pub(crate) fn set_reading(&self, is_reading: bool) {
+        self.state.lock().is_reading = is_reading;
     }
 
     /// Returns how many messages to read. Zero until half the buffer is free, to keep reads large.
     pub(crate) fn free_capacity(&self, batch: usize) -> usize {
-        let state = self.state();
+        let state = self.state.lock();
         let buffered = state.queue.len() + state.handled.len() + state.acknowledging.len();
         if buffered > batch / 2 { 0 } else { batch - buffered }
     }
 
     /// Queues messages that are not already in flight, and returns how many were queued.
     pub(crate) fn push(&self, deliveries: Vec<Delivery>) -> usize {
-        let mut state = self.state();
-        state.read_at = self.member.core.clock.now();
+        let mut state = self.state.lock();
+        state.read_at = self.context.clock.now();
         let before = state.queue.len();
         for delivery in deliveries {
             if state.in_flight.insert(delivery.id.clone()) {
@@ -265,23 +165,23 @@ impl ShardSession {
         let pushed = state.queue.len() - before;
         drop(state);
         if pushed > 0 {
-            self.member.work.notify_one();
+            self.wake_worker.notify_one();
         }
         pushed
     }
 
     pub(crate) fn record_empty_read(&self) {
-        self.state().read_at = self.member.core.clock.now();
+        self.state.lock().read_at = self.context.clock.now();
     }
 
     pub(crate) fn is_in_flight(&self, id: &str) -> bool {
-        self.state().in_flight.contains(id)
+        self.state.lock().in_flight.contains(id)
     }
 
     /// Returns whether a failed message is still waiting for `redeliver_after`.
     pub(crate) fn is_backing_off(&self, id: &str) -> bool {
-        let now = self.member.core.clock.now();
-        self.state().retry_at.get(id).is_some_and(|until| now < *until)
+        let now = self.context.clock.now();
+        self.state.lock().retry_at.get(id).is_some_and(|until| now < *until)
     }
 
     /// Takes the next message for the handler.
@@ -289,14 +189,14 @@ impl ShardSession {
     /// Checks the lease as well as the phase: after a process pause, the worker may run before the
     /// heartbeat loop notices that the lease has expired.
     pub(crate) fn take(&self) -> Option<Delivery> {
-        if self.phase() != Phase::Reading || self.lease_left().is_zero() {
+        if self.lease.phase() != Phase::Reading || !self.lease.is_valid() {
             return None;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let delivery = state.queue.pop_front()?;
         state.handling = Some(delivery.id.clone());
         state.last_delivered = Some(delivery.id.clone());
-        state.handled_at = self.member.core.clock.now();
+        state.handled_at = self.context.clock.now();
         drop(state);
         self.wake_reader.notify_one();
         Some(delivery)
@@ -304,7 +204,7 @@ impl ShardSession {
 
     /// Removes and returns the queued messages.
     pub(crate) fn clear_queue(&self) -> Vec<Delivery> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let unhandled: Vec<Delivery> = state.queue.drain(..).collect();
         for delivery in &unhandled {
             state.in_flight.remove(&delivery.id);
@@ -314,11 +214,11 @@ impl ShardSession {
 
     /// Passes the message in the handler on to the ack task.
     pub(crate) fn complete(&self, disposition: Disposition) {
-        let mut state = self.state();
-        state.handled_at = self.member.core.clock.now();
+        let mut state = self.state.lock();
+        state.handled_at = self.context.clock.now();
         if let Some(id) = state.handling.take() {
             if disposition == Disposition::Retry {
-                state.back_off(&id, self.member.core.options.redeliver_after);
+                state.back_off(&id, self.context.options.redeliver_after);
             }
             state.handled.push((id, disposition));
         }
@@ -328,7 +228,7 @@ impl ShardSession {
 
     /// Takes up to `max` handled message IDs, as `(succeeded, failed)`.
     pub(crate) fn take_handled(&self, max: usize) -> (Vec<String>, Vec<String>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let count = state.handled.len().min(max);
         let (mut succeeded, mut failed) = (Vec::new(), Vec::new());
         for (id, disposition) in state.handled.drain(..count).collect::<Vec<_>>() {
@@ -343,7 +243,7 @@ impl ShardSession {
 
     /// Completes the batch from [`Self::take_handled`]. `last` is the last ID acknowledged, if any.
     pub(crate) fn acknowledged(&self, last: Option<String>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for id in std::mem::take(&mut state.acknowledging) {
             state.in_flight.remove(&id);
         }
@@ -356,29 +256,21 @@ impl ShardSession {
 
     /// Returns the number of messages that are queued, in the handler or being acknowledged.
     pub(crate) fn in_flight(&self) -> u64 {
-        let state = self.state();
+        let state = self.state.lock();
         let handled = usize::from(state.handling.is_some()) + state.handled.len() + state.acknowledging.len();
         u64::try_from(state.queue.len() + handled).unwrap_or(u64::MAX)
     }
 
     pub(crate) fn progress(&self) -> Progress {
-        let state = self.state();
+        let state = self.state.lock();
         Progress {
             last_delivered: state.last_delivered.clone(),
             last_acknowledged: state.last_acknowledged.clone(),
             read_at: state.read_at,
             handled_at: state.handled_at,
             is_handling: state.handling.is_some(),
+            is_reading: state.is_reading,
         }
-    }
-}
-
-/// Clears the session's active callback when dropped.
-pub(crate) struct CallbackGuard(Arc<ShardSession>);
-
-impl Drop for CallbackGuard {
-    fn drop(&mut self) {
-        self.0.state().active_callback = None;
     }
 }
 
@@ -403,6 +295,7 @@ pub(crate) struct Progress {
     pub(crate) read_at: Duration,
     pub(crate) handled_at: Duration,
     pub(crate) is_handling: bool,
+    pub(crate) is_reading: bool,
 }
 
 /// A member's sessions, by shard index.
@@ -414,17 +307,18 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub(crate) fn insert(&mut self, session: &Arc<ShardSession>) -> Option<Arc<ShardSession>> {
-        self.by_shard.insert(session.index(), Arc::clone(session))
+        self.by_shard.insert(session.lease.index, Arc::clone(session))
     }
 
     pub(crate) fn get(&self, shard: u32) -> Option<&Arc<ShardSession>> {
         self.by_shard.get(&shard)
     }
 
-    pub(crate) fn remove(&mut self, session: &ShardSession) {
-        if self.by_shard.get(&session.index()).is_some_and(|current| current.number == session.number) {
-            self.by_shard.remove(&session.index());
-        }
+    /// Removes `session` and returns `true`, unless a newer session has replaced it.
+    pub(crate) fn remove(&mut self, session: &Arc<ShardSession>) -> bool {
+        let shard = session.lease.index;
+        self.get(shard).is_some_and(|current| Arc::ptr_eq(current, session))
+            && self.by_shard.remove(&shard).is_some()
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<ShardSession>> {
@@ -437,7 +331,7 @@ impl Sessions {
         let before = self.by_shard.range(..=self.last_served);
         let found =
             after.chain(before).find_map(|(_, session)| Some((Arc::clone(session), session.take()?)))?;
-        self.last_served = found.0.index();
+        self.last_served = found.0.lease.index;
         Some(found)
     }
 }

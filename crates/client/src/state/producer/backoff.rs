@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use super::ProducerSettings;
 use crate::state::jitter::Jitter;
 
 /// Exponential backoff with jitter.
@@ -16,12 +15,17 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    pub(crate) fn new(settings: &ProducerSettings) -> Self {
+    pub(crate) fn new(
+        seed: u64,
+        retry_backoff: Duration,
+        max_backoff: Duration,
+        request_timeout: Duration,
+    ) -> Self {
         Backoff {
-            jitter: Jitter::new(&settings.seed.to_string()),
-            retry_backoff: settings.retry_backoff,
-            max_backoff: settings.max_backoff,
-            request_timeout: settings.request_timeout,
+            jitter: Jitter::new(&seed.to_string()),
+            retry_backoff,
+            max_backoff,
+            request_timeout,
             failures: 0,
         }
     }

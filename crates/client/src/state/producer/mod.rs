@@ -186,7 +186,12 @@ impl ProducerState {
             settings,
             cached: None,
             refresh: Refresh::default(),
-            backoff: Backoff::new(&settings),
+            backoff: Backoff::new(
+                settings.seed,
+                settings.retry_backoff,
+                settings.max_backoff,
+                settings.request_timeout,
+            ),
             waiting: VecDeque::new(),
             dispatched: HashMap::new(),
         }

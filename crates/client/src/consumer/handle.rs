@@ -1,0 +1,371 @@
+//! The application's handle to a running consumer.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use std::{fmt, io};
+
+use futures_util::StreamExt;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use rsc_protocol::Status;
+use thiserror::Error;
+use tokio::runtime::{Handle, Runtime};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::context::Context;
+use super::health::{self, Health};
+use super::lease::Phase;
+use super::runtime::callbacks::{self, DeadLetterSink, Handler, RebalanceEvent, RebalanceListener};
+use super::runtime::member::{Command, Member};
+use super::runtime::shared::Shared;
+use super::runtime::{heartbeat, worker};
+use super::shard::reader::Outcome;
+use super::shard::session::ShardSession;
+use crate::state::Termination;
+use crate::transport::coordinator::CoordinatorClient;
+
+/// How long to wait, after draining, for the coordinator to confirm that the members have left.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for the final callbacks when the consumer is stopped or dropped.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+
+pub(super) type Callbacks =
+    HashMap<RebalanceEvent, Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>>;
+
+/// A running consumer. Clones refer to the same consumer.
+///
+/// Call [`stop`](Self::stop) to shut down gracefully. Dropping the last clone acts like a crash:
+/// the shards are lost, and are reassigned only after the lease expires.
+#[derive(Clone)]
+pub struct Consumer(Arc<Inner>);
+
+struct Inner {
+    shared: Arc<Shared>,
+    members: Vec<Arc<Member>>,
+    /// The background runtime. Taken on drop.
+    runtime: Option<Runtime>,
+}
+
+/// The result of stopping a consumer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StopReport {
+    /// Shards whose in-flight work finished.
+    pub drained: Vec<u32>,
+    /// Shards that were lost or whose drain timed out. Their in-flight messages stay pending.
+    pub abandoned: Vec<u32>,
+    /// Shards from either list whose callback was still running. If it was `on_revoked`, the shard
+    /// is reassigned only after the lease expires.
+    pub unfinished: Vec<u32>,
+    /// Whether the coordinator failed to confirm that all members left. If so, their shards are
+    /// reassigned only after their leases expire.
+    pub unconfirmed: bool,
+}
+
+/// The coordinator permanently rejected a member.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("the coordinator rejected member {member_id}: {}: {reason}", status.as_str())]
+pub struct MemberRejected {
+    /// The member's ID.
+    pub member_id: String,
+    /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
+    pub status: Status,
+    /// The reason given by the coordinator.
+    pub reason: String,
+}
+
+impl Consumer {
+    /// Starts the background runtime and each member's tasks.
+    pub(super) fn spawn(
+        context: Context,
+        coordinator: CoordinatorClient,
+        handler: Handler,
+        dead_letters: Option<DeadLetterSink>,
+        callbacks: Callbacks,
+    ) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("rsc-consumer")
+            .enable_all()
+            .build()?;
+        let mut receivers = Vec::new();
+        let inner = Arc::new_cyclic(|inner| {
+            let shared = Arc::new(Shared {
+                context: Arc::new(context),
+                coordinator,
+                handler,
+                dead_letters,
+                listener: listener(callbacks, Weak::clone(inner)),
+                background: runtime.handle().clone(),
+                application: Handle::current(),
+                stop_outcomes: Mutex::new(None),
+            });
+            let options = &shared.context.options;
+            let members;
+            (members, receivers) = (0..options.concurrency)
+                .map(|number| Member::new(&shared, format!("{}-m{number}", options.member_id)))
+                .unzip();
+            Inner { shared, members, runtime: Some(runtime) }
+        });
+        for (member, commands) in inner.members.iter().zip(receivers) {
+            inner.shared.application.spawn(worker::run(Arc::clone(member)));
+            inner.shared.background.spawn(heartbeat::run(Arc::clone(member), commands));
+        }
+        Ok(Consumer(inner))
+    }
+
+    /// Returns the IDs of the consumer's members.
+    #[must_use]
+    pub fn member_ids(&self) -> Vec<String> {
+        self.0.members.iter().map(|member| member.id().to_owned()).collect()
+    }
+
+    /// Returns the shards currently being read, in ascending order.
+    #[must_use]
+    pub fn owned_shards(&self) -> Vec<u32> {
+        let owned =
+            self.0.sessions(|session| session.lease.phase() == Phase::Reading && session.lease.is_current());
+        owned.iter().map(|session| session.lease.index).collect()
+    }
+
+    /// Returns a health report. Queries Redis for each shard's lag.
+    pub async fn health(&self) -> Health {
+        let members = self.0.members.iter().map(|member| health::member(member)).collect();
+        let sessions = self.0.sessions(|session| session.lease.phase() != Phase::Lost);
+        Health { members, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
+    }
+
+    /// Starts a graceful shutdown without waiting for it.
+    pub fn begin_stop(&self) {
+        self.0.shared.stop_outcomes.lock().get_or_insert_default();
+        self.0.members.iter().for_each(|member| member.send(Command::Leave));
+    }
+
+    /// Finishes the running handlers, releases all shards and leaves the group.
+    ///
+    /// Waits up to `drain_timeout` plus about ten seconds, even if handlers or callbacks block their
+    /// threads. Concurrent calls wait for the same shutdown.
+    ///
+    /// A handler or callback may call this directly, but not through a task that it awaits. The
+    /// shutdown does not wait for that caller, and a handler's message stays pending.
+    pub async fn stop(&self) -> StopReport {
+        callbacks::detach();
+        self.begin_stop();
+        // Use the background runtime, whose timers fire even if every application thread is
+        // blocked. The set aborts the task if this future is dropped.
+        let (mut task, inner) = (JoinSet::new(), Arc::clone(&self.0));
+        task.spawn_on(async move { inner.shut_down().await }, &self.0.shared.background);
+        task.join_next().await.and_then(Result::ok).unwrap_or_else(|| self.0.report())
+    }
+
+    /// Waits until all members have terminated, normally because of [`stop`](Self::stop).
+    ///
+    /// # Errors
+    /// Returns early if the coordinator rejects a member. The other members keep running.
+    pub async fn terminated(&self) -> Result<(), MemberRejected> {
+        let mut members: FuturesUnordered<_> = self
+            .0
+            .members
+            .iter()
+            .map(|member| async move { (member.id().to_owned(), member.terminated().await) })
+            .collect();
+        while let Some((member_id, termination)) = members.next().await {
+            if let Termination::Rejected { status, reason } = termination {
+                return Err(MemberRejected { member_id, status, reason });
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs until the process receives SIGTERM or SIGINT, then stops.
+    ///
+    /// # Errors
+    /// If the coordinator rejects a member, stops the other members and returns the rejection.
+    pub async fn run_until_signal(&self) -> Result<StopReport, MemberRejected> {
+        let result = tokio::select! {
+            () = shutdown_signal() => {
+                tracing::info!("shutdown signal received; releasing shards");
+                Ok(())
+            }
+            result = self.terminated() => result,
+        };
+        let report = self.stop().await;
+        result.map(|()| report)
+    }
+}
+
+impl fmt::Debug for Consumer {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter
+            .debug_struct("Consumer")
+            .field("group", &self.0.shared.context.group)
+            .field("members", &self.0.members.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl Inner {
+    /// Returns the matching sessions of all members, ordered by shard.
+    fn sessions(&self, filter: impl FnMut(&Arc<ShardSession>) -> bool) -> Vec<Arc<ShardSession>> {
+        let mut sessions: Vec<_> =
+            self.members.iter().flat_map(|member| member.all_sessions()).filter(filter).collect();
+        sessions.sort_by_key(|session| session.lease.index);
+        sessions
+    }
+
+    async fn shut_down(&self) -> StopReport {
+        let mut drain_timed_out = false;
+        let deadline = async {
+            let limit = self.shared.context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);
+            drain_timed_out = timeout(limit, self.drained()).await.is_err();
+            if !drain_timed_out {
+                sleep(LEAVE_TIMEOUT).await;
+            }
+        };
+        let unconfirmed = tokio::select! {
+            _ = join_all(self.members.iter().map(|member| member.terminated())) => false,
+            () = deadline => true,
+        };
+        if unconfirmed {
+            tracing::warn!("leave not confirmed; shards are reassigned when the lease expires");
+        }
+        self.members.iter().for_each(|member| member.abort());
+        // Wait for `on_lost`, but not again for callbacks that have already timed out.
+        let remaining = self.sessions(|session| !drain_timed_out || session.lease.phase() == Phase::Lost);
+        let _ = timeout(SHUTDOWN_GRACE, all_finished(&remaining)).await;
+        StopReport { unconfirmed, ..self.report() }
+    }
+
+    /// Waits until every shard is released or lost.
+    async fn drained(&self) {
+        loop {
+            let sessions = self.sessions(|_| true);
+            all_finished(&sessions).await;
+            if sessions.iter().all(|session| session.lease.phase() == Phase::Lost) {
+                return;
+            }
+            // Let the heartbeat loops remove the drained sessions.
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    fn report(&self) -> StopReport {
+        let mut report = StopReport::default();
+        for (shard, outcome) in self.shared.stop_outcomes.lock().iter().flatten() {
+            match outcome {
+                Outcome::Drained => report.drained.push(*shard),
+                Outcome::Abandoned => report.abandoned.push(*shard),
+            }
+        }
+        for session in self.sessions(|session| session.in_callback.load(Ordering::Relaxed)) {
+            let phase = session.lease.phase();
+            tracing::error!(stream = session.key(), ?phase, "callback still running at shutdown");
+            report.unfinished.push(session.lease.index);
+        }
+        report
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.members.iter().for_each(|member| member.abort());
+        let Some(runtime) = self.runtime.take() else { return };
+        let sessions = self.sessions(|_| true);
+        // Wait for `on_lost` on another thread, because `drop` may run in an async context.
+        let thread = std::thread::Builder::new().name("rsc-shutdown".to_owned()).spawn(move || {
+            let _ = runtime.block_on(async { timeout(SHUTDOWN_GRACE, all_finished(&sessions)).await });
+            runtime.shutdown_background();
+        });
+        if let Err(error) = thread {
+            tracing::error!(%error, "failed to spawn the shutdown thread; skipping on_lost callbacks");
+        }
+    }
+}
+
+async fn all_finished(sessions: &[Arc<ShardSession>]) {
+    join_all(sessions.iter().map(|session| session.finished())).await;
+}
+
+/// The shard passed to a rebalance callback.
+#[derive(Clone, Debug)]
+pub struct Shard {
+    index: u32,
+    stream_key: String,
+    fencing_token: Option<u64>,
+    member_id: String,
+    consumer: Option<Consumer>,
+}
+
+impl Shard {
+    /// Returns the shard index.
+    #[must_use]
+    pub fn index(&self) -> u32 {
+        self.index
+    }
+
+    /// Returns the shard's stream key, such as `orders:3`.
+    #[must_use]
+    pub fn stream_key(&self) -> &str {
+        &self.stream_key
+    }
+
+    /// Returns the shard's [fencing token](super::Message::fencing_token).
+    #[must_use]
+    pub fn fencing_token(&self) -> Option<u64> {
+        self.fencing_token
+    }
+
+    /// Returns the ID of the member that the shard was assigned to.
+    #[must_use]
+    pub fn member_id(&self) -> &str {
+        &self.member_id
+    }
+
+    /// Returns the consumer, unless the application has dropped it.
+    #[must_use]
+    pub fn consumer(&self) -> Option<&Consumer> {
+        self.consumer.as_ref()
+    }
+}
+
+/// Adapts the application's callbacks. `consumer` is weak so that dropping the handle stops it.
+fn listener(callbacks: Callbacks, consumer: Weak<Inner>) -> RebalanceListener {
+    Box::new(move |event, lease| {
+        let callback = Arc::clone(callbacks.get(&event)?);
+        let shard = Shard {
+            index: lease.index,
+            stream_key: lease.stream_key.clone(),
+            fencing_token: lease.fencing_token(),
+            member_id: lease.member.member_id.clone(),
+            consumer: consumer.upgrade().map(Consumer),
+        };
+        // Call it inside the future, so that none of it runs on the background thread.
+        Some(Box::pin(async move { callback(shard).await }))
+    })
+}
+
+#[cfg(unix)]
+async fn shutdown_signal() {
+    use tokio::signal::unix::{SignalKind, signal};
+    match (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) {
+        (Ok(mut terminate), Ok(mut interrupt)) => {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+        }
+        (Err(error), _) | (_, Err(error)) => {
+            tracing::error!(%error, "failed to install signal handlers");
+            std::future::pending().await
+        }
+    }
+}
+
+#[cfg(not(unix))]
+async fn shutdown_signal() {
+    let _ = tokio::signal::ctrl_c().await;
+}

@@ -1,0 +1,149 @@
+//! Leases as seen by readers and handlers.
+//!
+//! Each check reads the clock, so a lease expires on time even if the heartbeat loop is delayed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use rsc_protocol::AssignedShard;
+use tokio::sync::watch;
+
+use crate::clock::Clock;
+
+/// A member's lease, which covers all of its shards.
+pub(crate) struct MemberLease {
+    pub(crate) member_id: String,
+    clock: Clock,
+    expires_at_micros: AtomicU64,
+}
+
+impl MemberLease {
+    pub(crate) fn new(member_id: String, clock: Clock) -> Self {
+        MemberLease { member_id, clock, expires_at_micros: AtomicU64::new(0) }
+    }
+
+    /// Sets the expiry time. `None` ends the lease.
+    pub(crate) fn set_expiry(&self, expiry: Option<Duration>) {
+        let micros = u64::try_from(expiry.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
+        self.expires_at_micros.store(micros, Ordering::Release);
+    }
+
+    pub(crate) fn remaining(&self) -> Duration {
+        Duration::from_micros(self.expires_at_micros.load(Ordering::Acquire)).saturating_sub(self.clock.now())
+    }
+}
+
+/// The phase of a shard. It can alternate between `Reading` and `Draining`; the others are final.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Reading,
+    /// No new messages are read while the running handler finishes.
+    Draining,
+    /// Nothing is in flight. The shard is released once its last callback returns.
+    Revoked,
+    /// The lease has ended. No further command may be sent for this shard.
+    Lost,
+}
+
+struct State {
+    phase: Phase,
+    fencing_token: Option<u64>,
+    drain_timed_out: bool,
+}
+
+/// A member's permission to process one shard.
+pub(crate) struct ShardLease {
+    pub(crate) member: Arc<MemberLease>,
+    pub(crate) index: u32,
+    pub(crate) stream_key: String,
+    state: watch::Sender<State>,
+}
+
+impl ShardLease {
+    pub(crate) fn new(member: Arc<MemberLease>, stream_key: String, shard: AssignedShard) -> Self {
+        let state =
+            State { phase: Phase::Reading, fencing_token: shard.fencing_token, drain_timed_out: false };
+        ShardLease { member, index: shard.shard_index, stream_key, state: watch::Sender::new(state) }
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.state.borrow().phase
+    }
+
+    pub(crate) fn fencing_token(&self) -> Option<u64> {
+        self.state.borrow().fencing_token
+    }
+
+    /// Stays zero once the shard is lost, even if the member rejoins and gets a new lease.
+    pub(crate) fn remaining(&self) -> Duration {
+        if self.phase() == Phase::Lost { Duration::ZERO } else { self.member.remaining() }
+    }
+
+    /// Returns whether messages may be claimed and acknowledged.
+    pub(crate) fn is_valid(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Returns whether the application may still process the shard's messages.
+    pub(crate) fn is_current(&self) -> bool {
+        let is_active = self.state.borrow().is_active();
+        is_active && self.is_valid()
+    }
+
+    /// Moves to `next` if the current phase is in `from`, and returns whether it did.
+    pub(crate) fn transition(&self, from: &[Phase], next: Phase) -> bool {
+        self.update_if(from, |state| state.phase = next)
+    }
+
+    /// Resumes reading under a new grant. Returns `false` if the shard is not draining.
+    pub(crate) fn resume(&self, AssignedShard { fencing_token, .. }: AssignedShard) -> bool {
+        self.update_if(&[Phase::Draining], |state| {
+            *state = State { phase: Phase::Reading, fencing_token, drain_timed_out: false };
+        })
+    }
+
+    /// Cancels the running handler because the drain has timed out.
+    pub(crate) fn cancel(&self) {
+        self.state.send_modify(|state| state.drain_timed_out = true);
+    }
+
+    /// Waits until the phase is no longer `phase`.
+    pub(crate) async fn left_phase(&self, phase: Phase) {
+        self.wait_for(|state| state.phase != phase).await;
+    }
+
+    pub(crate) async fn lost(&self) {
+        self.wait_for(|state| state.phase == Phase::Lost).await;
+    }
+
+    /// Waits until the shard is lost or its drain times out.
+    pub(crate) async fn cancelled(&self) {
+        self.wait_for(|state| state.phase == Phase::Lost || state.drain_timed_out).await;
+    }
+
+    /// Waits until the shard is released or lost, or its drain times out.
+    pub(crate) async fn invalidated(&self) {
+        self.wait_for(|state| !state.is_active()).await;
+    }
+
+    fn update_if(&self, phases: &[Phase], update: impl FnOnce(&mut State)) -> bool {
+        self.state.send_if_modified(|state| {
+            let allowed = phases.contains(&state.phase);
+            if allowed {
+                update(state);
+            }
+            allowed
+        })
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&State) -> bool) {
+        let _ = self.state.subscribe().wait_for(condition).await;
+    }
+}
+
+impl State {
+    fn is_active(&self) -> bool {
+        matches!(self.phase, Phase::Reading | Phase::Draining) && !self.drain_timed_out
+    }
+}

@@ -1,0 +1,315 @@
+//! A member's heartbeat loop: feeds events to [`ConsumerState`] and executes its actions.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Fuse};
+use rsc_protocol::heartbeat::EPOCH_JOIN;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::{
+    AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardProgress, ShardRef, Status,
+    Timestamp,
+};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::lifecycle;
+use super::member::{Command, Member};
+use crate::clock::wall_millis;
+use crate::consumer::context::Context;
+use crate::consumer::lease::{Phase, ShardLease};
+use crate::consumer::metrics;
+use crate::consumer::shard::session::ShardSession;
+use crate::error::RequestError;
+use crate::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+
+/// Timers stop while the machine is suspended but the lease does not, so wake up regularly.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
+/// The retry delay after an error that needs an operator, such as a bad token.
+const PERMANENT_ERROR_BACKOFF: Duration = Duration::from_secs(3);
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A rejoin that is blocked for this many polls appears in the health report.
+const REJOIN_POLLS_BEFORE_REPORT: u32 = 20;
+
+/// Sends heartbeats until the member terminates.
+pub(crate) async fn run(member: Arc<Member>, commands: UnboundedReceiver<Command>) {
+    if AssertUnwindSafe(HeartbeatLoop::new(&member).run(commands)).catch_unwind().await.is_err() {
+        tracing::error!(member = member.id(), "heartbeat loop panicked; aborting member");
+        member.abort();
+    }
+    member.wake_worker.notify_one();
+}
+
+/// A heartbeat and its result.
+struct Completed {
+    request: HeartbeatRequest,
+    sent_at: Duration,
+    result: Result<HeartbeatResponse, RequestError>,
+}
+
+struct HeartbeatLoop<'a> {
+    member: &'a Arc<Member>,
+    context: &'a Arc<Context>,
+    state: ConsumerState,
+    /// The name used in Redis. It is unique per start, which separates this process's in-flight
+    /// messages from those that a previous process left pending.
+    consumer_name: String,
+    /// The current request. Never resolves if there is none.
+    in_flight: Fuse<BoxFuture<'a, Completed>>,
+    /// The last error logged since a response arrived, to suppress repeats.
+    logged_error: Option<RequestError>,
+    /// The last response reason logged and whether it meant a missing group, to suppress repeats.
+    logged_reason: (String, bool),
+}
+
+impl<'a> HeartbeatLoop<'a> {
+    fn new(member: &'a Arc<Member>) -> Self {
+        let context = &member.shared.context;
+        let identity = Identity {
+            member_id: member.id().to_owned(),
+            member_name: context.options.member_name.clone(),
+            instance_id: uuid::Uuid::new_v4().simple().to_string(),
+            first_sequence: wall_millis(),
+        };
+        let settings = Settings {
+            request_timeout: context.options.request_timeout,
+            retry_backoff: context.options.retry_backoff,
+            max_wait: context.options.max_wait,
+            ..Settings::default()
+        };
+        HeartbeatLoop {
+            member,
+            context,
+            consumer_name: format!("{}:{:.8}", member.id(), identity.instance_id),
+            state: ConsumerState::new(identity, settings, capacity(false)),
+            in_flight: Fuse::terminated(),
+            logged_error: None,
+            logged_reason: Default::default(),
+        }
+    }
+
+    async fn run(mut self, mut commands: UnboundedReceiver<Command>) {
+        let mut event = Event::Tick;
+        while !self.member.is_terminated() {
+            self.report_progress();
+            self.handle(event);
+            let Some(wakeup) = self.state.next_wakeup() else { break };
+            let delay = wakeup.saturating_sub(self.context.clock.now()).min(MAX_SLEEP);
+            event = tokio::select! {
+                Some(command) = commands.recv() => self.on_command(command),
+                Completed { request, sent_at, result } = &mut self.in_flight => match result {
+                    Ok(response) => self.on_response(&request, sent_at, response),
+                    Err(error) => self.on_error(request, error),
+                },
+                () = tokio::time::sleep(delay) => Event::Tick,
+            };
+        }
+    }
+
+    fn on_command(&self, command: Command) -> Event {
+        match command {
+            Command::Leave => Event::Leave,
+            Command::Drained(session) => {
+                // A session that was replaced must not complete the drain of its successor.
+                let was_current = self.member.sessions.lock().remove(&session);
+                if was_current {
+                    Event::Drain { shard: session.lease.index, in_flight: 0 }
+                } else {
+                    Event::Tick
+                }
+            }
+        }
+    }
+
+    fn on_response(
+        &mut self,
+        request: &HeartbeatRequest,
+        sent_at: Duration,
+        response: HeartbeatResponse,
+    ) -> Event {
+        let mut status = self.member.status.lock();
+        if matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending) {
+            status.last_success_at = Some(sent_at);
+        }
+        status.last_error = (!response.reason.is_empty())
+            .then(|| format!("{}: {}", response.status.as_str(), response.reason));
+        drop(status);
+        self.log_reason(request, &response);
+        if self.logged_error.take().is_some() {
+            tracing::info!(member = self.member.id(), "heartbeats recovered");
+        }
+        Event::Response(Box::new(response))
+    }
+
+    fn on_error(&mut self, request: HeartbeatRequest, error: RequestError) -> Event {
+        let member = self.member.id();
+        metrics::heartbeat_failed(&self.context.group, member);
+        self.member.status.lock().last_error = Some(error.to_string());
+        let retry_after =
+            if error.is_permanent() { Some(PERMANENT_ERROR_BACKOFF) } else { error.retry_after() };
+        // Log the first failure, and after that only new permanent errors.
+        if error.is_permanent() && self.logged_error.as_ref().and_then(RequestError::code) != error.code() {
+            tracing::error!(member, %error, "heartbeat rejected; retrying");
+            self.logged_error = Some(error);
+        } else if self.logged_error.is_none() {
+            tracing::warn!(member, %error, "heartbeat failed; retrying");
+            self.logged_error = Some(error);
+        }
+        Event::Failed { request_id: request.request_id, retry_after }
+    }
+
+    fn log_reason(&mut self, request: &HeartbeatRequest, response: &HeartbeatResponse) {
+        // A join needs no prior membership, so this status can only refer to the group.
+        let group_missing = response.status == Status::UnknownMemberId && request.member_epoch == EPOCH_JOIN;
+        let previous = std::mem::replace(&mut self.logged_reason, (response.reason.clone(), group_missing));
+        if response.reason.is_empty() || previous == self.logged_reason {
+            return;
+        }
+        let (member, status, reason) = (self.member.id(), response.status.as_str(), &response.reason);
+        match response.status {
+            _ if group_missing => {
+                let (stream, group) =
+                    (self.context.group.stream_prefix(), self.context.group.consumer_group());
+                tracing::error!(
+                    member,
+                    stream,
+                    group,
+                    reason,
+                    "group does not exist; waiting for its creation"
+                );
+            }
+            Status::UnknownMemberId | Status::FencedMemberEpoch => {
+                tracing::warn!(member, status, reason, "membership lost")
+            }
+            Status::Retry => tracing::debug!(member, status, reason, "coordinator requested a retry"),
+            _ => tracing::info!(member, status, reason, "heartbeat response"),
+        }
+    }
+
+    /// Updates the drain progress and capacity for the next heartbeat.
+    fn report_progress(&mut self) {
+        for (shard, state) in self.state.shards().collect::<Vec<_>>() {
+            if let ShardState::Draining { .. } = state
+                && let Some(session) = self.member.session(shard)
+            {
+                // Zero would release the shard, which has to wait for `Command::Drained`.
+                self.handle(Event::Drain { shard, in_flight: session.in_flight().max(1) });
+            }
+        }
+        self.handle(Event::Capacity(capacity(self.member.is_busy.load(Ordering::Relaxed))));
+    }
+
+    fn handle(&mut self, event: Event) {
+        let actions = self.state.handle(self.context.clock.now(), event);
+        // Publish the lease first, so that the actions below run under it.
+        self.member.lease.set_expiry(self.state.lease_until());
+        // The worker may have gone idle if it saw the old lease expire just before this renewal.
+        self.member.wake_worker.notify_one();
+        for action in actions {
+            match action {
+                Action::Send(request) => self.send(*request),
+                Action::Start(shard) => self.start(shard),
+                Action::Drain(shard) => {
+                    if let Some(session) = self.member.session(shard) {
+                        session.start_draining();
+                    }
+                }
+                Action::Abandon(shard) => {
+                    if let Some(session) = self.member.session(shard) {
+                        session.abandon();
+                    }
+                }
+                Action::Terminated(termination) => {
+                    if let Termination::Rejected { status, reason } = &termination {
+                        let (member, status) = (self.member.id(), status.as_str());
+                        tracing::error!(member, status, reason, "member permanently rejected");
+                    }
+                    self.member.termination.send_replace(Some(termination));
+                }
+            }
+        }
+        self.update_metrics();
+    }
+
+    fn send(&mut self, mut request: HeartbeatRequest) {
+        let (member, sent_at) = (self.member, self.context.clock.now());
+        request.shard_progress =
+            member.all_sessions().iter().filter_map(|session| shard_progress(session)).collect();
+        // Time out before the state machine does, so that the client fails over to another instance.
+        let timeout = self.state.response_timeout().mul_f64(0.95)
+            + Duration::from_millis(request.wait_ms.unwrap_or_default());
+        let call = async move {
+            if request.member_epoch == EPOCH_JOIN {
+                wait_for_lost_shards(member).await;
+            }
+            let result = member.shared.coordinator.heartbeat(&request, timeout).await;
+            Completed { request, sent_at, result }
+        };
+        self.in_flight = call.boxed().fuse();
+    }
+
+    fn start(&self, shard: AssignedShard) {
+        let member = self.member;
+        if member.session(shard.shard_index).is_some_and(|session| session.resume(shard)) {
+            return;
+        }
+        let key = shard_key(self.context.group.stream_prefix(), shard.shard_index);
+        let session = ShardSession::new(
+            Arc::clone(self.context),
+            ShardLease::new(Arc::clone(&member.lease), key, shard),
+            self.consumer_name.clone(),
+            Arc::clone(&member.wake_worker),
+        );
+        let previous = member.sessions.lock().insert(&session);
+        member.shared.background.spawn(lifecycle::run(Arc::clone(member), session, previous));
+    }
+
+    fn update_metrics(&self) {
+        let (member, group, now) = (self.member, &self.context.group, self.context.clock.now());
+        let age = member.status.lock().last_success_at.map(|sent_at| now.saturating_sub(sent_at));
+        metrics::lease(group, member.id(), member.lease.remaining(), age);
+        let sessions = member.all_sessions();
+        for (state, phase) in [("owned", Phase::Reading), ("draining", Phase::Draining)] {
+            let count = sessions.iter().filter(|session| session.lease.phase() == phase).count();
+            metrics::shards(group, member.id(), state, count);
+        }
+    }
+}
+
+/// Waits until no lost shard has a read or handler in progress.
+///
+/// A rejoin lets the coordinator reassign the member's old shards immediately (protocol: "Heartbeat
+/// processing"), so it must not be sent while they are still in use.
+async fn wait_for_lost_shards(member: &Member) {
+    let active_work = |session: &Arc<ShardSession>| {
+        let progress = session.progress();
+        let work = if progress.is_handling { "handler" } else { "read" };
+        (session.lease.phase() == Phase::Lost && (progress.is_handling || progress.is_reading))
+            .then(|| format!("rejoin is waiting for a {work} on lost shard {}", session.key()))
+    };
+    for poll in 1.. {
+        let Some(description) = member.all_sessions().iter().find_map(active_work) else { return };
+        if poll == REJOIN_POLLS_BEFORE_REPORT {
+            member.status.lock().last_error = Some(description);
+        }
+        tokio::time::sleep(REJOIN_POLL_INTERVAL).await;
+    }
+}
+
+fn shard_progress(session: &ShardSession) -> Option<ShardProgress> {
+    let progress = session.progress();
+    (session.lease.phase() != Phase::Lost).then(|| ShardProgress {
+        shard: ShardRef { shard_index: session.lease.index },
+        stream_key: session.key().to_owned(),
+        last_delivered_id: progress.last_delivered,
+        last_acked_id: progress.last_acknowledged,
+        pending_count: session.in_flight(),
+        updated_at: Some(Timestamp::from_millis(i64::try_from(wall_millis()).unwrap_or_default())),
+    })
+}
+
+fn capacity(busy: bool) -> CapacityReport {
+    CapacityReport { runtime_max_concurrency: 1, available_concurrency: u32::from(!busy) }
+}

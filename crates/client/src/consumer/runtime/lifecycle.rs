@@ -1,0 +1,109 @@
+//! The task for one shard session: `on_assigned`, read, drain, then `on_revoked` or `on_lost`.
+
+use std::future::pending;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::{sleep, timeout};
+
+use super::callbacks::{Interrupted, RebalanceEvent, run_isolated};
+use super::member::{Command, Member};
+use crate::consumer::lease::Phase;
+use crate::consumer::shard::acks;
+use crate::consumer::shard::reader::{Outcome, Reader};
+use crate::consumer::shard::session::ShardSession;
+
+/// How long `on_assigned` may keep running after its member has terminated.
+const CALLBACK_GRACE: Duration = Duration::from_secs(2);
+/// How long `on_lost` waits for a cancelled handler to yield. It may be blocking its thread.
+const HANDLER_GRACE: Duration = Duration::from_millis(100);
+const HANDLER_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Runs `session` once the member's `previous` session for the same shard has finished.
+pub(super) async fn run(
+    member: Arc<Member>,
+    session: Arc<ShardSession>,
+    previous: Option<Arc<ShardSession>>,
+) {
+    if let Some(previous) = previous {
+        previous.finished().await;
+    }
+    let acks = member.shared.background.spawn(acks::run(Arc::clone(&session)));
+    if AssertUnwindSafe(consume(&member, &session)).catch_unwind().await.is_err() {
+        // If the member kept sending heartbeats, it would own a shard that it never reads.
+        tracing::error!(stream = session.key(), "shard task panicked; aborting member");
+        member.abort();
+        session.abandon();
+    }
+    session.finish();
+    let _ = acks.await;
+    if session.lease.phase() == Phase::Lost {
+        // Keeping the session registered prevents a rejoin while its handler is running.
+        handler_finished(&session).await;
+        member.sessions.lock().remove(&session);
+    } else {
+        member.send(Command::Drained(session));
+    }
+}
+
+async fn consume(member: &Member, session: &ShardSession) {
+    // A shard that is lost before `on_assigned` gets no callbacks at all.
+    if session.lease.phase() == Phase::Lost {
+        return;
+    }
+    tracing::debug!(member = member.id(), stream = session.key(), "shard assigned");
+    let grace_expired = async {
+        session.lease.lost().await;
+        member.terminated().await;
+        sleep(CALLBACK_GRACE).await;
+    };
+    invoke(member, session, RebalanceEvent::Assigned, grace_expired).await;
+
+    let outcome = Reader::new(session).run().await;
+    session.context.redis.close_blocking(session.key());
+    if let Some(outcomes) = &mut *member.shared.stop_outcomes.lock() {
+        outcomes.insert(session.lease.index, outcome);
+    }
+    match outcome {
+        Outcome::Drained => {
+            tracing::debug!(member = member.id(), stream = session.key(), "shard drained");
+            invoke(member, session, RebalanceEvent::Revoked, pending()).await;
+        }
+        Outcome::Abandoned => {
+            tracing::warn!(member = member.id(), stream = session.key(), "shard lost; stopped reading");
+            let _ = timeout(HANDLER_GRACE, handler_finished(session)).await;
+            invoke(member, session, RebalanceEvent::Lost, pending()).await;
+        }
+    }
+}
+
+/// Runs a callback on the application's runtime until it returns or `cancel` resolves.
+async fn invoke(
+    member: &Member,
+    session: &ShardSession,
+    event: RebalanceEvent,
+    cancel: impl Future<Output = ()>,
+) {
+    let Some(callback) = (member.shared.listener)(event, &session.lease) else { return };
+    session.in_callback.store(true, Ordering::Relaxed);
+    let mut task = member.shared.application.spawn(run_isolated(callback));
+    tokio::select! {
+        result = &mut task => if let Ok(Err(Interrupted::Panicked(panic))) = result {
+            tracing::error!(stream = session.key(), ?event, panic, "callback panicked");
+        },
+        () = cancel => {
+            task.abort();
+            tracing::error!(stream = session.key(), ?event, "callback timed out and was cancelled");
+        }
+    }
+    session.in_callback.store(false, Ordering::Relaxed);
+}
+
+async fn handler_finished(session: &ShardSession) {
+    while session.progress().is_handling {
+        sleep(HANDLER_POLL_INTERVAL).await;
+    }
+}
