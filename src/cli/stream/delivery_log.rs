@@ -5,10 +5,10 @@
 //! it makes no progress for [`STALL_TIMEOUT`].
 
 use std::fs::{File, OpenOptions};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -65,10 +65,10 @@ impl<'a> Key<'a> {
 }
 
 /// An error that leaves the log incomplete.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, Debug, Error)]
 pub(crate) enum LogError {
     #[error("--log output is incomplete: {0}")]
-    Failed(String),
+    Failed(Arc<io::Error>),
     #[error(
         "--log output is incomplete: the reader stalled for {} s during shutdown",
         STALL_TIMEOUT.as_secs()
@@ -86,9 +86,8 @@ impl DeliveryLog {
         let (writes, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let (sender, opened) = oneshot::channel();
         let (path, writing) = (path.to_owned(), Arc::clone(&state));
-        let unusable = |error: &std::io::Error| {
-            UsageError::new(format!("--log: failed to spawn the writer thread: {error}"))
-        };
+        let spawn_error =
+            |error: &io::Error| UsageError::new(format!("--log: failed to spawn the writer thread: {error}"));
         // The thread is detached, so it cannot delay process exit.
         std::thread::Builder::new()
             .name("rsc-log".to_owned())
@@ -101,7 +100,7 @@ impl DeliveryLog {
                     let _ = sender.send(Err(UsageError::new(format!("--log {}: {reason}", path.display()))));
                 }
             })
-            .map_err(|error| unusable(&error))?;
+            .map_err(|error| spawn_error(&error))?;
         opened
             .await
             .unwrap_or_else(|_| Err(UsageError::new("--log: the writer thread exited".to_owned())))?;
@@ -118,12 +117,12 @@ impl DeliveryLog {
         let mut text = Vec::new();
         for line in lines {
             serde_json::to_writer(&mut text, line)
-                .map_err(|error| self.state.fail(LogError::Failed(error.to_string())))?;
+                .map_err(|error| self.state.fail(LogError::Failed(Arc::new(error.into()))))?;
             text.push(b'\n');
         }
         let (written, outcome) = oneshot::channel();
         let writing = async {
-            let ended = || self.state.error_or(LogError::Failed("the writer thread exited".to_owned()));
+            let ended = || self.state.error_or(LogError::Failed(Arc::new(io::ErrorKind::BrokenPipe.into())));
             writes.send(Job { text, written }).await.map_err(|_| ended())?;
             outcome.await.map_err(|_| ended())?
         };
@@ -149,22 +148,23 @@ impl DeliveryLog {
     }
 }
 
-fn open(path: &PathBuf) -> Result<File, String> {
+fn open(path: &Path) -> io::Result<File> {
     if path == Path::new("-") {
-        let cloned = std::io::stdout().as_fd().try_clone_to_owned();
-        let file = File::from(cloned.map_err(|error| error.to_string())?);
-        return if was_closed_at_startup(&file) { Err(STDOUT_CLOSED.to_owned()) } else { Ok(file) };
+        let cloned = io::stdout().as_fd().try_clone_to_owned();
+        let file = File::from(cloned?);
+        return if was_closed_at_startup(&file) {
+            Err(io::Error::other("standard output is closed"))
+        } else {
+            Ok(file)
+        };
     }
-    OpenOptions::new().create(true).append(true).open(path).map_err(|error| error.to_string())
+    OpenOptions::new().create(true).append(true).open(path)
 }
-
-const STDOUT_CLOSED: &str = "standard output is closed";
 
 /// Detects a standard output that was closed at startup. The Rust runtime replaces it with
 /// `/dev/null` opened read-write, whereas a shell's `>/dev/null` is write-only.
 fn was_closed_at_startup(file: &File) -> bool {
-    let device =
-        |of: std::io::Result<std::fs::Metadata>| of.ok().map(|of| of.rdev()).filter(|rdev| *rdev != 0);
+    let device = |of: io::Result<std::fs::Metadata>| of.ok().map(|of| of.rdev()).filter(|rdev| *rdev != 0);
     let null = device(std::fs::metadata("/dev/null"));
     let is_null = null.is_some() && device(file.metadata()) == null;
     is_null && rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags.contains(rustix::fs::OFlags::RDWR))
@@ -185,7 +185,7 @@ impl State {
         while let Some(Job { text, written }) = jobs.blocking_recv() {
             for chunk in text.chunks(size) {
                 if let Err(error) = file.write_all(chunk) {
-                    let _ = written.send(Err(self.fail(LogError::Failed(error.to_string()))));
+                    let _ = written.send(Err(self.fail(LogError::Failed(Arc::new(error)))));
                     return;
                 }
                 self.chunks_written

@@ -1,9 +1,11 @@
 //! Input for `rsc produce`.
 
 use std::io::{self, BufRead, BufReader, Read};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context;
+use parking_lot::{Condvar, Mutex};
+use thiserror::Error;
 use tokio::sync::mpsc;
 
 /// The maximum number of buffered lines.
@@ -28,18 +30,38 @@ impl Input {
     }
 }
 
+/// A line that ends the input.
+#[derive(Debug, Error)]
+pub(crate) enum InputError {
+    #[error("{0}")]
+    Io(io::Error),
+    #[error("line {number}: longer than {} MiB", MAX_LINE_BYTES >> 20)]
+    TooLong { number: u64 },
+    #[error("line {number}: no tab between key and value in {excerpt:?} ({length} bytes)")]
+    NoTab { number: u64, excerpt: String, length: usize },
+}
+
 /// The result of [`MessageSource::next`].
 pub(crate) enum Next {
     /// A non-empty batch.
     Lines(Vec<Input>),
     End,
     /// The input is invalid or unreadable. No further messages follow.
-    Failed(String),
+    Failed(InputError),
 }
 
 pub(crate) enum MessageSource {
-    Generated { next: u64, count: u64, keys: u64, value: Vec<u8> },
-    Stdin { lines: mpsc::Receiver<Result<Input, String>>, budget: Arc<ByteBudget>, error: Option<String> },
+    Generated {
+        next: u64,
+        count: u64,
+        keys: u64,
+        value: Vec<u8>,
+    },
+    Stdin {
+        lines: mpsc::Receiver<Result<Input, InputError>>,
+        budget: Arc<ByteBudget>,
+        error: Option<InputError>,
+    },
 }
 
 impl MessageSource {
@@ -51,8 +73,8 @@ impl MessageSource {
     /// Reads a tab-separated key and value from each line of standard input.
     pub(crate) fn standard_input() -> anyhow::Result<Self> {
         let (send, lines) = mpsc::channel(READ_AHEAD);
-        let budget = Arc::new(ByteBudget { left: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
-        let taken = Arc::clone(&budget);
+        let budget = Arc::new(ByteBudget { available: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
+        let reader_budget = Arc::clone(&budget);
         // Reads block, so they run on a detached thread.
         let read = move || {
             let mut input = BufReader::new(io::stdin());
@@ -63,7 +85,7 @@ impl MessageSource {
                     Err(reason) => Err(reason),
                 };
                 if let Ok(item) = &item {
-                    taken.acquire(item.bytes());
+                    reader_budget.acquire(item.bytes());
                 }
                 let is_ok = item.is_ok();
                 if send.blocking_send(item).is_err() || !is_ok {
@@ -103,7 +125,7 @@ impl MessageSource {
                 if let Some(reason) = error.take() {
                     return Next::Failed(reason);
                 }
-                let (mut found, mut bytes) = (Vec::new(), 0);
+                let (mut batch, mut bytes) = (Vec::new(), 0);
                 let Some(first) = lines.recv().await else { return Next::End };
                 let mut next = Some(first);
                 while let Some(line) = next {
@@ -111,15 +133,15 @@ impl MessageSource {
                         Ok(item) => {
                             budget.release(item.bytes());
                             bytes += item.bytes();
-                            found.push(item);
+                            batch.push(item);
                         }
-                        Err(reason) if found.is_empty() => return Next::Failed(reason),
+                        Err(reason) if batch.is_empty() => return Next::Failed(reason),
                         Err(reason) => *error = Some(reason),
                     }
-                    let has_capacity = found.len() < max && bytes < BATCH_BYTES;
+                    let has_capacity = batch.len() < max && bytes < BATCH_BYTES;
                     next = has_capacity.then(|| lines.try_recv().ok()).flatten();
                 }
-                Next::Lines(found)
+                Next::Lines(batch)
             }
         }
     }
@@ -127,7 +149,7 @@ impl MessageSource {
 
 /// Limits the number of buffered bytes.
 pub(crate) struct ByteBudget {
-    left: Mutex<usize>,
+    available: Mutex<usize>,
     freed: Condvar,
 }
 
@@ -135,31 +157,28 @@ impl ByteBudget {
     /// Blocks until `bytes`, capped at the whole budget, are available.
     fn acquire(&self, bytes: usize) {
         let bytes = bytes.min(READ_AHEAD_BYTES);
-        let left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
-        let left = self.freed.wait_while(left, |left| *left < bytes);
-        *left.unwrap_or_else(PoisonError::into_inner) -= bytes;
+        let mut available = self.available.lock();
+        self.freed.wait_while(&mut available, |available| *available < bytes);
+        *available -= bytes;
     }
 
     fn release(&self, bytes: usize) {
-        *self.left.lock().unwrap_or_else(PoisonError::into_inner) += bytes.min(READ_AHEAD_BYTES);
+        *self.available.lock() += bytes.min(READ_AHEAD_BYTES);
         self.freed.notify_one();
     }
 }
 
 /// Reads a line without its newline. Returns `None` at the end of the input.
-fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, String> {
+fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, InputError> {
     let mut line = Vec::new();
     // Allow for the newline, plus one byte to detect an overlong line.
     let read = input.take(MAX_LINE_BYTES as u64 + 2).read_until(b'\n', &mut line);
-    if read.map_err(|error| format!("standard input: {error}"))? == 0 {
+    if read.map_err(InputError::Io)? == 0 {
         return Ok(None);
     }
     line.pop_if(|last| *last == b'\n');
     if line.len() > MAX_LINE_BYTES {
-        return Err(format!(
-            "standard input, line {number}: longer than {} MiB; the remaining input was not published",
-            MAX_LINE_BYTES >> 20
-        ));
+        return Err(InputError::TooLong { number });
     }
     Ok(Some(line))
 }
@@ -167,18 +186,11 @@ fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, S
 /// The length of an invalid line quoted in an error.
 const MAX_EXCERPT_BYTES: usize = 80;
 
-fn parse_line(line: &[u8], number: u64) -> Result<Input, String> {
+fn parse_line(line: &[u8], number: u64) -> Result<Input, InputError> {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
-        let begin = String::from_utf8_lossy(&line[..line.len().min(MAX_EXCERPT_BYTES)]);
-        let more = if line.len() > MAX_EXCERPT_BYTES {
-            format!(" … ({} bytes)", line.len())
-        } else {
-            String::new()
-        };
-        return Err(format!(
-            "standard input, line {number}: no tab between key and value in {begin:?}{more}; the remaining input was not published"
-        ));
+        let excerpt = String::from_utf8_lossy(&line[..line.len().min(MAX_EXCERPT_BYTES)]).into_owned();
+        return Err(InputError::NoTab { number, excerpt, length: line.len() });
     };
     Ok(Input { key: line[..tab].to_vec(), name: "value", value: line[tab + 1..].to_vec() })
 }

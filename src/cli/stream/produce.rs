@@ -186,7 +186,8 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
             }
             Next::Failed(reason) => {
                 counts.failed += 1;
-                counts.last_error = Some(reason);
+                counts.last_error =
+                    Some(format!("standard input: {reason}; the remaining input was not published"));
                 break;
             }
         };

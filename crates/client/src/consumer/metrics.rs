@@ -1,4 +1,4 @@
-//! Consumer metrics. The `consumer` module documentation lists them.
+//! Consumer metrics, documented in `docs/metrics.md`.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ pub(crate) fn redelivered(group: &GroupKey, messages: usize) {
     counter!("rsc_client_redeliveries_total", &group_labels(group)).increment(count(messages));
 }
 
-pub(crate) fn vanished(group: &GroupKey) {
+pub(crate) fn deleted(group: &GroupKey) {
     counter!("rsc_client_records_vanished_total", &group_labels(group)).increment(1);
 }
 

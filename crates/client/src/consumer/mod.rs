@@ -33,24 +33,8 @@
 //!
 //! # Metrics
 //!
-//! Through the `metrics` facade: whatever recorder the process installs gets them. All carry `stream` (its prefix) and `group`.
-//!
-//! | name | more labels | what |
-//! | --- | --- | --- |
-//! | `rsc_client_lease_remaining_seconds` | `member` | gauge: how long the member may read without another answer |
-//! | `rsc_client_heartbeat_age_seconds` | `member` | gauge: since the last recorded heartbeat left |
-//! | `rsc_client_shards` | `member`, `state`: `owned`, `draining` | gauge |
-//! | `rsc_client_heartbeat_failures_total` | `member` | heartbeats without an answer, or refused |
-//! | `rsc_client_records_read_total` | | new records read |
-//! | `rsc_client_read_failures_total` | | reads that failed |
-//! | `rsc_client_late_reads_total` | | reads of a former owner, or with a lost answer, that took records before ours: taken over in order |
-//! | `rsc_client_records_claimed_total` | `from`: `others`, `self` | pending records taken over |
-//! | `rsc_client_redeliveries_total` | | records queued that had been delivered before |
-//! | `rsc_client_records_handled_total` | `outcome`: `done`, `failed`, `panicked`, `undecodable`, `given_up` | ends of handlers |
-//! | `rsc_client_handler_seconds` | | histogram |
-//! | `rsc_client_acks_refused_total` | | handled records that were not acknowledged, or not for certain in time, because the lease was over |
-//! | `rsc_client_dead_letters_total` | | dead records put away |
-//! | `rsc_client_records_vanished_total` | | pending records that were deleted before anybody handled them |
+//! The consumer reports `rsc_client_*` metrics through the `metrics` facade.
+//! `docs/metrics.md` lists them. Install the recorder before starting the consumer.
 
 // From the bottom up: `options`, `context`, `lease`, `message` and `metrics` are leaves; `shard`
 // does the Redis I/O; `runtime` runs the tasks; `health`, `handle` and `builder` are the API.

@@ -1,4 +1,4 @@
-//! Producer metrics. The `producer` module documentation lists them.
+//! Producer metrics, documented in `docs/metrics.md`.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use rsc_protocol::GroupKey;

@@ -1,5 +1,4 @@
-//! The producer: finds the shard of every record and publishes it, and never beyond what the coordinator has allowed (protocol 7,
-//! 11).
+//! A producer publishes each message to the shard for its key (protocol: "Producer routing").
 //!
 //! ```no_run
 //! use rsc_client::producer::Producer;
@@ -19,26 +18,17 @@
 //! # }
 //! ```
 //!
-//! What it does by itself, all of it only where the record **certainly was not published**: it asks for routing once more when a
-//! shard's stream is gone, follows a cluster's redirections, and waits up to
-//! [`publish_timeout`](ProducerBuilder::publish_timeout) for a Redis that is away, loading, or has no master. A record whose answer did
-//! not come is never sent again: [`PublishError::may_be_published`] says so, and the application decides.
+//! # Retries
 //!
-//! What is decided, and when, is in [`decision::Producer`](crate::state::Producer); this is the shell around it. A publisher
-//! whose routing is valid takes a lock for the decision and sends its record itself; only the refresh has a thread of its own.
+//! The producer retries only if the message was **certainly not written**. It refreshes routing
+//! once if a shard is missing, follows cluster redirections, and waits up to
+//! [`publish_timeout`](ProducerBuilder::publish_timeout) for Redis to become available. If a reply
+//! is lost, it returns [`PublishError::Indeterminate`] and leaves the decision to the application.
 //!
 //! # Metrics
 //!
-//! All with the labels `stream` and `group`. Install the recorder before the producer is started.
-//!
-//! | name | labels | tells |
-//! | --- | --- | --- |
-//! | `rsc_client_producer_published_total` | | records that Redis has taken |
-//! | `rsc_client_producer_failed_total` | `reason`: `routing_expired`, `routing_refused`, `no_shards`, `stale_route`, `stream_full`, `out_of_memory`, `too_large`, `no_fields`, `refused`, `unavailable`, `unknown`, `closed` | records that were not published, or (`unknown`) perhaps were |
-//! | `rsc_client_producer_publish_seconds` | | time from the call until the answer, of those published; a record of a batch takes as long as the batch |
-//! | `rsc_client_producer_refresh_total` | `outcome`: `answered`, `failed` | requests for routing |
-//! | `rsc_client_producer_routing_age_seconds` | | since the request was sent whose answer is used; told once a second |
-//! | `rsc_client_producer_routing_valid_seconds` | | how long that may be used still; 0: publishing fails |
+//! The producer reports `rsc_client_producer_*` metrics through the `metrics` facade.
+//! `docs/metrics.md` lists them. Install the recorder before starting the producer.
 
 mod builder;
 mod command;
@@ -60,11 +50,14 @@ pub use message::{Message, Published};
 
 use shared::Shared;
 
-/// Publishes records into the shards of one stream. Cheap to clone; all clones are one producer, and its thread and connections end
-/// with the last of them, or with [`close`](Producer::close).
+/// Publishes messages to the shards of one stream.
+///
+/// Clones share one refresh thread and set of connections, which are released by
+/// [`close`](Self::close) or when the last clone is dropped.
 #[derive(Clone)]
 pub struct Producer(Arc<Handle>);
 
+/// Closes the producer on drop. `Shared` cannot, because the refresh thread also holds it.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -82,15 +75,14 @@ impl std::fmt::Debug for Producer {
 }
 
 impl Producer {
-    /// Sets up a producer; coordinator, Redis, stream and group have to be named.
+    /// Creates a builder. The coordinator, Redis, stream and group are required.
     pub fn builder() -> ProducerBuilder {
         ProducerBuilder::default()
     }
 
-    /// Publishes one record, into the shard of its key. Records of one key that are published one after the other, each once the one
-    /// before was answered, are read in that order.
+    /// Publishes one message to the shard for `key`.
     ///
-    /// When the returned future is dropped before it is done, nobody knows whether the record was published.
+    /// If the future is dropped before it completes, the message may or may not be published.
     ///
     /// # Errors
     /// See [`PublishError`].
@@ -107,20 +99,22 @@ impl Producer {
         outcomes.pop().unwrap_or(Err(PublishError::Closed))
     }
 
-    /// Publishes records at once, those of one shard in one pipeline; what came of each, in their order. Records of one key
-    /// keep their order: none is published behind a later one, so that a record may fail of which a later one is published.
-    /// A batch is no transaction, and all of it has to be answered within the command timeout: some hundred records are plenty.
+    /// Publishes messages with one pipeline per shard, and returns their results in order.
+    ///
+    /// Messages with the same key are never reordered, but a batch is not atomic: one message can
+    /// fail while a later one succeeds. Each pipeline must complete within the command timeout, so
+    /// keep batches to a few hundred messages.
     pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
         publish::publish(&self.0.shared, &messages).await
     }
 
-    /// Whether records can be routed, and for how long.
+    /// Returns the state of the producer's routing.
     #[must_use]
     pub fn health(&self) -> Health {
         self.0.shared.health()
     }
 
-    /// Takes no more records, on any clone; returns when those under way are done, and the thread and the connections are gone.
+    /// Rejects new messages on all clones, and waits for in-flight messages to finish.
     pub async fn close(&self) {
         self.0.shared.close();
         self.0.shared.closed().await;

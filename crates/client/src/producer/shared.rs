@@ -39,7 +39,7 @@ struct State {
     /// The next request for the refresh thread to send.
     fetch: Option<Fetch>,
     /// The error from the last routing request, if it failed.
-    failure: Option<RequestError>,
+    refresh_error: Option<RequestError>,
     /// `None` once the producer is closed.
     redis: Option<Arc<Redis>>,
     in_flight: usize,
@@ -138,7 +138,7 @@ impl Shared {
                 last_publish_id: 0,
                 waiting: HashMap::new(),
                 fetch: None,
-                failure: None,
+                refresh_error: None,
                 redis: Some(Arc::new(redis)),
                 in_flight: 0,
                 thread_ended: false,
@@ -177,7 +177,7 @@ impl Shared {
         stream_key: Option<String>,
     ) -> PublishError {
         let stream = self.group.stream_prefix().to_owned();
-        let cause = self.state.lock().failure.clone().map(Box::new);
+        let cause = self.state.lock().refresh_error.clone().map(Box::new);
         match (reason, stream_key, cause) {
             (Some(RouteError::NoShards), ..) => PublishError::NoShards { stream },
             (Some(RouteError::StreamMissing), Some(stream_key), cause) => {
@@ -205,17 +205,17 @@ impl Shared {
         self.wake.notified().await;
     }
 
-    pub(super) fn on_response(&self, event: ProducerEvent, failure: Option<RequestError>) {
-        self.metrics.refreshed(failure.is_none());
+    pub(super) fn on_response(&self, event: ProducerEvent, refresh_error: Option<RequestError>) {
+        self.metrics.refreshed(refresh_error.is_none());
         let mut state = self.state.lock();
-        match (&state.failure, &failure) {
-            (None, Some(failure)) => {
-                tracing::warn!(group = %self.group, error = %failure, "routing refresh failed; using cached routing until it expires");
+        match (&state.refresh_error, &refresh_error) {
+            (None, Some(refresh_error)) => {
+                tracing::warn!(group = %self.group, error = %refresh_error, "routing refresh failed; using cached routing until it expires");
             }
             (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
             _ => {}
         }
-        state.failure = failure;
+        state.refresh_error = refresh_error;
         self.handle(&mut state, event, None);
         drop(state);
         self.changed.notify_waiters();
@@ -224,7 +224,7 @@ impl Shared {
     /// Waits until `deadline` for routing. Returns the error if it is permanently rejected.
     pub(super) async fn first_response(&self, deadline: Instant) -> Option<RequestError> {
         let on_response = self.until(|state, now| {
-            let rejected = state.failure.clone().filter(RequestError::is_permanent);
+            let rejected = state.refresh_error.clone().filter(RequestError::is_permanent);
             (rejected.is_some() || state.machine.routing(now).is_some()).then_some(rejected)
         });
         timeout_at(deadline, on_response).await.ok().flatten()
@@ -264,7 +264,7 @@ impl Shared {
             shard_count: routing.map(|routing| routing.shard_count),
             valid_for: until.saturating_sub(now),
             routing_age: state.machine.lease().map(|_| now.saturating_sub(sent_at)),
-            last_refresh_error: state.failure.clone(),
+            last_refresh_error: state.refresh_error.clone(),
             is_closed: state.redis.is_none(),
         }
     }
@@ -285,7 +285,7 @@ impl Shared {
     /// Applies an event. Returns the route for the publish ID `own` and sends others to their
     /// tasks.
     fn handle(&self, state: &mut State, event: ProducerEvent, own: Option<u64>) -> Option<Route> {
-        let woke_at = state.machine.next_wakeup();
+        let previous_wakeup = state.machine.next_wakeup();
         let mut found = None;
         let actions = state.machine.handle(self.clock.now(), event);
         let mut route = |state: &mut State, publish_id: u64, route: Route| {
@@ -307,7 +307,7 @@ impl Shared {
                 }
             }
         }
-        if state.fetch.is_some() || state.machine.next_wakeup() < woke_at {
+        if state.fetch.is_some() || state.machine.next_wakeup() < previous_wakeup {
             self.wake.notify_one();
         }
         found

@@ -138,7 +138,7 @@ async fn ack_deleted(
         if !entries::parse_entries(send(session, &query).await?).map_err(CommandError::Unknown)?.is_empty() {
             continue;
         }
-        metrics::vanished(&session.context.group);
+        metrics::deleted(&session.context.group);
         tracing::warn!(
             stream = session.key(),
             id = row.id,
