@@ -76,7 +76,7 @@ chaos: test-needs
 # Writes target/records-report.md. TEST_SEED makes the same choices again.
 RECORDS ?= 10000000
 records: test-needs
-	RECORDS=$(RECORDS) $(CARGO) test --locked --release --test client -- --ignored --nocapture records_crashes::a_long_run
+	RECORDS=$(RECORDS) $(CARGO) test --locked --release --test client -- --ignored --nocapture delivery::crashes::long_run
 
 # libFuzzer chooses FUZZ inputs for each of the fuzz tests by the branches they reach; corpus and failures in target/fuzz.
 FUZZ ?= 3400000

@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::support::wait_until_acked;
 use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
+
+use crate::support::wait_until_acked;
 
 /// Builds the examples, which `cargo test --tests` skips, and returns their paths.
 fn build_examples(names: [&str; 2]) -> [PathBuf; 2] {
@@ -31,10 +32,10 @@ fn build_examples(names: [&str; 2]) -> [PathBuf; 2] {
     let lines = String::from_utf8(output.stdout).unwrap();
     let artifacts: Vec<Value> = lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
     names.map(|name| {
-        let is_it = |artifact: &&Value| {
+        let matches = |artifact: &&Value| {
             artifact["target"]["name"] == name && artifact["target"]["kind"][0] == "example"
         };
-        let found = artifacts.iter().find(is_it).unwrap_or_else(|| panic!("no example {name}"));
+        let found = artifacts.iter().find(matches).unwrap_or_else(|| panic!("no example {name}"));
         PathBuf::from(found["executable"].as_str().unwrap())
     })
 }
@@ -60,7 +61,7 @@ async fn examples_publish_and_consume() {
         stdout.lines().filter(|line| line.starts_with("customer-") && line.contains(" orders:")).count(),
         100
     );
-    wait_until("all records are delivered", async || {
+    wait_until("all messages are delivered", async || {
         let mut delivered = 0;
         for shard in 0..4 {
             let key = format!("orders:{shard}");
@@ -80,7 +81,7 @@ async fn examples_publish_and_consume() {
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{stdout}");
     // Shards may have moved between the consumer's two members.
-    let count = |event: &str| stdout.lines().filter(|line| line.starts_with(event)).count();
+    let count = |prefix: &str| stdout.lines().filter(|line| line.starts_with(prefix)).count();
     assert!(count("+ orders:") >= 4 && count("! orders:") == 0, "{stdout}");
     assert_eq!(count("+ orders:"), count("- orders:"), "{stdout}");
     assert_eq!(stdout.lines().filter(|line| line.ends_with(" fields")).count(), 110, "{stdout}");

@@ -1,13 +1,11 @@
-//! The client library and `rsc consume`, `rsc produce`, on real coordinators and real Redis.
-//!
-//! One binary for all of them: what they share is compiled and linked once.
+//! Tests of the client library, `rsc consume` and `rsc produce` against real coordinators and Redis.
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::print_stderr,
     clippy::print_stdout,
     clippy::unwrap_used,
-    reason = "the helpers of a test fail like the test"
+    reason = "test helpers may panic"
 )]
 
 mod cli;
@@ -19,5 +17,4 @@ mod other_languages;
 mod producer;
 mod redis_topologies;
 mod server_versions;
-mod sigterm;
 mod support;

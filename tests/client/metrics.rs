@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{EventLog, consumer_builder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rsc_client::consumer::{BoxError, DecodeError, Message};
 use rsc_client::producer::{self, Producer};
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+
+use crate::support::{EventLog, consumer_builder};
 
 /// Returns the code spans in `pages` that start with `prefix`.
 fn documented(pages: &[&str], prefix: &str) -> BTreeSet<String> {

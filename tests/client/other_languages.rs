@@ -5,10 +5,11 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::support::{add_messages, wait_until_acked};
 use rsc_protocol::admin::GroupState;
 use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
+
+use crate::support::{add_messages, wait_until_acked};
 
 struct Fixture {
     redis: RedisServer,
@@ -58,7 +59,7 @@ async fn python_consumer_claims_rebalances_and_leaves() {
     let mut first = fixture.consume("a");
     wait_until("the first has handled all", async || fixture.handled(&["a"]).len() == 40).await;
     let mut second = fixture.consume("b");
-    wait_until("they share", async || {
+    wait_until("each owns two shards", async || {
         let group = fixture.daemon.api().group(stream.group()).await;
         group.state == GroupState::Stable && group.current_assignment_summary.values().eq(&[2, 2])
     })
@@ -80,6 +81,6 @@ async fn python_consumer_claims_rebalances_and_leaves() {
     let ended = second.wait().await;
     assert!(ended.status.success(), "{ended:?}");
     let handled = fixture.handled(&["a", "b"]);
-    assert_eq!(handled.iter().collect::<BTreeSet<_>>().len(), handled.len(), "each once: {handled:?}");
+    assert_eq!(handled.iter().collect::<BTreeSet<_>>().len(), handled.len(), "no duplicates: {handled:?}");
     wait_until_acked(&fixture.redis, 4).await;
 }

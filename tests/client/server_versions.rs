@@ -2,17 +2,14 @@
 //!
 //! Set `RSC_TEST_REDIS_SERVERS` to test more servers than the one on `PATH`.
 
-use std::time::Duration;
-
-use crate::support::{
-    EventLog, add_message, consumer_builder, pending_entries, recording_handler, wait_for_heartbeats,
-    wait_until_acked,
-};
 use rsc_client::consumer::{AckMode, BoxError, FailureMode, Message};
 use rsc_client::producer::Producer;
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use crate::support::{
+    EventLog, add_message, consumer_builder, ms, pending_entries, recording_handler, wait_for_heartbeats,
+    wait_until_acked,
+};
 
 /// A one-shard stream. The coordinator uses a separate Redis, so all commands are the client's.
 struct Fixture {
@@ -79,13 +76,13 @@ async fn uses_xackdel_if_supported() {
         wait_until_acked(redis, 1).await;
         assert_eq!(fixture.length().await, if can { 0 } else { 10 });
         consumer.stop().await;
-        let asked = consumer_builder(&fixture.daemon, redis, log, "b")
+        let result = consumer_builder(&fixture.daemon, redis, log, "b")
             .ack_mode(AckMode::XackDel)
             .start(recording_handler(log))
             .await;
-        assert_eq!(asked.is_ok(), can, "{:?}", asked.err());
+        assert_eq!(result.is_ok(), can, "{:?}", result.err());
         // `AckMode::Xack` never deletes.
-        if let Ok(consumer) = asked {
+        if let Ok(consumer) = result {
             consumer.stop().await;
         }
         let consumer = consumer_builder(&fixture.daemon, redis, log, "c")
@@ -122,13 +119,13 @@ async fn falls_back_to_xack_without_xackdel_permission() {
         wait_until_acked(redis, 1).await;
         assert_eq!(fixture.length().await, 10);
         let denied = fixture.denied().await;
-        assert!(denied.len() == 1 && denied[0].contains("xackdel"), "it is tried once: {denied:?}");
+        assert!(denied.len() == 1 && denied[0].contains("xackdel"), "XACKDEL is tried once: {denied:?}");
         consumer.stop().await;
         // `AckMode::XackDel` does not fall back.
         let strict = consumer_builder(&fixture.daemon, redis, log, "b")
             .redis(&url)
             .ack_mode(AckMode::XackDel)
-            .drain_timeout(MS(500))
+            .drain_timeout(ms(500))
             .start(recording_handler(log))
             .await
             .unwrap();
@@ -159,7 +156,7 @@ async fn uses_xnack_if_supported() {
             consumer_builder(&fixture.daemon, redis, log, "a")
                 .redis(url)
                 .failure_mode(FailureMode::Xnack)
-                .redeliver_after(MS(1_500))
+                .redeliver_after(ms(1_500))
                 .start(failing(log))
         };
         if !redis.has_command("XNACK").await {
@@ -226,8 +223,8 @@ async fn documented_permissions_are_sufficient() {
         let seen = log.clone();
         let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
             .redis(&url)
-            .redeliver_after(MS(200))
-            .remove_idle_consumers_after(MS(1))
+            .redeliver_after(ms(200))
+            .remove_idle_consumers_after(ms(1))
             .dead_letter_stream(2, "orders-dead")
             .start(move |message: Message| {
                 seen.record_delivery(&message);
@@ -281,7 +278,7 @@ async fn permission_errors_link_to_client_guides() {
             .start(recording_handler(log))
             .await
             .unwrap();
-        wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
+        wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
         let health = consumer.health().await.to_string();
         assert!(health.contains("NOPERM") && health.contains("docs/consuming.md"), "{health}");
         consumer.stop().await;

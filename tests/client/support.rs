@@ -1,11 +1,14 @@
 //! Helpers for running the client library's consumer in the test process.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, Message, Shard};
-use rsc_testkit::{Daemon, RedisServer, wait_until};
+use rsc_testkit::{Daemon, DaemonBuilder, RedisServer, Stream, wait_until};
+use tokio::sync::Semaphore;
 
 /// A callback or handler invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -184,4 +187,67 @@ pub(crate) async fn pending_entries(redis: &RedisServer, shard: u32) -> Vec<(Str
     let rows: Vec<(String, String, u64, u64)> =
         redis.command(&["XPENDING", &format!("orders:{shard}"), "g", "-", "+", "1000"]).await;
     rows.into_iter().map(|(id, consumer, _, count)| (id, consumer, count)).collect()
+}
+
+pub(crate) const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Starts Redis and a coordinator with a long lease, and creates stream `orders` with group `g`.
+pub(crate) async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
+    setup_with(shards, DaemonBuilder::long_lease).await
+}
+
+/// Like [`setup`], with custom coordinator settings.
+pub(crate) async fn setup_with(
+    shards: u32,
+    configure: impl FnOnce(DaemonBuilder) -> DaemonBuilder,
+) -> (RedisServer, Daemon, Stream, EventLog) {
+    let redis = RedisServer::start();
+    let daemon = configure(Daemon::redis(&redis)).start();
+    let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
+    (redis, daemon, stream, EventLog::default())
+}
+
+/// Returns a handler that records each message and then waits for a permit from `gate`.
+pub(crate) fn gated_handler(
+    log: &EventLog,
+    gate: &Arc<Semaphore>,
+) -> impl Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + use<> {
+    let (log, gate) = (log.clone(), Arc::clone(gate));
+    move |message| {
+        log.record_delivery(&message);
+        let gate = Arc::clone(&gate);
+        Box::pin(async move {
+            gate.acquire().await?.forget();
+            Ok(())
+        })
+    }
+}
+
+/// Blocks threads without yielding, to simulate application code that cannot be cancelled.
+#[derive(Clone, Default)]
+pub(crate) struct ThreadBlocker {
+    released: Arc<AtomicBool>,
+    pub(crate) blocked: Arc<AtomicUsize>,
+}
+
+impl ThreadBlocker {
+    pub(crate) fn block(&self) {
+        self.blocked.fetch_add(1, Ordering::Relaxed);
+        // The limit turns a hang into a test failure.
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while !self.released.load(Ordering::Relaxed) && Instant::now() < deadline {
+            std::thread::sleep(ms(10));
+        }
+    }
+}
+
+/// Unblocks the threads on drop, so that the runtime can shut down even if the test fails.
+pub(crate) struct Release(pub(crate) ThreadBlocker);
+
+impl Drop for Release {
+    fn drop(&mut self) {
+        self.0.released.store(true, Ordering::Relaxed);
+    }
 }

@@ -4,42 +4,25 @@ use std::io::{BufRead, BufReader, PipeReader, Read, Write};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::blocked_log::{Fixture, PAGE, end, nearly_full, wait_until_nearly_full};
-use crate::support::add_messages;
 use rsc_testkit::{Api, ChildGuard, RedisServer, join_request, wait_until};
 use rustix::process::Signal;
+
+use super::fixture::{Fixture, PAGE, nearly_full, spawn, stop_with, wait_until_nearly_full};
+use crate::support::add_messages;
 
 /// Less free space than this shows that the process has started logging to the pipe.
 const LINE: u64 = 3_500;
 
-/// Waits for more heartbeats of this member than fit into a lease of 3 s.
-async fn assert_stays_active(fixture: &Fixture, member: &str) {
-    let mut last = serde_json::Value::Null;
-    for _ in 0..16 {
-        wait_until("another heartbeat has come", async || {
-            let members = fixture.members().await;
-            let Some(now) = members.iter().find(|known| known["memberId"] == member) else { return false };
-            assert_eq!(now["state"], "ACTIVE", "{now}");
-            std::mem::replace(&mut last, now["lastHeartbeatAt"].clone()) != now["lastHeartbeatAt"]
-        })
-        .await;
-    }
-}
-
 #[tokio::test]
 async fn consumer_runs_with_blocked_stderr() {
-    let fixture = Fixture::sharded(2).await;
+    let fixture = Fixture::with_lease(2, 3_000).await;
     let (reader, writer) = nearly_full();
     let arguments = ["--member-id", "a", "--log-filter", "trace", "--block", "100ms"];
-    let process = fixture.command("consume", Stdio::null(), writer.into(), &arguments);
+    let process = spawn(fixture.command("consume", &arguments).stderr(writer));
     wait_until_nearly_full(&reader, LINE).await;
-    wait_until("it is a member", async || {
-        fixture.members().await.first().is_some_and(|member| member["state"] == "ACTIVE")
-    })
-    .await;
-    assert_stays_active(&fixture, "a-m0").await;
+    fixture.assert_stays_active("a-m0").await;
     let arguments = ["--member-id", "b", "--block", "100ms"];
-    let _other = fixture.command("consume", Stdio::null(), Stdio::null(), &arguments);
+    let _other = spawn(fixture.command("consume", &arguments).stderr(Stdio::null()));
     let api = fixture.daemon.api();
     let assignments = "/coord/v1/monitoring/streams/orders/groups/g/assignments";
     wait_until("a shard was handed over", async || {
@@ -47,19 +30,19 @@ async fn consumer_runs_with_blocked_stderr() {
         current.contains("a-m0") && current.contains("b-m0")
     })
     .await;
-    let (code, _) = end(process, Signal::TERM).await;
+    let (code, _) = stop_with(process, Signal::TERM).await;
     assert_eq!(code, Some(0));
     assert!(!text(reader).contains("handled 0 messages"), "the pipe was full");
 }
 
 #[tokio::test]
 async fn producer_runs_with_blocked_stderr() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with_lease(1, 3_000).await;
     let (_reader, mut writer) = nearly_full();
     writer.write_all(&[b'\n'; PAGE]).unwrap();
     let arguments = ["--log-filter", "trace", "--count", "1000", "--batch", "1"];
-    let mut process = fixture.command("produce", Stdio::null(), writer.into(), &arguments);
-    wait_until("it has ended", async || process.has_exited()).await;
+    let mut process = spawn(fixture.command("produce", &arguments).stderr(writer));
+    wait_until("the process has exited", async || process.has_exited()).await;
     assert_eq!(process.output().status.code(), Some(0));
     assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1_000);
 }
@@ -89,7 +72,7 @@ async fn coordinator_runs_with_blocked_stderr() {
         api.metric("rsc_log_lines_lost_total").await > 0.0
     })
     .await;
-    let (code, _) = end(process, Signal::TERM).await;
+    let (code, _) = stop_with(process, Signal::TERM).await;
     assert_eq!(code, Some(0));
     drop(lines);
 }
@@ -98,7 +81,7 @@ async fn coordinator_runs_with_blocked_stderr() {
 fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
     for _ in 0..100_000 {
         let mut line = String::new();
-        assert!(lines.read_line(&mut line).unwrap() > 0, "it has ended");
+        assert!(lines.read_line(&mut line).unwrap() > 0, "the process has exited");
         if let Some((_, rest)) = line.split_once("listening addr=") {
             return rest.split(' ').next().unwrap().to_owned();
         }
@@ -109,14 +92,14 @@ fn wait_until_it_listens(lines: &mut BufReader<PipeReader>) -> String {
 #[tokio::test]
 async fn flushes_all_lines_to_slow_reader() {
     const MESSAGES: usize = 2_000;
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::with_lease(1, 3_000).await;
     add_messages(&fixture.redis, 1, 0..MESSAGES as u64).await;
     let (reader, writer) = std::io::pipe().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
     let arguments = ["--fail-every", "1", "--redeliver-after", "10m", "--log", log.to_str().unwrap()];
-    let mut slow = fixture.command("consume", Stdio::null(), writer.into(), &arguments);
-    wait_until("every record was handled", async || {
+    let mut slow = spawn(fixture.command("consume", &arguments).stderr(writer));
+    wait_until("every message was handled", async || {
         let reported = std::fs::read_to_string(&log).unwrap_or_default();
         reported.matches("\"event\":\"failed\"").count() == MESSAGES
     })

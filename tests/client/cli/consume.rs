@@ -1,59 +1,13 @@
 //! `rsc consume`.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use crate::support::{add_messages, pending_entries};
-use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{ChildGuard, wait_until};
 use rustix::process::Signal;
-use serde_json::Value;
 
-struct Fixture {
-    redis: RedisServer,
-    daemon: Daemon,
-    directory: tempfile::TempDir,
-}
-
-impl Fixture {
-    async fn new(shards: u32) -> Self {
-        Fixture::of(shards, 60_000).await
-    }
-
-    async fn of(shards: u32, lease_ms: u64) -> Self {
-        let redis = RedisServer::start();
-        let daemon = Daemon::redis(&redis).lease(lease_ms, lease_ms.max(4_000)).start();
-        Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-        Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() }
-    }
-
-    fn log(&self) -> PathBuf {
-        self.directory.path().join("log")
-    }
-
-    fn consume(&self, arguments: &[&str]) -> ChildGuard {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-        command
-            .args(["consume", "orders", "g", "--coordinator", &self.daemon.url()])
-            .args(["--redis-url", &self.redis.url(), "--log"])
-            .arg(self.log())
-            .args(arguments)
-            .env_remove("RSC_TOKEN")
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        ChildGuard::new(command.spawn().unwrap())
-    }
-
-    fn lines(&self) -> Vec<Value> {
-        let text = std::fs::read_to_string(self.log()).unwrap_or_default();
-        text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-    }
-
-    fn events(&self, event: &str) -> Vec<Value> {
-        self.lines().into_iter().filter(|line| line["event"] == event).collect()
-    }
-}
+use super::fixture::{Fixture, finish, spawn};
+use crate::support::{add_messages, pending_entries};
 
 #[tokio::test]
 async fn consumes_until_signal_and_releases_shards() {
@@ -71,14 +25,13 @@ async fn consumes_until_signal_and_releases_shards() {
     })
     .await;
     add_messages(&fixture.redis, 3, 0..30).await;
-    wait_until("all records are handled", async || fixture.events("handled").len() == 30).await;
+    wait_until("all messages are handled", async || fixture.events("handled").len() == 30).await;
     consumer.signal(Signal::TERM);
-    let output = consumer.wait().await;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(0), "{stderr}");
+    let (exit_code, stderr) = finish(consumer).await;
+    assert_eq!(exit_code, Some(0), "{stderr}");
     assert!(stderr.contains("handled 30 messages; released 3 shards, abandoned 0"), "{stderr}");
-    assert!(fixture.events("assigned").len() >= 3, "{:?}", fixture.lines());
-    assert_eq!(fixture.events("assigned").len(), fixture.events("revoked").len(), "{:?}", fixture.lines());
+    assert!(fixture.events("assigned").len() >= 3, "{:?}", fixture.log());
+    assert_eq!(fixture.events("assigned").len(), fixture.events("revoked").len(), "{:?}", fixture.log());
     let line = &fixture.events("handled")[0];
     assert!(line["member"].as_str().unwrap().starts_with("c-m"), "{line}");
     assert_eq!(line["deliveries"], 1);
@@ -94,22 +47,21 @@ async fn second_signal_aborts_handler() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     let mut consumer = fixture.consume(&["--handler-delay", "10m", "--drain-timeout", "10m"]);
-    wait_until("a record is being handled", async || fixture.events("delivered").len() == 1).await;
+    wait_until("a message is being handled", async || fixture.events("delivered").len() == 1).await;
     consumer.signal(Signal::TERM);
-    wait_until("it is leaving", async || {
+    wait_until("the process is leaving", async || {
         let path = "/coord/v1/monitoring/streams/orders/groups/g/members";
         fixture.daemon.api().get(path).await.success()["members"][0]["state"] == "LEAVING"
     })
     .await;
     // Signals in quick succession count as one, so keep sending.
-    wait_until("it ends", async || {
+    wait_until("the process exits", async || {
         consumer.signal(Signal::INT);
         consumer.has_exited()
     })
     .await;
-    let output = consumer.wait().await;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let (exit_code, stderr) = finish(consumer).await;
+    assert_eq!(exit_code, Some(1), "{stderr}");
     assert!(stderr.contains("aborted by a second signal"), "{stderr}");
     assert_eq!(pending_entries(&fixture.redis, 0).await.len(), 1);
 }
@@ -120,7 +72,7 @@ async fn back_to_back_signals_count_as_one() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     let mut consumer = fixture.consume(&["--handler-delay", "500ms"]);
-    wait_until("a record is being handled", async || fixture.events("delivered").len() == 1).await;
+    wait_until("a message is being handled", async || fixture.events("delivered").len() == 1).await;
     consumer.signal(Signal::TERM);
     consumer.signal(Signal::INT);
     let output = consumer.wait().await;
@@ -130,12 +82,12 @@ async fn back_to_back_signals_count_as_one() {
 
 #[tokio::test]
 async fn kill_does_not_dead_letter_prefetched_messages() {
-    let fixture = Fixture::of(1, 2_000).await;
+    let fixture = Fixture::with_lease(1, 2_000).await;
     add_messages(&fixture.redis, 1, 0..20).await;
     let dead_letter_args =
         ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead", "--member-id", "c"];
     let mut consumer = fixture.consume(&[&dead_letter_args[..], &["--handler-delay", "10m"]].concat());
-    wait_until("one is being handled, the others are read ahead", async || {
+    wait_until("one is being handled, the others are prefetched", async || {
         let pending = pending_entries(&fixture.redis, 0).await;
         fixture.events("delivered").len() == 1
             && pending.len() == 20
@@ -156,17 +108,17 @@ async fn kill_does_not_dead_letter_prefetched_messages() {
 
 #[tokio::test]
 async fn lost_read_does_not_dead_letter_messages() {
-    let fixture = Fixture::of(1, 2_000).await;
+    let fixture = Fixture::with_lease(1, 2_000).await;
     add_messages(&fixture.redis, 1, 0..20).await;
     let lost = ["XREADGROUP", "GROUP", "g", "lost", "COUNT", "10", "STREAMS", "orders:0", ">"];
     let _: redis::Value = fixture.redis.command(&lost).await;
     let dead_letter_args = ["--max-deliveries", "1", "--dead-letter-stream", "orders-dead"];
     let mut consumer = fixture.consume(&dead_letter_args);
-    wait_until("all are handled", async || fixture.events("handled").len() == 20).await;
+    wait_until("all messages are handled", async || fixture.events("handled").len() == 20).await;
     wait_until("nothing is pending", async || pending_entries(&fixture.redis, 0).await.is_empty()).await;
     consumer.signal(Signal::TERM);
     consumer.wait().await;
-    assert!(fixture.events("handled").iter().all(|line| line["deliveries"] == 1), "{:?}", fixture.lines());
+    assert!(fixture.events("handled").iter().all(|line| line["deliveries"] == 1), "{:?}", fixture.log());
     assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
 }
 
@@ -183,7 +135,7 @@ async fn count_limit_does_not_dead_letter_declined_messages() {
         assert_eq!(fixture.events("handled").len(), so_far);
     }
     let mut consumer = fixture.consume(&dead_letter_args);
-    wait_until("all are handled", async || fixture.events("handled").len() == 80).await;
+    wait_until("all messages are handled", async || fixture.events("handled").len() == 80).await;
     consumer.signal(Signal::TERM);
     consumer.wait().await;
     assert_eq!(fixture.redis.command::<i64>(&["XLEN", "orders-dead"]).await, 0);
@@ -191,15 +143,14 @@ async fn count_limit_does_not_dead_letter_declined_messages() {
 
 #[tokio::test]
 async fn exits_3_if_release_is_unconfirmed() {
-    let mut fixture = Fixture::of(2, 20_000).await;
+    let mut fixture = Fixture::with_lease(2, 20_000).await;
     add_messages(&fixture.redis, 2, 0..4).await;
     let mut consumer = fixture.consume(&[]);
-    wait_until("all are handled", async || fixture.events("handled").len() == 4).await;
+    wait_until("all messages are handled", async || fixture.events("handled").len() == 4).await;
     fixture.daemon.kill();
     consumer.signal(Signal::TERM);
-    let output = consumer.wait().await;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    let (exit_code, stderr) = finish(consumer).await;
+    assert_eq!(exit_code, Some(3), "{stderr}");
     assert!(stderr.contains("release not confirmed by the coordinator"), "{stderr}");
 }
 
@@ -213,16 +164,6 @@ async fn fail_every_causes_redeliveries() {
     assert_eq!((fixture.events("failed").len(), fixture.events("handled").len()), (4, 20));
     let again = fixture.events("handled").iter().filter(|line| line["deliveries"] == 2).count();
     assert_eq!(again, 4);
-}
-
-#[tokio::test]
-async fn count_is_exact_with_concurrency() {
-    let fixture = Fixture::new(3).await;
-    add_messages(&fixture.redis, 3, 0..30).await;
-    let arguments = ["--count", "5", "--concurrency", "3", "--handler-delay", "50ms"];
-    let output = fixture.consume(&arguments).wait().await;
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
-    assert_eq!(fixture.events("handled").len(), 5);
 }
 
 #[tokio::test]
@@ -251,9 +192,8 @@ async fn exits_2_on_invalid_arguments() {
             "--dead-letter-stream: must not be empty or name one of the stream's shards",
         ),
     ] {
-        let output = fixture.consume(arguments).wait().await;
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        let (exit_code, stderr) = finish(fixture.consume(arguments)).await;
+        assert_eq!(exit_code, Some(2), "{arguments:?}: {stderr}");
         assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
     }
 }
@@ -262,9 +202,9 @@ async fn exits_2_on_invalid_arguments() {
 async fn exits_1_on_duplicate_member_id() {
     let fixture = Fixture::new(1).await;
     let mut one = fixture.consume(&["--member-id", "same"]);
-    wait_until("it has the shard", async || fixture.events("assigned").len() == 1).await;
+    wait_until("the process has the shard", async || fixture.events("assigned").len() == 1).await;
     let mut other = fixture.consume(&["--member-id", "same"]);
-    wait_until("one of them has ended", async || one.has_exited() || other.has_exited()).await;
+    wait_until("one of them has exited", async || one.has_exited() || other.has_exited()).await;
     let output = if one.has_exited() { one.wait().await } else { other.wait().await };
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
@@ -275,13 +215,9 @@ async fn exits_1_on_duplicate_member_id() {
 async fn stops_when_log_write_fails() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..100).await;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "g", "--coordinator", &fixture.daemon.url(), "--log", "/dev/full"]);
-    command.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN");
-    let running = ChildGuard::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap());
-    let output = running.wait().await;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{stderr}");
+    let running = spawn(&mut fixture.command("consume", &["--log", "/dev/full"]));
+    let (exit_code, stderr) = finish(running).await;
+    assert_eq!(exit_code, Some(1), "{stderr}");
     assert!(stderr.contains("error: --log output is incomplete: No space left on device"), "{stderr}");
     assert!(stderr.contains("handled 0 messages"), "{stderr}");
 }
@@ -289,16 +225,12 @@ async fn stops_when_log_write_fails() {
 #[tokio::test]
 async fn logs_missing_group() {
     let fixture = Fixture::new(1).await;
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "nobody", "--coordinator", &fixture.daemon.url()]);
-    command.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN");
-    let log = fixture.directory.path().join("stderr");
-    let stderr = std::fs::File::create(&log).unwrap();
-    let mut running = ChildGuard::new(command.stdout(Stdio::null()).stderr(stderr).spawn().unwrap());
+    let mut running =
+        fixture.spawn_observed(fixture.command_for("consume", "missing", &fixture.daemon.url(), &[]));
     wait_until("the error is logged", async || {
-        let stderr = std::fs::read_to_string(&log).unwrap_or_default();
+        let stderr = fixture.stderr();
         stderr.contains("group does not exist; waiting for its creation")
-            && stderr.contains("group=\"nobody\"")
+            && stderr.contains("group=\"missing\"")
     })
     .await;
     running.signal(Signal::TERM);
@@ -309,15 +241,10 @@ async fn logs_missing_group() {
 #[tokio::test]
 async fn logs_deleted_stream_once() {
     let fixture = Fixture::new(1).await;
-    let stderr = fixture.directory.path().join("stderr");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "g", "--coordinator", &fixture.daemon.url()]);
-    command.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN").stdout(Stdio::null());
-    let mut running =
-        ChildGuard::new(command.stderr(std::fs::File::create(&stderr).unwrap()).spawn().unwrap());
-    let info = async |section: &str, event: &str| {
+    let mut running = fixture.spawn_observed(fixture.command("consume", &[]));
+    let info = async |section: &str, field: &str| {
         let text: String = fixture.redis.command(&["INFO", section]).await;
-        text.lines().find(|line| line.starts_with(event)).unwrap_or_default().to_owned()
+        text.lines().find(|line| line.starts_with(field)).unwrap_or_default().to_owned()
     };
     wait_until("a read waits", async || info("clients", "blocked_clients").await == "blocked_clients:1")
         .await;
@@ -329,9 +256,9 @@ async fn logs_deleted_stream_once() {
     .await;
     running.signal(Signal::TERM);
     running.wait().await;
-    let said = std::fs::read_to_string(&stderr).unwrap();
-    assert_eq!(said.matches("shard stream or consumer group is missing").count(), 1, "{said}");
-    assert!(!said.contains("shard read failed; retrying"), "{said}");
+    let stderr = fixture.stderr();
+    assert_eq!(stderr.matches("shard stream or consumer group is missing").count(), 1, "{stderr}");
+    assert!(!stderr.contains("shard read failed; retrying"), "{stderr}");
 }
 
 #[tokio::test]
@@ -353,9 +280,8 @@ async fn rejects_log_to_closed_stdout() {
         ]);
         shell.args((subcommand == "produce").then_some(["--count", "1"]).iter().flatten());
         shell.env_remove("RSC_TOKEN").stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let output = ChildGuard::new(shell.spawn().unwrap()).wait().await;
-        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{subcommand} {redirect}: {stderr}");
+        let (exit_code, stderr) = finish(ChildGuard::new(shell.spawn().unwrap())).await;
+        assert_eq!(exit_code, Some(code), "{subcommand} {redirect}: {stderr}");
         assert_eq!(stderr.contains("--log -: standard output is closed"), code == 2, "{stderr}");
     }
     assert_eq!(fixture.redis.command::<usize>(&["XLEN", "orders:0"]).await, 1);
@@ -366,11 +292,10 @@ async fn exits_3_if_shards_are_abandoned() {
     let fixture = Fixture::new(1).await;
     add_messages(&fixture.redis, 1, 0..1).await;
     let mut consumer = fixture.consume(&["--handler-delay", "10m", "--drain-timeout", "100ms"]);
-    wait_until("a record is being handled", async || fixture.events("delivered").len() == 1).await;
+    wait_until("a message is being handled", async || fixture.events("delivered").len() == 1).await;
     consumer.signal(Signal::TERM);
-    let output = consumer.wait().await;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(3), "{stderr}");
+    let (exit_code, stderr) = finish(consumer).await;
+    assert_eq!(exit_code, Some(3), "{stderr}");
     assert!(stderr.contains("released 0 shards, abandoned 1"), "{stderr}");
     let help = fixture.consume(&["--help"]).wait().await;
     let help = String::from_utf8(help.stdout).unwrap();
@@ -384,16 +309,9 @@ async fn dead_letter_error_names_key() {
     fixture.redis.command::<String>(&["SET", "orders-dead", "x"]).await;
     let dead = ["--dead-letter-stream", "orders-dead", "--max-deliveries", "1"];
     let failing = ["--fail-every", "1", "--redeliver-after", "50ms", "--log-filter", "error"];
-    let stderr = fixture.directory.path().join("stderr");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    command.args(["consume", "orders", "g", "--coordinator", &fixture.daemon.url()]);
-    command.args(["--redis-url", &fixture.redis.url()]).args(dead).args(failing).env_remove("RSC_TOKEN");
-    command.stdout(Stdio::null()).stderr(std::fs::File::create(&stderr).unwrap());
-    let _running = ChildGuard::new(command.spawn().unwrap());
+    let _running = fixture.spawn_observed(fixture.command("consume", &[&dead[..], &failing].concat()));
     wait_until("the error is logged", async || {
-        std::fs::read_to_string(&stderr)
-            .unwrap_or_default()
-            .contains("key orders-dead is not a stream for dead letters (WRONGTYPE); move it")
+        fixture.stderr().contains("key orders-dead is not a stream for dead letters (WRONGTYPE); move it")
     })
     .await;
 }

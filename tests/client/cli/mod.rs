@@ -4,4 +4,5 @@ mod blocked_log;
 mod blocked_stderr;
 mod connection;
 mod consume;
+mod fixture;
 mod produce;

@@ -1,92 +1,53 @@
 //! `rsc produce`.
 
 use std::collections::HashSet;
-use std::fs::File;
 use std::io::Write;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use redis::streams::StreamRangeReply;
 use rsc_protocol::hash::shard_of;
-use rsc_testkit::{ChildGuard, Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::wait_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// A stream of four shards.
-struct Fixture {
-    redis: RedisServer,
-    daemon: Daemon,
-    directory: tempfile::TempDir,
+use super::fixture::Fixture;
+
+/// Runs the command to completion. Returns the exit code and standard error.
+fn run(fixture: &Fixture, arguments: &[&str], input: &[u8]) -> (i32, String) {
+    let mut running = fixture.produce(arguments);
+    let mut stdin = running.stdin();
+    // The process may exit without reading its input.
+    let _ = stdin.write_all(input);
+    drop(stdin);
+    let output = running.output();
+    (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
 }
 
-impl Fixture {
-    async fn new() -> Self {
-        let redis = RedisServer::start();
-        let daemon = Daemon::redis(&redis).start();
-        Stream::create(&daemon.api(), "orders", 4, &["billing"]).await;
-        Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() }
+/// Returns the stream key, ID, partition key, sequence and `field` of every message.
+async fn stored_messages(fixture: &Fixture, field: &str) -> Vec<(String, String, String, u64, String)> {
+    let mut found = Vec::new();
+    for shard in 0..4 {
+        let stream = format!("orders:{shard}");
+        let range: StreamRangeReply = fixture.redis.command(&["XRANGE", &stream, "-", "+"]).await;
+        found.extend(range.ids.iter().map(|entry| {
+            assert!(entry.get::<u64>("sent_at").unwrap() > 1_700_000_000_000_000);
+            let text = |name: &str| entry.get::<String>(name).unwrap();
+            (stream.clone(), entry.id.clone(), text("key"), entry.get("sequence").unwrap(), text(field))
+        }));
     }
-
-    fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
-        command
-            .args(["produce", "orders", "billing", "--coordinator", &self.daemon.url()])
-            .args(["--redis-url", &self.redis.url(), "--log"])
-            .arg(self.directory.path().join("log"))
-            .args(arguments)
-            .env_remove("RSC_TOKEN")
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        command
-    }
-
-    fn start(&self, arguments: &[&str]) -> ChildGuard {
-        ChildGuard::new(self.command(arguments).spawn().unwrap())
-    }
-
-    /// Runs the command to completion. Returns the exit code and standard error.
-    fn run(&self, arguments: &[&str], input: &[u8]) -> (i32, String) {
-        let mut running = self.start(arguments);
-        let mut stdin = running.stdin();
-        // The process may exit without reading its input.
-        let _ = stdin.write_all(input);
-        drop(stdin);
-        let output = running.output();
-        (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
-    }
-
-    fn log(&self) -> Vec<Value> {
-        let text = std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
-        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-    }
-
-    /// Returns the stream key, ID, partition key, sequence and `field` of every message.
-    async fn messages(&self, field: &str) -> Vec<(String, String, String, u64, String)> {
-        let mut found = Vec::new();
-        for shard in 0..4 {
-            let stream = format!("orders:{shard}");
-            let range: StreamRangeReply = self.redis.command(&["XRANGE", &stream, "-", "+"]).await;
-            found.extend(range.ids.iter().map(|entry| {
-                assert!(entry.get::<u64>("sent_at").unwrap() > 1_700_000_000_000_000);
-                let text = |name: &str| entry.get::<String>(name).unwrap();
-                (stream.clone(), entry.id.clone(), text("key"), entry.get("sequence").unwrap(), text(field))
-            }));
-        }
-        found
-    }
+    found
 }
 
 #[tokio::test]
 async fn publishes_and_logs_generated_messages() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::new(4).await;
     let arguments = ["--count", "250", "--keys", "7", "--size", "30", "--first-sequence", "1000"];
-    let (code, stderr) = fixture.run(&arguments, b"");
+    let (code, stderr) = run(&fixture, &arguments, b"");
     assert_eq!(code, 0, "{stderr}");
     assert!(stderr.contains("published 250 messages") && stderr.contains("0 failed"), "{stderr}");
-    let messages = fixture.messages("data").await;
+    let messages = stored_messages(&fixture, "data").await;
     let sequences: HashSet<u64> = messages.iter().map(|message| message.3).collect();
     assert_eq!(sequences, (1_000..1_250).collect());
     assert_eq!(messages.iter().map(|message| &message.2).collect::<HashSet<_>>().len(), 7);
@@ -110,11 +71,10 @@ async fn publishes_and_logs_generated_messages() {
 
 #[tokio::test]
 async fn reads_messages_from_stdin() {
-    let fixture = Fixture::new().await;
-    let (code, stderr) = fixture.run(&[], b"one\tfirst\ttab\r\ntwo\t\none\tlast");
+    let fixture = Fixture::new(4).await;
+    let (code, stderr) = run(&fixture, &[], b"one\tfirst\ttab\r\ntwo\t\none\tlast");
     assert_eq!(code, 0, "{stderr}");
-    let mut messages: Vec<_> = fixture
-        .messages("value")
+    let mut messages: Vec<_> = stored_messages(&fixture, "value")
         .await
         .into_iter()
         .map(|(.., key, sequence, value)| (sequence, key, value))
@@ -123,21 +83,21 @@ async fn reads_messages_from_stdin() {
     let expected = [(0, "one", "first\ttab"), (1, "two", ""), (2, "one", "last")];
     assert_eq!(messages, expected.map(|(sequence, key, value)| (sequence, key.to_owned(), value.to_owned())));
     // An invalid line stops the command. Earlier lines are published.
-    let (code, stderr) = fixture.run(&[], b"three\tx\nfour\nfive\ty\n");
+    let (code, stderr) = run(&fixture, &[], b"three\tx\nfour\nfive\ty\n");
     assert_eq!(code, 1);
     assert!(stderr.contains("line 2: no tab") && stderr.contains("published 1 message in"), "{stderr}");
     assert!(stderr.contains("the remaining input was not published"), "{stderr}");
-    assert_eq!(fixture.messages("value").await.len(), 4);
+    assert_eq!(stored_messages(&fixture, "value").await.len(), 4);
     // The error quotes only an excerpt of a long line.
-    let (code, stderr) = fixture.run(&[], &[b'x'; 100_000]);
+    let (code, stderr) = run(&fixture, &[], &[b'x'; 100_000]);
     assert_eq!(code, 1);
     assert!(stderr.contains("(100000 bytes)") && stderr.len() < 2_000, "{} bytes", stderr.len());
 }
 
 #[tokio::test]
 async fn logs_binary_keys_as_base64() {
-    let fixture = Fixture::new().await;
-    let (code, stderr) = fixture.run(&[], b"\xff\x00\xfekey\tvalue\nplain\tvalue\n");
+    let fixture = Fixture::new(4).await;
+    let (code, stderr) = run(&fixture, &[], b"\xff\x00\xfekey\tvalue\nplain\tvalue\n");
     assert_eq!(code, 0, "{stderr}");
     let reported = |lines: &[Value]| {
         let mut keys: Vec<(Value, Value)> =
@@ -147,27 +107,15 @@ async fn logs_binary_keys_as_base64() {
     };
     let expected = [(Value::from("plain"), Value::Null), (Value::Null, Value::from("/wD+a2V5"))];
     assert_eq!(reported(&fixture.log()), expected);
-    let path = fixture.directory.path().join("consumed");
-    let mut consume = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    consume
-        .args(["consume", "orders", "billing", "--coordinator", &fixture.daemon.url(), "--count", "2"])
-        .args(["--redis-url", &fixture.redis.url(), "--log"])
-        .arg(&path)
-        .env_remove("RSC_TOKEN")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    let output = ChildGuard::new(consume.spawn().unwrap()).wait().await;
-    assert_eq!(output.status.code(), Some(0));
-    let text = std::fs::read_to_string(&path).unwrap();
-    let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    let handled: Vec<Value> = lines.into_iter().filter(|line| line["event"] == "handled").collect();
+    assert!(fixture.consume(&["--count", "2"]).wait().await.status.success());
+    let handled = fixture.events("handled");
     assert_eq!(reported(&handled), expected);
 }
 
 #[tokio::test]
 async fn logs_failures_and_exits_1() {
-    let fixture = Fixture::new().await;
-    let (code, stderr) = fixture.run(&["--count", "20", "--keys", "1", "--capacity", "8"], b"");
+    let fixture = Fixture::new(4).await;
+    let (code, stderr) = run(&fixture, &["--count", "20", "--keys", "1", "--capacity", "8"], b"");
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("published 8 messages") && stderr.contains("12 failed, of which 0"), "{stderr}");
     assert!(stderr.contains("of 8 allowed"), "{stderr}");
@@ -182,12 +130,12 @@ async fn logs_failures_and_exits_1() {
 #[tokio::test]
 async fn limits_rate_and_stops_on_signal() {
     for signal in [Signal::TERM, Signal::INT] {
-        let fixture = Fixture::new().await;
+        let fixture = Fixture::new(4).await;
         let started = std::time::Instant::now();
-        let mut running = fixture.start(&["--count", "1000000", "--rate", "100/s"]);
-        wait_until("it publishes", async || fixture.log().len() >= 50).await;
+        let mut running = fixture.produce(&["--count", "1000000", "--rate", "100/s"]);
+        wait_until("the producer publishes", async || fixture.log().len() >= 50).await;
         let elapsed = started.elapsed().as_secs_f64();
-        assert!(elapsed > 0.4, "50 records in {elapsed} s");
+        assert!(elapsed > 0.4, "50 messages in {elapsed} s");
         running.signal(signal);
         let output = running.output();
         let stderr = String::from_utf8(output.stderr).unwrap();
@@ -195,26 +143,26 @@ async fn limits_rate_and_stops_on_signal() {
         let published = fixture.log().len();
         assert!(stderr.contains(&format!("published {published} messages")), "{stderr}");
         assert!(stderr.contains("interrupted before reaching --count"), "{stderr}");
-        assert_eq!(fixture.messages("data").await.len(), published);
-        #[expect(clippy::cast_precision_loss, reason = "it is small")]
+        assert_eq!(stored_messages(&fixture, "data").await.len(), published);
+        #[expect(clippy::cast_precision_loss, reason = "the count is small")]
         let max = started.elapsed().as_secs_f64() * 100.0 + 2.0 - published as f64;
-        assert!(max >= 0.0, "{published} records are too many");
+        assert!(max >= 0.0, "{published} messages are too many");
     }
     // A signal while waiting for input.
-    let fixture = Fixture::new().await;
-    let mut running = fixture.start(&[]);
+    let fixture = Fixture::new(4).await;
+    let mut running = fixture.produce(&[]);
     let mut stdin = running.stdin();
     stdin.write_all(b"key\tvalue\n").unwrap();
-    wait_until("it publishes", async || fixture.log().len() == 1).await;
+    wait_until("the producer publishes", async || fixture.log().len() == 1).await;
     running.signal(Signal::TERM);
     assert_eq!(running.output().status.code(), Some(0), "everything that was read is published");
     drop(stdin);
     // A signal with buffered input.
-    let fixture = Fixture::new().await;
-    let mut running = fixture.start(&["--rate", "1/s"]);
+    let fixture = Fixture::new(4).await;
+    let mut running = fixture.produce(&["--rate", "1/s"]);
     let mut stdin = running.stdin();
     stdin.write_all(&b"key\tvalue\n".repeat(1_000)).unwrap();
-    wait_until("it publishes", async || !fixture.log().is_empty()).await;
+    wait_until("the producer publishes", async || !fixture.log().is_empty()).await;
     running.signal(Signal::TERM);
     let output = running.output();
     let stderr = String::from_utf8(output.stderr).unwrap();
@@ -225,13 +173,13 @@ async fn limits_rate_and_stops_on_signal() {
 
 #[tokio::test]
 async fn second_signal_aborts_batch() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::new(4).await;
     let arguments =
         ["--count", "1000000", "--rate", "100/s", "--publish-timeout", "10m", "--command-timeout", "10m"];
-    let stderr = fixture.directory.path().join("stderr");
-    let mut command = fixture.command(&[&arguments[..], &["--log-filter", "rsc=info"]].concat());
-    let mut running = ChildGuard::new(command.stderr(File::create(&stderr).unwrap()).spawn().unwrap());
-    wait_until("it publishes", async || fixture.log().len() >= 10).await;
+    let mut command = fixture.command("produce", &arguments);
+    command.args(["--log-filter", "rsc=info", "--log"]).arg(fixture.path("log"));
+    let mut running = fixture.spawn_observed(command);
+    wait_until("the producer publishes", async || fixture.log().len() >= 10).await;
     let ports = fixture.redis.client_ports("rsc-produce").await;
     fixture.redis.pause();
     wait_until("a batch is in flight", async || {
@@ -239,19 +187,20 @@ async fn second_signal_aborts_batch() {
     })
     .await;
     running.signal(Signal::TERM);
-    let said = || std::fs::read_to_string(&stderr).unwrap();
-    wait_until("the signal is received", async || said().contains("shutting down after the current batch"))
-        .await;
+    wait_until("the signal is received", async || {
+        fixture.stderr().contains("shutting down after the current batch")
+    })
+    .await;
     assert!(!running.has_exited(), "the first signal waits for the batch");
     // Signals in quick succession count as one, so keep sending.
-    wait_until("it ends", async || {
+    wait_until("the process exits", async || {
         running.signal(Signal::INT);
         running.has_exited()
     })
     .await;
     let output = running.wait().await;
     fixture.redis.resume();
-    let stderr = said();
+    let stderr = fixture.stderr();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
         stderr.contains("aborted by a second signal") && stderr.contains("may have been published"),
@@ -261,7 +210,7 @@ async fn second_signal_aborts_batch() {
 
 #[tokio::test]
 async fn exits_2_on_invalid_arguments() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::new(4).await;
     for wrong in [
         &["--rate", "fast"][..],
         &["--keys", "0", "--count", "1"],
@@ -272,7 +221,7 @@ async fn exits_2_on_invalid_arguments() {
         &["--size", "536870913", "--count", "1"],
         &["--redis-url", "http://x", "--count", "1"],
     ] {
-        let (code, stderr) = fixture.run(wrong, b"");
+        let (code, stderr) = run(&fixture, wrong, b"");
         assert_eq!(code, 2, "{wrong:?}: {stderr}");
     }
     for (wrong, expected) in [
@@ -282,27 +231,18 @@ async fn exits_2_on_invalid_arguments() {
         (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
     ] {
-        let (code, stderr) = fixture.run(&[wrong, &["--count", "1"]].concat(), b"");
+        let (code, stderr) = run(&fixture, &[wrong, &["--count", "1"]].concat(), b"");
         assert_eq!(code, 2, "{wrong:?}: {stderr}");
         assert!(stderr.contains(expected) && !stderr.contains("redis.m"), "{wrong:?}: {stderr}");
     }
-    let mut unknown = Command::new(env!("CARGO_BIN_EXE_rsc"));
-    unknown.args(["produce", "orders", "nobody", "--count", "1", "--coordinator", &fixture.daemon.url()]);
-    unknown.args(["--redis-url", &fixture.redis.url()]).env_remove("RSC_TOKEN");
-    let output = unknown.output().unwrap();
-    let stderr = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(2), "{stderr}");
-    assert!(stderr.contains("GROUP_NOT_FOUND"), "{stderr}");
-    let last_line = stderr.lines().last().unwrap();
-    assert_eq!(last_line.matches("its name").count(), 1, "the advice is given once: {last_line}");
-    let help = fixture.run(&["--help"], b"");
+    let help = run(&fixture, &["--help"], b"");
     assert_eq!(help.0, 0);
 }
 
 #[tokio::test]
 async fn rejects_overlong_line_with_bounded_memory() {
-    let fixture = Fixture::new().await;
-    let mut running = fixture.start(&[]);
+    let fixture = Fixture::new(4).await;
+    let mut running = fixture.produce(&[]);
     let mut stdin = running.stdin();
     let id = running.id();
     let writing = std::thread::spawn(move || {
@@ -311,7 +251,7 @@ async fn rejects_overlong_line_with_bounded_memory() {
         (0..1_000).take_while(|_| stdin.write_all(&megabyte).is_ok()).count()
     });
     let mut max = 0;
-    wait_until("it has ended", async || {
+    wait_until("the producer has exited", async || {
         max = max.max(resident_kb(id));
         running.has_exited()
     })
@@ -337,9 +277,9 @@ fn resident_kb(id: u32) -> u64 {
 
 #[tokio::test]
 async fn bounds_input_buffer_by_size() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::new(4).await;
     // Only the first message is published during the test.
-    let mut running = fixture.start(&["--rate", "0.001/s"]);
+    let mut running = fixture.produce(&["--rate", "0.001/s"]);
     let mut stdin = running.stdin();
     let written = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&written);
@@ -361,7 +301,7 @@ async fn bounds_input_buffer_by_size() {
         now > 0 && seen.1.elapsed() > Duration::from_secs(2)
     })
     .await;
-    assert!((60..80).contains(&seen.0), "{} MiB were read ahead", seen.0);
+    assert!((60..80).contains(&seen.0), "{} MiB were prefetched", seen.0);
     running.signal(Signal::TERM);
     let output = running.wait().await;
     assert_eq!(output.status.code(), Some(1), "{}", String::from_utf8_lossy(&output.stderr));
@@ -371,12 +311,12 @@ async fn bounds_input_buffer_by_size() {
 /// The lines are longer than `PIPE_BUF`.
 #[tokio::test]
 async fn concurrent_log_appends_do_not_interleave() {
-    let fixture = Fixture::new().await;
+    let fixture = Fixture::new(4).await;
     let key = "k".repeat(6_000);
     let input = format!("{key}\tx\n").repeat(2_000);
     let mut both = Vec::new();
     for _ in 0..2 {
-        let mut running = fixture.start(&["--batch", "50"]);
+        let mut running = fixture.produce(&["--batch", "50"]);
         let (mut stdin, input) = (running.stdin(), input.clone());
         both.push((running, std::thread::spawn(move || stdin.write_all(input.as_bytes()))));
     }

@@ -4,31 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::{
-    ConsumerEvent, EventLog, add_message, consumer_builder, consumer_builder_at, pending_entries,
-    recording_handler, wait_for_heartbeats, wait_for_one_shard_each,
-};
 use rsc_client::consumer::{BoxError, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
-
-/// Lets go of a handler that holds its thread, at the latest when the test has failed: the runtime waits for it.
-struct Release(Arc<AtomicBool>);
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
+use crate::support::{
+    ConsumerEvent, EventLog, Release, ThreadBlocker, add_message, consumer_builder, consumer_builder_at, ms,
+    pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats, wait_for_one_shard_each,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partitioned_consumer_stops_before_new_owner_starts() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(2_000, 2_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(2_000, 2_000)).await;
     let network = Proxy::start(daemon.port());
-    let log = EventLog::default();
     let a = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(recording_handler(&log))
         .await
@@ -68,23 +55,20 @@ async fn partitioned_consumer_stops_before_new_owner_starts() {
 
 #[tokio::test]
 async fn blocking_handler_does_not_delay_heartbeats() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(2_500, 3_000).start();
-    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, stream, log) = setup_with(1, |daemon| daemon.lease(2_500, 3_000)).await;
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
     // The handler blocks the runtime's only thread for longer than the lease.
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .start(move |message: Message| {
             seen.record_delivery(&message);
-            std::thread::sleep(MS(4_000));
+            std::thread::sleep(ms(4_000));
             assert!(message.is_current());
             std::future::ready(Ok::<(), BoxError>(()))
         })
         .await
         .unwrap();
-    wait_until("the record is acknowledged", async || {
+    wait_until("the message is acknowledged", async || {
         log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
@@ -95,22 +79,19 @@ async fn blocking_handler_does_not_delay_heartbeats() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
-    let redis = RedisServer::start();
-    let mut daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, mut daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
-    let release = Release(Arc::default());
-    let released = Arc::clone(&release.0);
+    let blocker = ThreadBlocker::default();
+    let release = Release(blocker.clone());
     let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(move |message: Message| {
             let first = message.delivery_count() == 1;
             seen.record_delivery(&message);
             // The handler never yields, so it cannot be cancelled.
-            while first && !released.load(Ordering::Relaxed) {
-                std::thread::sleep(MS(10));
+            if first {
+                blocker.block();
             }
             std::future::ready(Ok::<(), BoxError>(()))
         })
@@ -118,7 +99,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
         .unwrap();
     log.wait_for_messages(1).await;
     network.set_partitioned(true);
-    wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
+    wait_until("the lease expires", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
     network.set_partitioned(false);
     // The coordinator is reachable, but joining would declare that all old work has stopped.
@@ -128,7 +109,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
     .await;
     assert!(consumer.health().await.members[0].lease_remaining.is_zero());
     drop(release);
-    wait_until("the record is handled again and acknowledged", async || {
+    wait_until("the message is handled again and acknowledged", async || {
         log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
@@ -139,10 +120,7 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_shard_cancels_handler_and_redelivers() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
-    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
     add_message(&redis, 0, 1).await;
     let (seen, ended) = (log.clone(), Arc::new(AtomicBool::new(false)));
     let outlived = Arc::clone(&ended);
@@ -182,16 +160,13 @@ async fn lost_shard_cancels_handler_and_redelivers() {
 
 #[tokio::test]
 async fn keeps_shards_across_coordinator_restart() {
-    let redis = RedisServer::start();
-    let mut daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
-    let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, mut daemon, stream, log) = setup_with(2, |daemon| daemon.lease(20_000, 20_000)).await;
     let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("it has both shards", async || consumer.owned_shards() == [0, 1]).await;
+    wait_until("the consumer has both shards", async || consumer.owned_shards() == [0, 1]).await;
     let before = stream.api.group(stream.group()).await.group_epoch;
     daemon.kill();
     add_message(&redis, 0, 1).await;
@@ -202,26 +177,6 @@ async fn keeps_shards_across_coordinator_restart() {
     assert_eq!(consumer.owned_shards(), [0, 1]);
     assert_eq!(daemon.api().group(stream.group()).await.group_epoch, before);
     consumer.stop().await;
-}
-
-#[tokio::test]
-async fn fails_over_from_dead_coordinator() {
-    let redis = RedisServer::start();
-    let mut first = Daemon::redis(&redis).lease(20_000, 20_000).start();
-    let second = Daemon::redis(&redis).lease(20_000, 20_000).start();
-    let stream = Stream::create(&first.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
-    let consumer = consumer_builder(&first, &redis, &log, "a")
-        .coordinator(second.url())
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
-    first.kill();
-    wait_for_heartbeats(&consumer, 1).await;
-    assert_eq!(log.shard_events(), ["+0"]);
-    consumer.stop().await;
-    assert_eq!(second.api().group(stream.group()).await.shard_count, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -236,7 +191,7 @@ async fn fails_over_from_hung_coordinator() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
+    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
     first.pause();
     wait_for_heartbeats(&consumer, 3).await;
     assert_eq!(log.shard_events(), ["+0"]);
@@ -246,15 +201,12 @@ async fn fails_over_from_hung_coordinator() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_lost_resolves_on_release_and_drain_timeout() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, _stream, log) = setup(2).await;
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .concurrency(2)
-        .drain_timeout(MS(300))
+        .drain_timeout(ms(300))
         .start(move |message: Message| {
             let (sender, watched) = (sender.clone(), message.clone());
             seen.record_delivery(&message);

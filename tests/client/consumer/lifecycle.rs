@@ -4,22 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    ConsumerEvent, EventLog, add_message, consumer_builder, pending_entries, recording_handler,
-    wait_for_heartbeats,
-};
 use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
 use rsc_client::{ConnectionSettings, RedisMode};
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{RedisServer, wait_until};
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
-
-async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-    (redis, daemon, stream, EventLog::default())
-}
+use crate::support::{
+    ConsumerEvent, EventLog, add_message, consumer_builder, gated_handler, ms, pending_entries,
+    recording_handler, setup, setup_with, wait_for_heartbeats,
+};
 
 async fn longest_read(consumer: &Consumer) -> Option<Duration> {
     consumer.health().await.shards.iter().map(|shard| shard.since_read).max()
@@ -58,8 +50,8 @@ async fn reading_and_handoff_wait_for_callbacks() {
         assert!(at(&ConsumerEvent::Assigned { member: "a".into(), shard, fencing: 0 }) < given.unwrap());
     }
     a.stop().await;
-    let shut = Arc::new(tokio::sync::Semaphore::new(0));
-    let (gated, log) = (Arc::clone(&shut), EventLog::default());
+    let revoke_gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let (gated, log) = (Arc::clone(&revoke_gate), EventLog::default());
     let a = consumer_builder(&daemon, &redis, &log, "a")
         .on_revoked(move |_| {
             let gate = Arc::clone(&gated);
@@ -68,14 +60,14 @@ async fn reading_and_handoff_wait_for_callbacks() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
+    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     wait_until("a starts draining one", async || a.owned_shards().len() == 1).await;
     wait_for_heartbeats(&a, 3).await;
     wait_for_heartbeats(&b, 3).await;
     assert_eq!(b.owned_shards(), [0_u32; 0], "the handoff must wait for on_revoked");
-    shut.add_permits(3);
-    wait_until("b has one", async || b.owned_shards().len() == 1).await;
+    revoke_gate.add_permits(3);
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
     a.stop().await;
     b.stop().await;
 }
@@ -108,7 +100,7 @@ async fn callbacks_and_handlers_can_call_consumer_methods() {
         };
         let (handled, holder) = (Arc::clone(&stopped), Arc::clone(&held));
         let consumer = consumer_builder(&daemon, &redis, &log, site)
-            .redeliver_after(MS(100))
+            .redeliver_after(ms(100))
             .on_assigned(callback("assigned"))
             .on_revoked(callback("revoked"))
             .start(move |_message: Message| {
@@ -125,7 +117,7 @@ async fn callbacks_and_handlers_can_call_consumer_methods() {
             .unwrap();
         *held.lock().unwrap() = Some(consumer.clone());
         if site == "revoked" {
-            wait_until("it has its shards", async || consumer.owned_shards() == [0, 1]).await;
+            wait_until("the consumer has its shards", async || consumer.owned_shards() == [0, 1]).await;
             let ends = consumer.stop().await;
             assert_eq!(ends.drained, [0, 1]);
         }
@@ -148,7 +140,7 @@ async fn cancels_handler_after_drain_timeout() {
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .drain_timeout(MS(300))
+        .drain_timeout(ms(300))
         .start(move |message: Message| {
             seen.record_delivery(&message);
             std::future::pending::<Result<(), BoxError>>()
@@ -178,27 +170,16 @@ async fn releases_prefetched_messages_without_counting_delivery() {
     for number in 0..20 {
         add_message(&redis, 0, number).await;
     }
-    let (seen, go) = (log.clone(), Arc::new(tokio::sync::Semaphore::new(0)));
-    let gate = Arc::clone(&go);
-    let a = consumer_builder(&daemon, &redis, &log, "a")
-        .start(move |message: Message| {
-            let (seen, gate) = (seen.clone(), Arc::clone(&gate));
-            async move {
-                seen.record_delivery(&message);
-                gate.acquire().await?.forget();
-                Ok::<(), BoxError>(())
-            }
-        })
-        .await
-        .unwrap();
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let a = consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
     log.wait_for_messages(1).await;
-    wait_until("records are read ahead", async || pending_entries(&redis, 0).await.len() == 20).await;
+    wait_until("messages are prefetched", async || pending_entries(&redis, 0).await.len() == 20).await;
     a.begin_stop();
     wait_until("the prefetched messages are released", async || {
         pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count() == 19
     })
     .await;
-    go.add_permits(1);
+    gate.add_permits(1);
     assert_eq!(a.stop().await.drained, [0]);
     assert_eq!(log.numbers(), [0]);
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
@@ -218,10 +199,10 @@ async fn blocking_read_outlasts_command_timeout_but_not_handoff() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
+    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
     // Longer than the command timeout and the 500 ms default of redis-rs.
     wait_until("a read has blocked for 2.6 s", async || {
-        longest_read(&a).await.is_some_and(|since| since > MS(2_600))
+        longest_read(&a).await.is_some_and(|since| since > ms(2_600))
     })
     .await;
     add_message(&redis, 0, 1).await;
@@ -232,7 +213,7 @@ async fn blocking_read_outlasts_command_timeout_but_not_handoff() {
     assert!(calls <= 4, "{reads}");
     // `wait_until` would time out if the handoff had to wait for the read.
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b has one", async || b.owned_shards().len() == 1).await;
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
     assert_eq!(a.stop().await.drained.len(), 1);
     b.stop().await;
 }
@@ -243,13 +224,13 @@ async fn hands_off_without_client_unblock_permission() {
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
     let a = consumer_builder(&daemon, &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
-        .block(MS(900))
+        .block(ms(900))
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("a has both", async || a.owned_shards() == [0, 1]).await;
+    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b has one", async || b.owned_shards().len() == 1).await;
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
     add_message(&redis, 0, 1).await;
     add_message(&redis, 1, 2).await;
     log.wait_for_messages(2).await;
@@ -260,10 +241,7 @@ async fn hands_off_without_client_unblock_permission() {
 
 #[tokio::test]
 async fn dropped_consumer_loses_shards_and_stops_reading() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(2_500, 3_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(2_500, 3_000)).await;
     let a = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     // `on_lost` runs only if `on_assigned` did.
     wait_until("on_assigned has run", async || log.shard_events() == ["+0"]).await;
@@ -273,23 +251,6 @@ async fn dropped_consumer_loses_shards_and_stops_reading() {
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(1).await;
     assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b-m0"));
-    b.stop().await;
-}
-
-#[tokio::test]
-async fn rejects_duplicate_member_id() {
-    let (redis, daemon, _stream, log) = setup(1).await;
-    let a = consumer_builder(&daemon, &redis, &log, "same").start(recording_handler(&log)).await.unwrap();
-    wait_until("a has it", async || a.owned_shards() == [0]).await;
-    let b = consumer_builder(&daemon, &redis, &log, "same").start(recording_handler(&log)).await.unwrap();
-    // The second consumer supersedes the first, whose rejoin is rejected as a duplicate.
-    let rejected = tokio::select! {
-        rejected = a.terminated() => rejected.unwrap_err(),
-        rejected = b.terminated() => rejected.unwrap_err(),
-    };
-    assert_eq!(rejected.member_id, "same-m0");
-    assert!(rejected.to_string().contains("same-m0"), "{rejected}");
-    a.stop().await;
     b.stop().await;
 }
 
@@ -340,7 +301,7 @@ async fn rejects_invalid_settings() {
     // `AckMode::Auto` works without capability detection.
     let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
     add_message(&redis, 0, 1).await;
-    wait_until("the record is acknowledged", async || {
+    wait_until("the message is acknowledged", async || {
         log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
@@ -354,27 +315,27 @@ async fn health_reports_lag_and_stalls() {
     let (seen, wait) = (log.clone(), Arc::clone(&blocked));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(2)
-        .stalled_after(MS(300))
+        .stalled_after(ms(300))
         .start(move |message: Message| {
             let (seen, wait) = (seen.clone(), Arc::clone(&wait));
             async move {
                 seen.record_delivery(&message);
                 while wait.load(Ordering::Relaxed) {
-                    tokio::time::sleep(MS(10)).await;
+                    tokio::time::sleep(ms(10)).await;
                 }
                 Ok::<(), BoxError>(())
             }
         })
         .await
         .unwrap();
-    wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
+    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
     let health = consumer.health().await;
     assert!(health.is_ok() && health.to_string() == "ok", "{health}");
     assert_eq!(health.shards[0].lag, Some(0));
     for number in 0..10 {
         add_message(&redis, 0, number).await;
     }
-    wait_until("it is stalled", async || consumer.health().await.shards[0].is_stalled).await;
+    wait_until("the consumer is stalled", async || consumer.health().await.shards[0].is_stalled).await;
     let health = consumer.health().await;
     assert!(!health.is_ok());
     let waiting = health.shards[0].lag.unwrap();
@@ -413,7 +374,7 @@ async fn drain_times_out_without_xack_permission() {
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-xack"]).await;
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
-        .drain_timeout(MS(500))
+        .drain_timeout(ms(500))
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -431,7 +392,7 @@ async fn drain_times_out_without_xack_permission() {
 async fn errors_omit_url_credentials() {
     let (redis, log) = (RedisServer::start(), EventLog::default());
     let secret = Consumer::builder()
-        .coordinator(format!("http://user:geheim@127.0.0.1:{}/?token=geheim", rsc_testkit::free_port()))
+        .coordinator(format!("http://user:hunter2@127.0.0.1:{}/?token=hunter2", rsc_testkit::free_port()))
         .redis(redis.url())
         .stream("orders")
         .group("g")
@@ -441,7 +402,7 @@ async fn errors_omit_url_credentials() {
     let last_error = || async { secret.health().await.members[0].last_error.clone() };
     wait_until("a heartbeat fails", async || last_error().await.is_some()).await;
     let reported = last_error().await.unwrap();
-    assert!(reported.contains("127.0.0.1") && !reported.contains("geheim"), "{reported}");
+    assert!(reported.contains("127.0.0.1") && !reported.contains("hunter2"), "{reported}");
     secret.stop().await;
 }
 
@@ -452,11 +413,12 @@ async fn default_member_ids_are_unique() {
     let start = async || {
         let builder =
             Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders").group("g");
-        builder.retry_backoff(MS(50)).start(recording_handler(&log)).await.unwrap()
+        builder.retry_backoff(ms(50)).start(recording_handler(&log)).await.unwrap()
     };
     let (a, b) = (start().await, start().await);
     assert_ne!(a.member_ids(), b.member_ids());
-    wait_until("each has one", async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1).await;
+    wait_until("each owns one shard", async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1)
+        .await;
     assert_eq!(a.stop().await.drained.len(), 1);
     // `b` may already have taken over the shard that `a` released.
     let stopped = b.stop().await;

@@ -8,5 +8,6 @@ mod races;
 mod reading;
 mod redis_failures;
 mod regrant;
+mod sigterm;
 mod stop;
 mod topologies;

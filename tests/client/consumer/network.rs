@@ -4,25 +4,21 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at,
-    pending_entries, recording_handler, wait_for_heartbeats, wait_until_acked,
-};
 use rsc_client::ConnectionSettings;
 use rsc_client::consumer::{BoxError, Message, Shard};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use crate::support::{
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, consumer_builder_at, ms,
+    pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats, wait_until_acked,
+};
 
 /// A full batch is 480 KiB, three times what the proxy forwards within the command timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shrinks_batches_on_slow_network() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     let proxy = Proxy::start(redis.port());
-    let log = EventLog::default();
     let payload = "x".repeat(8 * 1024);
     for number in 0..60 {
         redis
@@ -33,20 +29,22 @@ async fn shrinks_batches_on_slow_network() {
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .batch(64)
-        .block(MS(200))
-        .command_timeout(MS(900))
+        .block(ms(200))
+        .command_timeout(ms(900))
         .start(recording_handler(&log))
         .await
         .unwrap();
     let all: BTreeSet<u64> = (0..60).collect();
-    wait_until("all records are handled", async || log.numbers().into_iter().collect::<BTreeSet<_>>() == all)
-        .await;
+    wait_until("all messages are handled", async || {
+        log.numbers().into_iter().collect::<BTreeSet<_>>() == all
+    })
+    .await;
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.shard_events(), ["+0"], "the shard is never lost");
     let mut numbers = log.numbers();
     let in_order = numbers.is_sorted();
     numbers.dedup();
-    assert!(in_order && numbers.len() == 60, "each once, in order: {numbers:?}");
+    assert!(in_order && numbers.len() == 60, "no duplicates, in order: {numbers:?}");
     proxy.limit_bandwidth(0);
     consumer.stop().await;
 }
@@ -65,7 +63,7 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
-        .command_timeout(MS(300))
+        .command_timeout(ms(300))
         .redeliver_after(Duration::from_secs(600))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
@@ -83,10 +81,10 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
     proxy.set_upstream(None);
     gate.add_permits(1);
     let failures = async || consumer.health().await.shards[0].since_read;
-    wait_until("reads have failed for 1.5 s", async || failures().await >= MS(1_500)).await;
+    wait_until("reads have failed for 1.5 s", async || failures().await >= ms(1_500)).await;
     add_messages(&redis, 1, 5..10).await;
     proxy.set_upstream(Some(redis.port()));
-    wait_until("all are handled", async || log.numbers().len() >= 10).await;
+    wait_until("all messages are handled", async || log.numbers().len() >= 10).await;
     assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>());
     wait_until_acked(&redis, 1).await;
     consumer.stop().await;
@@ -94,17 +92,14 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn does_not_ack_after_lease_expiry() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_500, 3_000)).await;
     let (network, proxy) = (Proxy::start(daemon.port()), Proxy::start(redis.port()));
-    let log = EventLog::default();
     add_message(&redis, 0, 1).await;
     let gate = Arc::new(Semaphore::new(0));
     let (seen, gated) = (log.clone(), Arc::clone(&gate));
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .redis(proxy.redis_url())
-        .command_timeout(MS(300))
+        .command_timeout(ms(300))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
             async move {
@@ -121,7 +116,7 @@ async fn does_not_ack_after_lease_expiry() {
     proxy.set_upstream(None);
     network.set_partitioned(true);
     gate.add_permits(1);
-    wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
+    wait_until("the lease expires", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
     proxy.set_upstream(Some(redis.port()));
     network.set_partitioned(false);
@@ -135,12 +130,9 @@ async fn does_not_ack_after_lease_expiry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_ends_before_lease_without_client_unblock() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(1_500, 3_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_500, 3_000)).await;
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
     let network = Proxy::start(daemon.port());
-    let log = EventLog::default();
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
         .block(Duration::from_secs(60))
@@ -152,7 +144,7 @@ async fn read_ends_before_lease_without_client_unblock() {
     log.wait_for_messages(1).await;
     wait_for_heartbeats(&consumer, 1).await;
     network.set_partitioned(true);
-    wait_until("the lease is over", async || consumer.health().await.members[0].lease_remaining.is_zero())
+    wait_until("the lease expires", async || consumer.health().await.members[0].lease_remaining.is_zero())
         .await;
     // A read that was still blocked would take this message immediately.
     add_message(&redis, 0, 2).await;
@@ -164,10 +156,7 @@ async fn read_ends_before_lease_without_client_unblock() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closes_connection_of_released_shard() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let _stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, _stream, log) = setup(4).await;
     let settings =
         ConnectionSettings { client_name: "counted".to_owned(), ..ConnectionSettings::new(redis.url()) };
     let a = consumer_builder(&daemon, &redis, &log, "a")
@@ -181,12 +170,12 @@ async fn closes_connection_of_released_shard() {
     };
     wait_until("each shard is read on a connection of its own", async || connections().await == 4).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b has two", async || b.owned_shards().len() == 2).await;
+    wait_until("b owns two shards", async || b.owned_shards().len() == 2).await;
     wait_until("a's connections for them are closed", async || connections().await == 2).await;
     b.stop().await;
-    wait_until("a has all again", async || connections().await == 4).await;
+    wait_until("a owns all shards again", async || connections().await == 4).await;
     a.stop().await;
-    wait_until("nothing is left", async || connections().await == 0).await;
+    wait_until("all connections are closed", async || connections().await == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -208,12 +197,12 @@ async fn reassignment_waits_for_on_lost() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("it has the shard", async || log.shard_events() == ["+0"]).await;
+    wait_until("the consumer has the shard", async || log.shard_events() == ["+0"]).await;
     network.set_partitioned(true);
     let lease = async || consumer.health().await.members[0].lease_remaining;
-    wait_until("the lease is over", async || lease().await.is_zero()).await;
+    wait_until("the lease expires", async || lease().await.is_zero()).await;
     network.set_partitioned(false);
-    wait_until("it is a member again", async || !lease().await.is_zero()).await;
+    wait_until("the consumer is a member again", async || !lease().await.is_zero()).await;
     add_message(&redis, 0, 1).await;
     wait_for_heartbeats(&consumer, 3).await;
     assert_eq!((log.shard_events(), log.numbers()), (vec!["+0".to_owned()], vec![]));
@@ -225,17 +214,14 @@ async fn reassignment_waits_for_on_lost() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (redis, daemon, _stream, log) = setup(1).await;
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "young"]).await;
-    let log = EventLog::default();
     for number in 0..2 {
         let consumer =
             consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
         add_message(&redis, 0, number).await;
         // Idle names are removed before the first read.
-        wait_until("the record is handled", async || log.numbers().contains(&number)).await;
+        wait_until("the message is handled", async || log.numbers().contains(&number)).await;
         wait_until_acked(&redis, 1).await;
         consumer.stop().await;
     }

@@ -3,23 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, pending_entries, recording_handler,
-};
 use rsc_client::consumer::{BoxError, ConsumerBuilder, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use crate::support::{
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
+    recording_handler, setup,
+};
+
 /// Longer than any test.
 const NEVER: Duration = Duration::from_secs(600);
 
-async fn setup() -> (RedisServer, Daemon, Stream, EventLog, Proxy) {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+async fn setup_with_proxy() -> (RedisServer, Daemon, Stream, EventLog, Proxy) {
+    let (redis, daemon, stream, log) = setup(1).await;
     let proxy = Proxy::start(redis.port());
-    (redis, daemon, stream, EventLog::default(), proxy)
+    (redis, daemon, stream, log, proxy)
 }
 
 fn with_short_timeouts(
@@ -30,22 +29,15 @@ fn with_short_timeouts(
 ) -> ConsumerBuilder {
     consumer_builder(daemon, redis, log, "a")
         .redis(proxy.redis_url())
-        .command_timeout(MS(300))
-        .block(MS(100))
+        .command_timeout(ms(300))
+        .block(ms(100))
         .redeliver_after(NEVER)
-}
-
-/// Returns how many times Redis has executed `command`.
-async fn calls(redis: &RedisServer, command: &str) -> u64 {
-    let stats: String = redis.command(&["INFO", "commandstats"]).await;
-    let proxy = stats.lines().find(|proxy| proxy.starts_with(&format!("cmdstat_{command}:")));
-    proxy.map_or(0, |proxy| proxy.split(['=', ',']).nth(1).unwrap().parse().unwrap())
 }
 
 /// The scan that recovers the messages must not redeliver a failed message early.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_lost_read_reply_in_order() {
-    let (redis, daemon, _stream, log, proxy) = setup().await;
+    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     let seen = log.clone();
     let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
         .start(move |message: Message| {
@@ -55,11 +47,11 @@ async fn recovers_lost_read_reply_in_order() {
         })
         .await
         .unwrap();
-    wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
+    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
     add_message(&redis, 0, 1_000).await;
     log.wait_for_messages(1).await;
-    let read = calls(&redis, "xreadgroup").await;
-    wait_until("reading continues", async || calls(&redis, "xreadgroup").await > read + 1).await;
+    let read = redis.call_count("xreadgroup");
+    wait_until("reading continues", async || redis.call_count("xreadgroup") > read + 1).await;
     proxy.limit_bandwidth(1);
     add_messages(&redis, 1, 0..5).await;
     wait_until("a read has taken some", async || pending_entries(&redis, 0).await.len() > 1).await;
@@ -80,31 +72,23 @@ async fn recovers_lost_read_reply_in_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_own_read_executed_after_scan() {
-    let (redis, daemon, _stream, log, proxy) = setup().await;
+    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     let gate = Arc::new(Semaphore::new(0));
-    let (seen, gated) = (log.clone(), Arc::clone(&gate));
     let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
         .batch(1)
-        .start(move |message: Message| {
-            let (seen, gated) = (seen.clone(), Arc::clone(&gated));
-            async move {
-                seen.record_delivery(&message);
-                gated.acquire().await?.forget();
-                Ok::<(), BoxError>(())
-            }
-        })
+        .start(gated_handler(&log, &gate))
         .await
         .unwrap();
-    wait_until("it has the shard", async || consumer.owned_shards() == [0]).await;
+    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
     let mut late = proxy.delay_next("XREADGROUP");
     late.reached().await;
-    let scans = calls(&redis, "xpending").await;
-    wait_until("the read times out and a scan runs", async || calls(&redis, "xpending").await > scans).await;
+    let scans = redis.call_count("xpending");
+    wait_until("the read times out and a scan runs", async || redis.call_count("xpending") > scans).await;
     // The buffer is full with one message in the handler and one prefetched.
     add_message(&redis, 0, 0).await;
     log.wait_for_messages(1).await;
     add_message(&redis, 0, 1).await;
-    wait_until("the second is read ahead", async || pending_entries(&redis, 0).await.len() == 2).await;
+    wait_until("the second is prefetched", async || pending_entries(&redis, 0).await.len() == 2).await;
     add_message(&redis, 0, 2).await;
     late.release();
     wait_until("the late read takes the third", async || pending_entries(&redis, 0).await.len() == 3).await;
@@ -117,20 +101,12 @@ async fn recovers_own_read_executed_after_scan() {
 /// Messages taken by the late read count as redeliveries. The messages after them do not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recovers_previous_owners_late_read_in_order() {
-    let (redis, daemon, _stream, log, _line) = setup().await;
+    let (redis, daemon, _stream, log, _proxy) = setup_with_proxy().await;
     let gate = Arc::new(Semaphore::new(0));
-    let (seen, gated) = (log.clone(), Arc::clone(&gate));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(NEVER)
         .batch(1)
-        .start(move |message: Message| {
-            let (seen, gated) = (seen.clone(), Arc::clone(&gated));
-            async move {
-                seen.record_delivery(&message);
-                gated.acquire().await?.forget();
-                Ok::<(), BoxError>(())
-            }
-        })
+        .start(gated_handler(&log, &gate))
         .await
         .unwrap();
     let late = async || {
@@ -141,14 +117,14 @@ async fn recovers_previous_owners_late_read_in_order() {
     log.wait_for_messages(1).await;
     add_message(&redis, 0, 1).await;
     // The buffer is full with one message in the handler and one prefetched.
-    wait_until("the second is read ahead", async || pending_entries(&redis, 0).await.len() == 2).await;
+    wait_until("the second is prefetched", async || pending_entries(&redis, 0).await.len() == 2).await;
     add_messages(&redis, 1, 2..4).await;
     late().await;
     add_messages(&redis, 1, 4..6).await;
     gate.add_permits(4);
     log.wait_for_messages(5).await;
     // A late read is also detected when no newer message follows.
-    wait_until("another is read ahead", async || pending_entries(&redis, 0).await.len() == 2).await;
+    wait_until("another is prefetched", async || pending_entries(&redis, 0).await.len() == 2).await;
     add_messages(&redis, 1, 6..8).await;
     late().await;
     gate.add_permits(10);
@@ -159,21 +135,21 @@ async fn recovers_previous_owners_late_read_in_order() {
     };
     let given: Vec<_> = log.all().into_iter().filter_map(given).collect();
     assert_eq!(given, [(0, 1), (1, 1), (2, 2), (3, 2), (4, 1), (5, 1), (6, 2), (7, 2)]);
-    wait_until("all are acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
+    wait_until("all messages are acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
     consumer.stop().await;
 }
 
 /// Deleting a consumer name would discard its pending entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_idle_consumer_name_that_becomes_active() {
-    let (redis, daemon, _stream, log, proxy) = setup().await;
+    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "old"]).await;
     let mut removal = proxy.delay_next("DELCONSUMER");
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .command_timeout(Duration::from_secs(20))
-        .remove_idle_consumers_after(MS(1))
-        .redeliver_after(MS(500))
+        .remove_idle_consumers_after(ms(1))
+        .redeliver_after(ms(500))
         .start(recording_handler(&log))
         .await
         .unwrap();
@@ -192,7 +168,7 @@ async fn keeps_idle_consumer_name_that_becomes_active() {
 /// `XCLAIM` omits the message because another client acknowledged it, not because it was deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn does_not_treat_unclaimable_message_as_deleted() {
-    let (redis, daemon, _stream, log, proxy) = setup().await;
+    let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     let id = add_message(&redis, 0, 1).await;
     let _: redis::Value =
         redis.command(&["XREADGROUP", "GROUP", "g", "dead", "COUNT", "1", "STREAMS", "orders:0", ">"]).await;
@@ -209,10 +185,10 @@ async fn does_not_treat_unclaimable_message_as_deleted() {
     // The consumer acknowledges only this second message.
     add_message(&redis, 0, 2).await;
     log.wait_for_messages(1).await;
-    wait_until("it is acknowledged", async || {
-        calls(&redis, "xack").await >= 2 && pending_entries(&redis, 0).await.is_empty()
+    wait_until("the message is acknowledged", async || {
+        redis.call_count("xack") >= 2 && pending_entries(&redis, 0).await.is_empty()
     })
     .await;
-    assert_eq!((log.numbers(), calls(&redis, "xack").await), (vec![2], 2));
+    assert_eq!((log.numbers(), redis.call_count("xack")), (vec![2], 2));
     consumer.stop().await;
 }

@@ -3,23 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+
+use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, pending_entries, recording_handler,
-    wait_until_acked,
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
+    recording_handler, setup, setup_with, wait_until_acked,
 };
-use rsc_client::consumer::{BoxError, DecodeError, Message};
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
-
-const MS: fn(u64) -> Duration = Duration::from_millis;
-
-async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-    (redis, daemon, stream, EventLog::default())
-}
 
 /// Returns the delivered message numbers of each shard, in delivery order.
 fn by_shard(log: &EventLog) -> BTreeMap<String, Vec<u64>> {
@@ -54,7 +45,7 @@ async fn delivers_once_and_in_order_across_rebalances() {
     log.wait_for_messages(5_000).await;
     let stopped = a.stop().await;
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (2, 0));
-    wait_until("b has all", async || b.owned_shards() == [0, 1, 2, 3]).await;
+    wait_until("b owns all shards", async || b.owned_shards() == [0, 1, 2, 3]).await;
     log.wait_for_messages(6_000).await;
     wait_until_acked(&redis, 4).await;
     assert_eq!(b.stop().await.drained, [0, 1, 2, 3]);
@@ -63,7 +54,7 @@ async fn delivers_once_and_in_order_across_rebalances() {
     }
     let mut all = log.numbers();
     all.sort_unstable();
-    assert_eq!(all, (0..6_000).collect::<Vec<_>>(), "each once");
+    assert_eq!(all, (0..6_000).collect::<Vec<_>>(), "no duplicates");
     // Each shard alternates between assigned and revoked, with an increasing fencing token.
     let mut open = BTreeMap::<u32, u64>::new();
     let mut last = BTreeMap::<u32, u64>::new();
@@ -92,7 +83,7 @@ async fn redelivers_failed_messages_without_blocking_others() {
     redis.command::<String>(&["XADD", "orders:0", "*", "something", "else"]).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(MS(200))
+        .redeliver_after(ms(200))
         .start_decoded(
             |message: &Message| message.text("number").map(str::to_owned),
             move |number: String, message: Message| {
@@ -129,7 +120,7 @@ async fn redelivers_failed_messages_without_blocking_others() {
     )
     .await;
     add_message(&redis, 0, 6).await;
-    wait_until("new records are read", async || log.numbers().contains(&6)).await;
+    wait_until("new messages are read", async || log.numbers().contains(&6)).await;
     consumer.stop().await;
 }
 
@@ -169,13 +160,13 @@ async fn does_not_redeliver_message_still_in_handler() {
     add_message(&redis, 0, 1).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(MS(50))
+        .redeliver_after(ms(50))
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
                 seen.record_delivery(&message);
                 // Several redelivery scans run during this sleep.
-                tokio::time::sleep(MS(700)).await;
+                tokio::time::sleep(ms(700)).await;
                 Ok::<(), BoxError>(())
             }
         })
@@ -203,7 +194,7 @@ async fn acks_only_after_dead_letter_is_stored() {
     let hook_failures = Arc::new(AtomicU64::new(0));
     let failures = Arc::clone(&hook_failures);
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .redeliver_after(MS(50))
+        .redeliver_after(ms(50))
         .dead_letters(2, move |message: Message| {
             assert_eq!(message.text("number").unwrap(), "7");
             failures.fetch_add(1, Ordering::Relaxed);
@@ -217,7 +208,7 @@ async fn acks_only_after_dead_letter_is_stored() {
     consumer.stop().await;
     assert_eq!(pending_entries(&redis, 0).await.len(), 1, "the message stays pending while the hook fails");
     let consumer = consumer_builder(&daemon, &redis, &log, "b")
-        .redeliver_after(MS(50))
+        .redeliver_after(ms(50))
         .dead_letter_stream(2, "orders-dead")
         .start(failing(&log))
         .await
@@ -245,13 +236,13 @@ async fn claims_previous_owners_messages_first_and_removes_its_name() {
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "idle"]).await;
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(16)
-        .remove_idle_consumers_after(MS(1))
+        .remove_idle_consumers_after(ms(1))
         .start(recording_handler(&log))
         .await
         .unwrap();
     log.wait_for_messages(300).await;
     wait_until_acked(&redis, 1).await;
-    assert_eq!(log.numbers(), (0..300).collect::<Vec<_>>(), "in the order of the stream, each once");
+    assert_eq!(log.numbers(), (0..300).collect::<Vec<_>>(), "in the order of the stream, no duplicates");
     let deliveries = |wanted: u64| {
         let is = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries == wanted);
         log.all().iter().filter(|event| is(event)).count()
@@ -284,7 +275,7 @@ async fn busy_shard_does_not_starve_others() {
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
-                tokio::time::sleep(MS(1)).await;
+                tokio::time::sleep(ms(1)).await;
                 seen.record_delivery(&message);
                 Ok::<(), BoxError>(())
             }
@@ -306,11 +297,11 @@ async fn redeliveries_do_not_starve_new_messages() {
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(16)
-        .redeliver_after(MS(50))
+        .redeliver_after(ms(50))
         .start(move |message: Message| {
             let seen = seen.clone();
             async move {
-                tokio::time::sleep(MS(1)).await;
+                tokio::time::sleep(ms(1)).await;
                 seen.record_delivery(&message);
                 let number: u64 = message.text("number")?.parse()?;
                 if number < 300 { Err(BoxError::from("no")) } else { Ok(()) }
@@ -330,10 +321,7 @@ async fn redeliveries_do_not_starve_new_messages() {
 
 #[tokio::test]
 async fn poison_message_does_not_dead_letter_prefetched_messages() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(1_000, 2_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
     add_messages(&redis, 1, 0..20).await;
     let dead = EventLog::default();
     // Each consumer is dropped while handling the first message, with the rest prefetched.
@@ -378,18 +366,10 @@ async fn poison_message_does_not_dead_letter_prefetched_messages() {
 async fn reports_progress_and_capacity() {
     let (redis, daemon, stream, log) = setup(1).await;
     let (first, second) = (add_message(&redis, 0, 1).await, add_message(&redis, 0, 2).await);
-    let (seen, go) = (log.clone(), Arc::new(tokio::sync::Semaphore::new(1)));
-    let gate = Arc::clone(&go);
+    let gate = Arc::new(tokio::sync::Semaphore::new(1));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .member_name("billing of shop 7")
-        .start(move |message: Message| {
-            let (seen, gate) = (seen.clone(), Arc::clone(&gate));
-            async move {
-                seen.record_delivery(&message);
-                gate.acquire().await?.forget();
-                Ok::<(), BoxError>(())
-            }
-        })
+        .start(gated_handler(&log, &gate))
         .await
         .unwrap();
     let reported = async || {
@@ -401,13 +381,14 @@ async fn reports_progress_and_capacity() {
         row["lastAckedId"] == first.as_str() && row["lastDeliveredId"] == second.as_str()
     })
     .await;
-    wait_until("it is reported as busy", async || reported().await["activeConsumerWorkers"] == 1).await;
+    wait_until("the consumer is reported as busy", async || reported().await["activeConsumerWorkers"] == 1)
+        .await;
     let row = reported().await;
     assert_eq!((&row["memberName"], &row["runtimeMaxConcurrency"]), (&"billing of shop 7".into(), &1.into()));
     assert_eq!(row["shardProgress"][0]["pendingCount"], 1, "{row}");
     assert_eq!(row["shardProgress"][0]["streamKey"], "orders:0");
-    go.add_permits(1);
-    wait_until("it is reported as idle and done", async || {
+    gate.add_permits(1);
+    wait_until("the consumer is reported as idle and done", async || {
         let row = reported().await;
         row["activeConsumerWorkers"] == 0 && row["shardProgress"][0]["lastAckedId"] == second.as_str()
     })

@@ -2,24 +2,26 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::support::{EventLog, add_message, consumer_builder, pending_entries, recording_handler};
 use rsc_client::consumer::{BoxError, Consumer, Message};
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use crate::support::{
+    EventLog, Release, ThreadBlocker, add_message, consumer_builder, ms, pending_entries, recording_handler,
+    setup,
+};
 
 /// Finds out which of its two shards `consumer` loses when a second consumer joins.
 async fn shard_to_revoke(consumer: &Consumer, daemon: &Daemon, redis: &RedisServer) -> u32 {
-    wait_until("a has both", async || consumer.owned_shards() == [0, 1]).await;
+    wait_until("a owns both shards", async || consumer.owned_shards() == [0, 1]).await;
     let log = EventLog::default();
     let b = consumer_builder(daemon, redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b has one", async || b.owned_shards().len() == 1).await;
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
     let shard = b.owned_shards()[0];
     b.stop().await;
-    wait_until("a has both again", async || consumer.owned_shards() == [0, 1]).await;
+    wait_until("a owns both shards again", async || consumer.owned_shards() == [0, 1]).await;
     shard
 }
 
@@ -45,12 +47,12 @@ async fn resumes_with_new_token_and_prefetched_messages() {
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
     let tokens: Arc<Mutex<Vec<u64>>> = Arc::default();
-    let (seen, gated, noted) = (log.clone(), Arc::clone(&gate), Arc::clone(&tokens));
+    let (seen, gated, seen_tokens) = (log.clone(), Arc::clone(&gate), Arc::clone(&tokens));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(Duration::from_secs(600))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
-            noted.lock().unwrap().push(message.fencing_token().unwrap());
+            seen_tokens.lock().unwrap().push(message.fencing_token().unwrap());
             async move {
                 seen.record_delivery(&message);
                 gated.acquire().await?.forget();
@@ -64,42 +66,30 @@ async fn resumes_with_new_token_and_prefetched_messages() {
         add_message(&redis, shard, number).await;
     }
     log.wait_for_messages(1).await;
-    wait_until("the others are read ahead", async || pending_entries(&redis, shard).await.len() == 10).await;
+    wait_until("the others are prefetched", async || pending_entries(&redis, shard).await.len() == 10).await;
     join_and_leave(&consumer, &daemon, &redis, async || ()).await;
     wait_until("the shard is back", async || consumer.owned_shards() == [0, 1]).await;
     assert_eq!(log.numbers(), [0], "no message is delivered while draining");
     gate.add_permits(100);
     log.wait_for_messages(10).await;
-    assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>(), "in their order, each once");
+    assert_eq!(log.numbers(), (0..10).collect::<Vec<_>>(), "in their order, no duplicates");
     let tokens = tokens.lock().unwrap().clone();
     assert!(tokens[1..].iter().all(|token| *token > tokens[0]), "{tokens:?}");
     assert_eq!(consumer.stop().await.drained, [0, 1]);
     assert_eq!(pending_entries(&redis, shard).await, []);
 }
 
-/// Lets go of a handler that holds its thread, at the latest when the test has failed: the runtime waits for it.
-struct Release(Arc<AtomicBool>);
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn resumes_after_drain_timeout() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = EventLog::default();
-    let (released, cancelled) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicBool::new(false)));
-    let release = Release(Arc::clone(&released));
-    let (seen, held, reported) = (log.clone(), Arc::clone(&released), Arc::clone(&cancelled));
+    let (redis, daemon, _stream, log) = setup(2).await;
+    let (blocker, cancelled) = (ThreadBlocker::default(), Arc::new(AtomicBool::new(false)));
+    let release = Release(blocker.clone());
+    let (seen, reported) = (log.clone(), Arc::clone(&cancelled));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .drain_timeout(MS(300))
+        .drain_timeout(ms(300))
         .start(move |message: Message| {
             seen.record_delivery(&message);
-            let (held, reported) = (Arc::clone(&held), Arc::clone(&reported));
+            let (blocker, reported) = (blocker.clone(), Arc::clone(&reported));
             async move {
                 let watched = message.clone();
                 tokio::spawn(async move {
@@ -108,12 +98,9 @@ async fn resumes_after_drain_timeout() {
                 });
                 // Let the spawned task start before this thread blocks.
                 tokio::task::yield_now().await;
-                let since = Instant::now();
-                while !held.load(Ordering::Relaxed) && since.elapsed() < rsc_testkit::DEADLINE * 2 {
-                    std::thread::sleep(MS(10));
-                }
+                blocker.block();
                 // Yield, so that a cancelled handler is dropped before it completes.
-                tokio::time::sleep(MS(20)).await;
+                tokio::time::sleep(ms(20)).await;
                 Ok::<(), BoxError>(())
             }
         })
@@ -129,7 +116,7 @@ async fn resumes_after_drain_timeout() {
     wait_until("the shard is back", async || consumer.owned_shards() == [0, 1]).await;
     drop(release);
     add_message(&redis, shard, 1).await;
-    wait_until("new records are handled and acknowledged", async || {
+    wait_until("new messages are handled and acknowledged", async || {
         log.numbers().contains(&1)
             && pending_entries(&redis, shard).await.iter().all(|(_, _, count)| *count == 1)
             && pending_entries(&redis, shard).await.len() <= 1

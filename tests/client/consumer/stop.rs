@@ -1,57 +1,25 @@
 //! `Consumer::stop` returns even if application code hangs, and reports what did not finish.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    EventLog, add_messages, consumer_builder, pending_entries, recording_handler, wait_for_one_shard_each,
-};
 use rsc_client::consumer::{BoxError, ConsumerBuilder, Message, Shard, StopReport};
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::wait_until;
 
-const MS: fn(u64) -> Duration = Duration::from_millis;
+use crate::support::{
+    Release, ThreadBlocker, add_messages, consumer_builder, ms, pending_entries, recording_handler, setup,
+    wait_for_one_shard_each,
+};
+
 /// The drain timeout plus the ten seconds of `stop()`, with 50% slack.
 const MAX_STOP_TIME: Duration = Duration::from_secs(16);
-
-async fn setup(shards: u32) -> (RedisServer, Daemon, Stream, EventLog) {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let stream = Stream::create(&daemon.api(), "orders", shards, &["g"]).await;
-    (redis, daemon, stream, EventLog::default())
-}
-
-/// Blocks the calling threads until released.
-#[derive(Clone, Default)]
-struct ThreadBlocker {
-    released: Arc<AtomicBool>,
-    blocked: Arc<AtomicUsize>,
-}
-
-impl ThreadBlocker {
-    fn block(&self) {
-        self.blocked.fetch_add(1, Ordering::Relaxed);
-        let since = Instant::now();
-        // The limit turns a hang into a test failure.
-        while !self.released.load(Ordering::Relaxed) && since.elapsed() < MAX_STOP_TIME * 2 {
-            std::thread::sleep(MS(10));
-        }
-    }
-}
-
-struct Release(ThreadBlocker);
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        self.0.released.store(true, Ordering::Relaxed);
-    }
-}
 
 /// Stops the consumer and asserts that it does so in time.
 async fn stop(consumer: &rsc_client::consumer::Consumer) -> StopReport {
     let started = Instant::now();
     let stopped = consumer.stop().await;
-    assert!(started.elapsed() < MAX_STOP_TIME, "it took {:?}", started.elapsed());
+    assert!(started.elapsed() < MAX_STOP_TIME, "stopping took {:?}", started.elapsed());
     stopped
 }
 
@@ -67,7 +35,7 @@ async fn returns_when_callbacks_block_all_threads() {
     let _release = Release(blocker.clone());
     let blocked = blocker.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
-        .drain_timeout(MS(300))
+        .drain_timeout(ms(300))
         .on_revoked(move |_| {
             blocked.block();
             std::future::ready(())
@@ -75,7 +43,7 @@ async fn returns_when_callbacks_block_all_threads() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("it has its shards", async || consumer.owned_shards() == [0, 1]).await;
+    wait_until("the consumer has its shards", async || consumer.owned_shards() == [0, 1]).await;
     let report = stop(&consumer).await;
     assert_eq!(blocker.blocked.load(Ordering::Relaxed), 2, "both threads");
     assert_report(&[0, 1], &[], &[0, 1], &report);
@@ -96,7 +64,7 @@ async fn returns_when_handlers_block_all_threads() {
     let blocked = blocker.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .concurrency(2)
-        .drain_timeout(MS(300))
+        .drain_timeout(ms(300))
         .start(move |_message: Message| {
             blocked.block();
             std::future::ready(Ok::<(), BoxError>(()))
@@ -113,7 +81,7 @@ async fn returns_when_handlers_block_all_threads() {
     });
     // The blocked runtime's timers do not fire.
     while blocker.blocked.load(Ordering::Relaxed) < 2 {
-        std::thread::sleep(MS(10));
+        std::thread::sleep(ms(10));
     }
     let report = stop(&consumer).await;
     assert_report(&[], &[0, 1], &[0, 1], &report);
@@ -154,9 +122,9 @@ async fn hung_callback_still_yields_exactly_one_final_event() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let reported = Arc::default();
     let builder =
-        hanging(consumer_builder(&daemon, &redis, &log, "a").drain_timeout(MS(300)), "assigned", &reported);
+        hanging(consumer_builder(&daemon, &redis, &log, "a").drain_timeout(ms(300)), "assigned", &reported);
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
-    wait_until("it is assigned", async || !reported.lock().unwrap().is_empty()).await;
+    wait_until("the shard is assigned", async || !reported.lock().unwrap().is_empty()).await;
     let report = stop(&consumer).await;
     // The shard cannot be released cleanly before `on_assigned` has returned.
     assert_report(&[], &[0], &[], &report);
@@ -165,9 +133,9 @@ async fn hung_callback_still_yields_exactly_one_final_event() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let reported = Arc::default();
     let builder =
-        hanging(consumer_builder(&daemon, &redis, &log, "a").drain_timeout(MS(300)), "revoked", &reported);
+        hanging(consumer_builder(&daemon, &redis, &log, "a").drain_timeout(ms(300)), "revoked", &reported);
     let consumer = builder.start(recording_handler(&log)).await.unwrap();
-    wait_until("it is assigned", async || consumer.owned_shards() == [0]).await;
+    wait_until("the shard is assigned", async || consumer.owned_shards() == [0]).await;
     let report = stop(&consumer).await;
     assert_report(&[0], &[], &[0], &report);
     assert_eq!(*reported.lock().unwrap(), ["assigned 0", "revoked 0"]);

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::EventLog;
 use rsc_client::consumer::{Consumer, ConsumerBuilder, Message};
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
 use rsc_testkit::{Daemon, RedisCluster, RedisSentinel, Stream, wait_until};
+
+use crate::support::EventLog;
 
 fn consumer(daemon: &Daemon, redis: ConnectionSettings) -> ConsumerBuilder {
     Consumer::builder()
@@ -30,7 +31,7 @@ async fn start(builder: ConsumerBuilder, log: &EventLog) -> Consumer {
 
 async fn wait_for_all(log: &EventLog, numbers: std::ops::Range<u64>) {
     let wanted: BTreeSet<u64> = numbers.collect();
-    wait_until("every record is handled", async || {
+    wait_until("every message is handled", async || {
         log.numbers().into_iter().collect::<BTreeSet<_>>().is_superset(&wanted)
     })
     .await;
@@ -51,7 +52,7 @@ async fn follows_slot_migration() {
     };
     let log = EventLog::default();
     let consumer = start(consumer(&daemon, redis), &log).await;
-    wait_until("it has all shards", async || consumer.owned_shards() == [0, 1, 2, 3, 4, 5]).await;
+    wait_until("the consumer has all shards", async || consumer.owned_shards() == [0, 1, 2, 3, 4, 5]).await;
     let add = |cluster: &RedisCluster, number: u64| {
         let key = shard_key("orders", u32::try_from(number % 6).unwrap());
         let _: String = cluster.command_for(&key, &["XADD", &key, "*", "number", &number.to_string()]);
@@ -80,7 +81,7 @@ async fn follows_slot_migration() {
     wait_for_all(&log, 0..120).await;
     let mut numbers = log.numbers();
     numbers.sort_unstable();
-    assert_eq!(numbers, (0..120).collect::<Vec<_>>(), "each once");
+    assert_eq!(numbers, (0..120).collect::<Vec<_>>(), "no duplicates");
     let stopped = consumer.stop().await;
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (6, 0));
     drop(cluster);
@@ -102,7 +103,7 @@ async fn follows_sentinel_failover() {
     };
     let log = EventLog::default();
     let consumer = start(consumer(&daemon, settings), &log).await;
-    wait_until("it has both shards", async || consumer.owned_shards() == [0, 1]).await;
+    wait_until("the consumer has both shards", async || consumer.owned_shards() == [0, 1]).await;
     let add = |redis: &RedisSentinel, number: u64| {
         let key = shard_key("orders", u32::try_from(number % 2).unwrap());
         let master = redis.server(redis.master());

@@ -42,7 +42,7 @@ async fn publish(
         }
         let sequence = next.fetch_add(1, Ordering::Relaxed).to_string();
         let published = producer.publish(&sequence, [("sequence", &sequence)]).await;
-        assert!(published.is_ok(), "record {sequence}: {published:?}");
+        assert!(published.is_ok(), "message {sequence}: {published:?}");
     }
     producer.close().await;
 }
@@ -58,12 +58,12 @@ fn moved(histories: &[ProcessHistory], from_us: u64, until_us: u64) -> BTreeSet<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_no_shard_and_delivers_exactly_once() {
-    let mut world = Deployment::start(COORDINATORS, SHARDS, timing, &["--concurrency", "2"]).await;
+    let mut deployment = Deployment::start(COORDINATORS, SHARDS, timing, &["--concurrency", "2"]).await;
     for _ in 0..CONSUMERS {
-        world.consumers.start();
+        deployment.consumers.start();
     }
-    let group = world.stream.group().clone();
-    let api = world.coordinators.api(0);
+    let group = deployment.stream.group().clone();
+    let api = deployment.coordinators.api(0);
     wait_until("every member reads its shards", async || {
         let group = api.group(&group).await;
         group.live_members == CONSUMERS * 2 && group.state == GroupState::Stable
@@ -72,39 +72,39 @@ async fn moves_no_shard_and_delivers_exactly_once() {
     let before = api.group(&group).await;
 
     let (next, ends) = (Arc::<AtomicU32>::default(), Arc::<AtomicBool>::default());
-    let handled = world.consumers.handled();
+    let handled = deployment.consumers.handled();
     let mut producers = JoinSet::new();
     for _ in 0..PRODUCERS {
-        let mut producer = Producer::builder().redis(world.redis.url()).stream("orders").group("g");
-        for url in world.coordinators.urls() {
+        let mut producer = Producer::builder().redis(deployment.redis.url()).stream("orders").group("g");
+        for url in deployment.coordinators.urls() {
             producer = producer.coordinator(url);
         }
         let producer = producer.start().await.unwrap();
         producers.spawn(publish(producer, Arc::clone(&next), Arc::clone(&handled), Arc::clone(&ends)));
     }
-    let began_us = now_us();
+    let started_us = now_us();
     for index in 0..COORDINATORS {
         let so_far = count(&handled);
-        world.coordinators.replace(index).await;
-        wait_until("records are handled", async || count(&handled) >= so_far + 100).await;
-        world.consumers.assert_all_running();
+        deployment.coordinators.replace(index).await;
+        wait_until("messages are handled", async || count(&handled) >= so_far + 100).await;
+        deployment.consumers.assert_all_running();
     }
     ends.store(true, Ordering::Relaxed);
     // Propagates a panic from a failed publish.
     producers.join_all().await;
-    world.wait_until_caught_up().await;
+    deployment.wait_until_caught_up().await;
     let ended_us = now_us();
 
-    let after = world.coordinators.api(0).group(&group).await;
+    let after = deployment.coordinators.api(0).group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     assert_eq!(after.state, GroupState::Stable);
-    world.coordinators.assert_clean_logs();
-    let histories = world.consumers.end().await;
-    assert_eq!(moved(&histories, began_us, ended_us), BTreeSet::new());
+    deployment.coordinators.assert_clean_logs();
+    let histories = deployment.consumers.end().await;
+    assert_eq!(moved(&histories, started_us, ended_us), BTreeSet::new());
     let messages = usize::try_from(next.load(Ordering::Relaxed)).unwrap();
     let published = Published { accepted: vec![true; messages], ..Published::default() };
     let findings = check(&histories, &published);
     findings.assert_no_violations();
-    assert_eq!(findings.deliveries, u64::try_from(messages).unwrap(), "each record exactly once");
-    assert_eq!((findings.losses, findings.refused_acks), (0, 0));
+    assert_eq!(findings.deliveries, u64::try_from(messages).unwrap(), "each message exactly once");
+    assert_eq!((findings.losses, findings.unacknowledged), (0, 0));
 }

@@ -35,10 +35,10 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 async fn run(plan: &Plan, report: Option<&Path>) {
-    let mut world = Deployment::start(2, 4, timing, plan.arguments).await;
+    let mut deployment = Deployment::start(2, 4, timing, plan.arguments).await;
     let started = Instant::now();
     for _ in 0..3 {
-        world.consumers.start();
+        deployment.consumers.start();
     }
     let load = Load {
         max_messages: plan.messages.saturating_mul(10),
@@ -46,9 +46,9 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         backlog: plan.backlog,
         margin: MARGIN,
     };
-    let publisher = world.publish(load).await;
+    let publisher = deployment.publish(load).await;
     let trimming = plan.trims.then(|| {
-        let shards = world.shards.clone();
+        let shards = deployment.shards.clone();
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(Duration::from_millis(500)).await;
@@ -60,28 +60,28 @@ async fn run(plan: &Plan, report: Option<&Path>) {
     while publisher.accepted() < u64::from(plan.messages) || !injector.faults.is_complete() {
         assert!(
             started.elapsed() < plan.timeout,
-            "after {:?} {} records are published, and {:?}",
+            "after {:?} {} messages are published, and {:?}",
             started.elapsed(),
             publisher.accepted(),
             injector.faults
         );
         injector.pause(plan.pause_ms).await;
-        world.consumers.assert_all_running();
-        injector.inject(&mut world).await;
+        deployment.consumers.assert_all_running();
+        injector.inject(&mut deployment).await;
     }
     let published = publisher.end().await;
-    world.wait_until_caught_up().await;
+    deployment.wait_until_caught_up().await;
     let elapsed = started.elapsed();
     if let Some(trimming) = trimming {
         trimming.abort();
     }
-    world.coordinators.assert_clean_logs();
-    let info: String = world.redis.command(&["INFO"]).await;
-    let figure = |name: &str| -> u64 {
+    deployment.coordinators.assert_clean_logs();
+    let info: String = deployment.redis.command(&["INFO"]).await;
+    let statistic = |name: &str| -> u64 {
         let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
         line.unwrap_or("0").trim().parse().unwrap_or(0)
     };
-    let Deployment { consumers: crowd, coordinators, shards, .. } = world;
+    let Deployment { consumers: crowd, coordinators, shards, .. } = deployment;
     let histories = crowd.end().await;
     assert!(shards.backlog().await.iter().all(|shard| shard.is_read && shard.pending == 0));
     let findings = check(&histories, &published);
@@ -93,8 +93,8 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         faults: injector.faults,
         histories: &histories,
         coordinators_rss_kb: coordinators.peak_rss_kb,
-        redis_bytes: (figure("total_net_input_bytes"), figure("total_net_output_bytes")),
-        redis_peak_bytes: figure("used_memory_peak"),
+        redis_bytes: (statistic("total_net_input_bytes"), statistic("total_net_output_bytes")),
+        redis_peak_bytes: statistic("used_memory_peak"),
     }
     .text();
     println!("{text}");
@@ -126,7 +126,7 @@ async fn loses_nothing_and_redelivers_only_in_flight_messages() {
 /// Configured by `RECORDS` (message count) and `TEST_SEED`. Writes `target/records-report.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes a quarter of an hour: make records"]
-async fn a_long_run() {
+async fn long_run() {
     let messages = std::env::var("RECORDS").map_or(10_000_000, |text| text.parse().unwrap());
     let plan = Plan {
         seed: seed(),

@@ -14,37 +14,37 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 
 /// Restarts every consumer twice, handling `each` messages between restarts.
 async fn restart_twice(handler_delay: &str, backlog: u64, each: u64) {
-    let mut world =
+    let mut deployment =
         Deployment::start(1, 6, timing, &["--concurrency", "2", "--handler-delay", handler_delay]).await;
     for _ in 0..CONSUMERS {
-        world.consumers.start();
+        deployment.consumers.start();
     }
     let load = Load { max_messages: 1_000_000, batch: 50, backlog, margin: Duration::from_secs(5) };
-    let publisher = world.publish(load).await;
-    let handled = world.consumers.handled();
+    let publisher = deployment.publish(load).await;
+    let handled = deployment.consumers.handled();
     let progress = async || {
         let before = handled.load(Ordering::Relaxed);
-        wait_until("records are handled", async || handled.load(Ordering::Relaxed) >= before + each).await;
+        wait_until("messages are handled", async || handled.load(Ordering::Relaxed) >= before + each).await;
     };
     progress().await;
     for round in 0..2 {
         for _ in 0..CONSUMERS {
             // Index 0 is the oldest process.
-            let name = world.consumers.stop(0).await;
+            let name = deployment.consumers.stop(0).await;
             if round == 0 {
-                world.consumers.start_as(&name);
+                deployment.consumers.start_as(&name);
             } else {
-                world.consumers.start();
+                deployment.consumers.start();
             }
             progress().await;
         }
     }
     let published = publisher.end().await;
-    world.wait_until_caught_up().await;
-    let histories = world.consumers.end().await;
+    deployment.wait_until_caught_up().await;
+    let histories = deployment.consumers.end().await;
     let findings = check(&histories, &published);
     findings.assert_no_violations();
-    assert_eq!(findings.deliveries, u64::try_from(findings.messages).unwrap(), "each record exactly once");
+    assert_eq!(findings.deliveries, u64::try_from(findings.messages).unwrap(), "each message exactly once");
     assert_eq!((findings.duplicates(), findings.handled_again, findings.counted_again), (0, 0, 0));
     assert_eq!((findings.losses, findings.late), (0, 0));
     assert_eq!(histories.len(), CONSUMERS * 3);

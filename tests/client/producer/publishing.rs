@@ -100,20 +100,20 @@ async fn resharding_loses_and_misroutes_nothing() {
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let runs = [0, 1_000_000].map(|first| tokio::spawn(run(producer.clone(), stopped.clone(), first)));
-    let some_more = async |shards: u32| {
+    let publish_more = async |shards: u32| {
         wait_until("the producer routes by the new count", async || {
             producer.health().shard_count == Some(shards)
         })
         .await;
         let before = count(&redis, 8).await;
-        wait_until("records are published", async || count(&redis, 8).await > before + 50).await;
+        wait_until("messages are published", async || count(&redis, 8).await > before + 50).await;
     };
-    some_more(4).await;
+    publish_more(4).await;
     let id = stream.scale(8).await;
-    some_more(8).await;
+    publish_more(8).await;
     stream.wait_for(&id, rsc_protocol::resharding::MigrationState::Deprecated).await;
     stream.scale(4).await;
-    some_more(4).await;
+    publish_more(4).await;
     // The producer no longer routes to the removed shards.
     let removed = async || {
         let all = entries(&redis, 8).await;
@@ -121,7 +121,7 @@ async fn resharding_loses_and_misroutes_nothing() {
     };
     let left = removed().await;
     let before = count(&redis, 4).await;
-    wait_until("more records are published", async || count(&redis, 4).await > before + 50).await;
+    wait_until("more messages are published", async || count(&redis, 4).await > before + 50).await;
     assert_eq!(removed().await, left, "a removed shard has grown");
     stop.send_replace(true);
     let mut expected = HashMap::new();
@@ -185,7 +185,7 @@ async fn publishes_until_routing_expires_without_coordinator() {
     // The producer recovers when a coordinator returns.
     let daemon = configure(Daemon::redis(&redis)).start();
     proxy.set_upstream(Some(daemon.port()));
-    wait_until("it publishes again", async || publish(&producer, number).await.is_ok()).await;
+    wait_until("the producer publishes again", async || publish(&producer, number).await.is_ok()).await;
     assert!(producer.health().last_refresh_error.is_none());
 }
 
@@ -226,7 +226,7 @@ async fn fails_immediately_with_zero_shards() {
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     stream.scale(0).await;
-    wait_until("the producer knows", async || producer.health().shard_count == Some(0)).await;
+    wait_until("the producer sees zero shards", async || producer.health().shard_count == Some(0)).await;
     let started = Instant::now();
     let error = publish(&producer, 1).await.unwrap_err();
     assert!(matches!(&error, PublishError::NoShards { stream } if stream == "orders"), "{error}");
@@ -234,7 +234,7 @@ async fn fails_immediately_with_zero_shards() {
     assert!(!producer.health().can_route() && !error.is_retryable() && !error.may_be_published());
     stream.settle_at(0).await;
     stream.scale(2).await;
-    wait_until("it publishes again", async || publish(&producer, 1).await.is_ok()).await;
+    wait_until("the producer publishes again", async || publish(&producer, 1).await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -249,7 +249,7 @@ async fn reports_missing_group_at_start_and_on_publish() {
     let forced = json!({"requestedBy": "test", "reason": "over", "force": true});
     daemon.api().delete(&group_path(stream.group()), &forced).await.success();
     let mut last = None;
-    wait_until("the lease is over", async || {
+    wait_until("the routing expires", async || {
         last = publish(&producer, 1).await.err();
         last.is_some()
     })
@@ -259,7 +259,7 @@ async fn reports_missing_group_at_start_and_on_publish() {
         "{last:?}"
     );
     daemon.api().create_group(stream.group(), 2).await;
-    wait_until("it publishes again", async || publish(&producer, 1).await.is_ok()).await;
+    wait_until("the producer publishes again", async || publish(&producer, 1).await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn starts_before_coordinator() {
         .unwrap();
     assert!(!producer.health().can_route());
     proxy.set_upstream(Some(daemon.port()));
-    wait_until("it publishes", async || publish(&producer, 1).await.is_ok()).await;
+    wait_until("the producer publishes", async || publish(&producer, 1).await.is_ok()).await;
 }
 
 #[tokio::test]

@@ -99,7 +99,7 @@ async fn hung_redis_yields_indeterminate_outcome() {
     let error = publish(&producer).await.unwrap_err();
     assert!(!error.may_be_published(), "{error}");
     fixture.redis.resume();
-    wait_until("it publishes again", async || publish(&producer).await.is_ok()).await;
+    wait_until("the producer publishes again", async || publish(&producer).await.is_ok()).await;
     // The first and last messages are stored, and possibly the one that timed out.
     assert!((2..=3).contains(&fixture.length().await), "{}", fixture.length().await);
 }
@@ -117,7 +117,7 @@ async fn does_not_send_after_route_expires() {
         let producer = producer.clone();
         tokio::spawn(async move { publish(&producer).await })
     };
-    wait_until("the route has ended", async || producer.health().valid_for.is_zero()).await;
+    wait_until("the route has expired", async || producer.health().valid_for.is_zero()).await;
     redis.set_upstream(Some(fixture.redis.port()));
     let error = waiting.await.unwrap().unwrap_err();
     assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
@@ -293,11 +293,11 @@ async fn close_and_drop_release_connections() {
     assert_eq!(connections().await, 2);
     let clone = closed.clone();
     closed.close().await;
-    wait_until("its connection is gone", async || connections().await == 1).await;
+    wait_until("its connection is closed", async || connections().await == 1).await;
     assert!(matches!(publish(&clone).await, Err(PublishError::Closed)));
     assert!(clone.health().is_closed && !clone.health().can_route());
     drop(dropped);
-    wait_until("the other's is gone too", async || connections().await == 0).await;
+    wait_until("the other's is closed too", async || connections().await == 0).await;
     assert_eq!(fixture.length().await, 2);
 }
 

@@ -60,7 +60,7 @@ impl Publisher {
                 let elapsed = started.elapsed();
                 assert!(
                     elapsed < COMMAND_TIMEOUT + PUBLISH_TIMEOUT + SLACK,
-                    "record {number} took {elapsed:?}: {outcome:?}"
+                    "message {number} took {elapsed:?}: {outcome:?}"
                 );
                 match outcome {
                     Ok(published) => {
@@ -138,7 +138,7 @@ fn check_outcomes(outcomes: &Outcomes, stored: &[u64], on_dead_master: impl Fn(&
         assert!(is_clear, "{error}");
     }
     let found: BTreeSet<u64> = stored.iter().copied().collect();
-    assert_eq!(found.len(), stored.len(), "no record is there twice");
+    assert_eq!(found.len(), stored.len(), "no message is there twice");
     let first_failure = *outcomes.failed.keys().next().unwrap();
     for number in &found {
         let not_published = outcomes.failed.get(number).is_some_and(|error| !error.may_be_published());

@@ -27,6 +27,8 @@ const MAX_SHOWN: usize = 20;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Findings {
     pub(crate) messages: usize,
+    pub(crate) lost: usize,
+    /// Messages published after their routing expired, which may be lost.
     pub(crate) late: usize,
     pub(crate) deliveries: u64,
     /// Redeliveries, by cause.
@@ -39,7 +41,7 @@ pub(crate) struct Findings {
     /// Messages pending for processes at the time they were killed.
     pub(crate) in_flight_at_kills: usize,
     pub(crate) losses: usize,
-    pub(crate) refused_acks: u64,
+    pub(crate) unacknowledged: u64,
     pub(crate) sessions: usize,
     /// Deliveries with a delivery count above 1.
     pub(crate) counted_again: u64,
@@ -107,7 +109,7 @@ pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Find
         ..Findings::default()
     };
     for (process, history) in histories.iter().enumerate() {
-        findings.refused_acks += history.refused_acks;
+        findings.unacknowledged += history.unacknowledged;
         if let ProcessExit::Killed { in_flight, .. } = &history.end {
             findings.kills += 1;
             findings.in_flight_at_kills += in_flight.len();
@@ -146,7 +148,10 @@ fn count(histories: &[ProcessHistory], published: &Published, findings: &mut Fin
     for (number, (count, accepted)) in counts.iter().zip(&published.accepted).enumerate() {
         findings.handled_again += usize::from(count.handled > 1);
         if *accepted && count.handled == 0 && !late.contains(&number) {
-            findings.violations.push(format!("record {number} is lost: delivered {} times", count.delivered));
+            findings.lost += 1;
+            findings
+                .violations
+                .push(format!("message {number} is lost: delivered {} times", count.delivered));
         }
     }
     counts
@@ -238,7 +243,9 @@ fn check_redelivery(
         }
         _ => {
             let (before, now) = (ownerships[before].describe(), ownerships[now].describe());
-            findings.violations.push(format!("{call:?} comes again without a reason: {before}, then {now}"));
+            findings
+                .violations
+                .push(format!("{call:?} was redelivered without a cause: {before}, then {now}"));
         }
     }
 }
@@ -263,10 +270,10 @@ fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findi
         let history = ownerships.iter().find(|ownership| ownership.process == process).unwrap().history;
         let is_lost = |session: &&Session| session.end.is_some_and(|(end, _)| end == SessionEnd::Lost);
         let losses = u64::try_from(history.sessions.iter().filter(is_lost).count()).unwrap();
-        if repeated > history.refused_acks + losses {
-            let refused = history.refused_acks;
+        if repeated > history.unacknowledged + losses {
+            let refused = history.unacknowledged;
             findings.violations.push(format!(
-                "{}: {repeated} came again after {losses} losses, and {refused} were not acknowledged",
+                "{}: {repeated} were redelivered after {losses} losses, and {refused} were not acknowledged",
                 history.name
             ));
         }

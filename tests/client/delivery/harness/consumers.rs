@@ -138,9 +138,9 @@ impl Consumers {
         let ParsedLog { sessions, log_errors, .. } =
             spawn_blocking(move || reading.join().unwrap()).await.unwrap();
         let name = process.name.clone();
-        let refused_acks = refused_acks(&process.read_stderr());
+        let unacknowledged = unacknowledged(&process.read_stderr());
         let history =
-            ProcessHistory { name: name.clone(), end, sessions, refused_acks, peak_rss_kb, log_errors };
+            ProcessHistory { name: name.clone(), end, sessions, unacknowledged, peak_rss_kb, log_errors };
         self.ended.push(history);
         name
     }
@@ -181,7 +181,7 @@ impl Drop for Process {
 }
 
 /// Sums the message counts in the warnings about skipped acknowledgements.
-fn refused_acks(stderr: &str) -> u64 {
+fn unacknowledged(stderr: &str) -> u64 {
     let messages = |line: &str| -> u64 {
         let number = line.split_once(" messages=").unwrap().1.split(' ').next().unwrap();
         number.parse().unwrap()

@@ -68,7 +68,7 @@ impl Coordinators {
         let successor = start(self.configure, &self.redis_url).await;
         let (proxy, leaving) = &mut self.instances[index];
         leaving.terminate();
-        wait_until("the replaced coordinator has ended", async || leaving.has_exited()).await;
+        wait_until("the replaced coordinator has exited", async || leaving.has_exited()).await;
         proxy.set_upstream(Some(successor.port()));
         assert_eq!(leaving.wait_for_exit().code(), Some(0), "{}", leaving.log());
         self.inspect(index);

@@ -93,68 +93,68 @@ impl FaultInjector {
     }
 
     /// Injects the next fault, or skips it if it does not currently apply.
-    pub(crate) async fn inject(&mut self, world: &mut Deployment) {
+    pub(crate) async fn inject(&mut self, deployment: &mut Deployment) {
         if self.round.is_empty() {
             self.round = ROUND.to_vec();
             self.round.shuffle(&mut self.rng);
         }
         let fault = self.round.pop().unwrap();
-        let running = world.consumers.len();
+        let running = deployment.consumers.len();
         let victim = self.rng.random_range(0..running);
         match fault {
             Fault::Join if running < CONSUMERS.1 => {
-                world.consumers.start();
+                deployment.consumers.start();
                 self.faults.joins += 1;
             }
             Fault::Leave if running > CONSUMERS.0 => {
-                world.consumers.stop(victim).await;
+                deployment.consumers.stop(victim).await;
                 self.faults.leaves += 1;
             }
             Fault::Join | Fault::Leave => {}
             Fault::KillAndRestart => {
-                let name = world.consumers.kill(victim).await;
-                world.consumers.start_as(&name);
+                let name = deployment.consumers.kill(victim).await;
+                deployment.consumers.start_as(&name);
                 self.faults.kills += 1;
             }
             Fault::KillAndReplace => {
-                world.consumers.kill(victim).await;
-                world.consumers.start();
+                deployment.consumers.kill(victim).await;
+                deployment.consumers.start();
                 self.faults.kills += 1;
             }
             Fault::KillCoordinator => {
-                let index = self.rng.random_range(0..world.coordinators.len());
-                world.coordinators.kill(index);
+                let index = self.rng.random_range(0..deployment.coordinators.len());
+                deployment.coordinators.kill(index);
                 self.pause((0, 300)).await;
-                world.coordinators.start_again(index).await;
+                deployment.coordinators.start_again(index).await;
                 self.faults.coordinator_kills += 1;
             }
             Fault::Pause => {
-                world.consumers.pause(victim);
+                deployment.consumers.pause(victim);
                 sleep(self.lease + self.lease / 2).await;
-                world.consumers.resume(victim);
+                deployment.consumers.resume(victim);
                 self.faults.pauses += 1;
             }
             Fault::Outage => {
-                for index in 0..world.coordinators.len() {
-                    world.coordinators.kill(index);
+                for index in 0..deployment.coordinators.len() {
+                    deployment.coordinators.kill(index);
                 }
                 sleep(self.lease + self.lease / 4).await;
-                for index in 0..world.coordinators.len() {
-                    world.coordinators.start_again(index).await;
+                for index in 0..deployment.coordinators.len() {
+                    deployment.coordinators.start_again(index).await;
                 }
                 self.faults.outages += 1;
             }
-            Fault::ScaleOut | Fault::ScaleIn => self.scale(world, fault).await,
+            Fault::ScaleOut | Fault::ScaleIn => self.scale(deployment, fault).await,
         }
     }
 
     /// Changes the shard count, unless resharding is already in progress.
-    async fn scale(&mut self, world: &Deployment, fault: Fault) {
+    async fn scale(&mut self, deployment: &Deployment, fault: Fault) {
         let targets = if fault == Fault::ScaleOut { MANY } else { FEW };
         let target = *targets.choose(&mut self.rng).unwrap();
-        let group = world.stream.group();
-        let before = i64::from(world.stream.api.group(group).await.shard_count);
-        let response = world.stream.try_scale(&scale_body(target)).await;
+        let group = deployment.stream.group();
+        let before = i64::from(deployment.stream.api.group(group).await.shard_count);
+        let response = deployment.stream.try_scale(&scale_body(target)).await;
         if response.status == StatusCode::ACCEPTED {
             self.faults.scale_outs += usize::from(target > before);
             self.faults.scale_ins += usize::from(target < before);

@@ -99,7 +99,7 @@ pub(crate) struct ProcessHistory {
     pub(crate) end: ProcessExit,
     pub(crate) sessions: Vec<Session>,
     /// Handled messages that the process reported as unacknowledged because of lease expiry.
-    pub(crate) refused_acks: u64,
+    pub(crate) unacknowledged: u64,
     pub(crate) peak_rss_kb: u64,
     /// Malformed or out-of-sequence log lines.
     pub(crate) log_errors: Vec<String>,

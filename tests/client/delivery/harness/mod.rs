@@ -2,14 +2,6 @@
 //!
 //! It publishes numbered messages to real `rsc consume` processes, injects faults, and checks the
 //! consumers' logs against the invariants in [`check`](mod@check).
-#![allow(dead_code, reason = "each test binary uses its part of this module")]
-#![allow(unused_imports, reason = "each test binary uses its part of this module")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stderr,
-    reason = "the helpers of a test fail like the test"
-)]
 
 mod check;
 mod consumers;

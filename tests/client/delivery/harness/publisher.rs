@@ -38,8 +38,7 @@ pub(crate) struct Published {
     /// Messages written after the routing TTL and margin had passed. They may be lost.
     pub(crate) late: Vec<u32>,
     /// The number of writes rejected by `NOMKSTREAM` and then rerouted.
-    pub(crate) refused: u64,
-    pub(crate) shard_count_changes: u64,
+    pub(crate) rejected: u64,
 }
 
 /// A handle to the publishing task.
@@ -142,10 +141,10 @@ impl Publishing {
         }
         let ids: Vec<Option<String>> = pipeline.query_async(&mut self.redis).await.unwrap();
         let is_late = Instant::now() >= until + self.load.margin;
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         for (number, id) in numbers.into_iter().zip(ids) {
             if id.is_none() {
-                refused.push(number);
+                rejected.push(number);
                 continue;
             }
             self.published.accepted[usize::try_from(number).unwrap()] = true;
@@ -154,11 +153,11 @@ impl Publishing {
                 self.published.late.push(number);
             }
         }
-        if !refused.is_empty() {
-            self.published.refused += u64::try_from(refused.len()).unwrap();
+        if !rejected.is_empty() {
+            self.published.rejected += u64::try_from(rejected.len()).unwrap();
             self.cached = None;
         }
-        refused
+        rejected
     }
 
     /// Refreshes the routing if due, and waits until it is valid.
@@ -193,9 +192,6 @@ impl Publishing {
         });
         if is_older {
             return;
-        }
-        if before.is_some_and(|before| before.shard_count != routing.shard_count) {
-            self.published.shard_count_changes += 1;
         }
         let lease = Duration::from_millis(routing.routing_cache_ttl_ms);
         self.cached = Some(Cached { routing, refresh_at: sent + lease / 2, until: sent + lease });

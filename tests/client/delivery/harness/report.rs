@@ -34,9 +34,9 @@ impl Report<'_> {
             count => format!("**{count} violations**"),
         };
         let rows = [
-            ("records", findings.messages.to_string()),
-            ("lost", findings.violations.iter().filter(|text| text.contains("is lost")).count().to_string()),
-            ("seconds, records/s", format!("{seconds:.0}, {per_second:.0}")),
+            ("messages", findings.messages.to_string()),
+            ("lost", findings.lost.to_string()),
+            ("seconds, messages/s", format!("{seconds:.0}, {per_second:.0}")),
             ("MB into Redis, out of it", format!("{}, {}", mb(self.redis_bytes.0), mb(self.redis_bytes.1))),
             ("consumers: processes, killed", format!("{}, {}", histories.len(), findings.kills)),
             (
@@ -52,13 +52,13 @@ impl Report<'_> {
             ),
             (
                 "redelivered after lease expiry, unacknowledged",
-                format!("{}, {}", findings.after_loss, findings.refused_acks),
+                format!("{}, {}", findings.after_loss, findings.unacknowledged),
             ),
             ("redelivered after a handler failure", findings.after_failure.to_string()),
             ("handled twice", findings.handled_again.to_string()),
             (
                 "XADD rejected by NOMKSTREAM, sent too late",
-                format!("{}, {}", published.refused, findings.late),
+                format!("{}, {}", published.rejected, findings.late),
             ),
             (
                 "peak memory: consumer, coordinator, Redis",

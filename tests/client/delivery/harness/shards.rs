@@ -25,7 +25,8 @@ pub(crate) struct Shards {
 /// The unfinished work in one shard.
 #[derive(Clone, Debug)]
 pub(crate) struct Backlog {
-    pub(crate) key: String,
+    #[expect(dead_code, reason = "shown in failure messages")]
+    key: String,
     pub(crate) pending: usize,
     /// Whether every message was delivered. Unlike Redis's `lag`, this is known after trimming.
     pub(crate) is_read: bool,
@@ -52,8 +53,9 @@ impl Shards {
             let mut query = redis::cmd("XINFO");
             query.arg("CONSUMERS").arg(&key).arg(&self.group);
             let names: StreamInfoConsumersReply = query.query_async(&mut connection).await.unwrap();
-            let is_its = |name: &str| name.strip_prefix(member_id).is_some_and(|rest| rest.starts_with("-m"));
-            for name in names.consumers.into_iter().filter(|row| row.pending > 0 && is_its(&row.name)) {
+            let is_member =
+                |name: &str| name.strip_prefix(member_id).is_some_and(|rest| rest.starts_with("-m"));
+            for name in names.consumers.into_iter().filter(|row| row.pending > 0 && is_member(&row.name)) {
                 let mut query = redis::cmd("XPENDING");
                 query.arg(&key).arg(&self.group).arg("-").arg("+").arg(MANY).arg(&name.name);
                 let rows: StreamPendingCountReply = query.query_async(&mut connection).await.unwrap();

@@ -1,15 +1,13 @@
 //! `Consumer::run_until_signal`. The test signals its own process.
 
-use crate::support::{EventLog, add_messages, consumer_builder, pending_entries, recording_handler};
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::wait_until;
 use rustix::process::{Signal, getpid, kill_process};
+
+use crate::support::{add_messages, consumer_builder, pending_entries, recording_handler, setup};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn releases_shards_on_sigterm() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
-    let log = EventLog::default();
+    let (redis, daemon, stream, log) = setup(2).await;
     let consumer = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
     let running = consumer.clone();
     let ended = tokio::spawn(async move { running.run_until_signal().await });

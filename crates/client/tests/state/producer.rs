@@ -2,17 +2,13 @@
 //!
 //! Times are in seconds. The routing TTL is 30 s.
 
-#![expect(clippy::expect_used, reason = "test helpers may panic")]
-
 use std::time::Duration;
 
 use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
 use rsc_protocol::GroupKey;
 use rsc_protocol::routing::ProducerRouting;
 
-fn at(seconds: f64) -> Duration {
-    Duration::from_secs_f64(seconds)
-}
+use crate::at;
 
 fn routing(request: u64, shards: u32, version: u64, token: &str) -> ProducerEvent {
     let group = GroupKey::new("orders", "billing").expect("plain names");
@@ -20,8 +16,8 @@ fn routing(request: u64, shards: u32, version: u64, token: &str) -> ProducerEven
     ProducerEvent::Routing { request, routing: Box::new(routing), etag: Some(format!("{version}-{token}")) }
 }
 
-fn publish(ticket: u64) -> ProducerEvent {
-    ProducerEvent::Publish { publish_id: ticket, key: b"customer-7".to_vec() }
+fn publish(publish_id: u64) -> ProducerEvent {
+    ProducerEvent::Publish { publish_id, key: b"customer-7".to_vec() }
 }
 
 fn fetched(actions: &[ProducerAction]) -> Option<u64> {
@@ -36,8 +32,8 @@ fn added(actions: &[ProducerAction]) -> Vec<(u64, u32, Duration)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            ProducerAction::Add { publish_id: ticket, shard, valid_until: before, .. } => {
-                Some((*ticket, *shard, *before))
+            ProducerAction::Add { publish_id, shard, valid_until: before, .. } => {
+                Some((*publish_id, *shard, *before))
             }
             _ => None,
         })
@@ -48,7 +44,7 @@ fn failed(actions: &[ProducerAction]) -> Vec<(u64, RouteError)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            ProducerAction::Fail { publish_id: ticket, reason } => Some((*ticket, *reason)),
+            ProducerAction::Fail { publish_id, reason } => Some((*publish_id, *reason)),
             _ => None,
         })
         .collect()
@@ -58,7 +54,8 @@ fn failed(actions: &[ProducerAction]) -> Vec<(u64, RouteError)> {
 /// version 5, token `a`.
 fn with_routing() -> ProducerState {
     let mut producer = ProducerState::new(ProducerSettings::default());
-    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
+    let request =
+        fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("requests routing immediately");
     assert_eq!(producer.handle(at(1.0), routing(request, 4, 5, "a")), []);
     producer
 }
@@ -69,7 +66,7 @@ fn routes_by_key() {
     let actions = producer.handle(at(2.0), publish(1));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 4).expect("there are shards");
     assert_eq!(added(&actions), [(1, shard, at(30.0))]);
-    let ProducerAction::Add { stream_key, .. } = &actions[0] else { unreachable!("see above") };
+    let ProducerAction::Add { stream_key, .. } = &actions[0] else { unreachable!("unexpected variant") };
     assert_eq!(*stream_key, format!("orders:{shard}"));
     assert_eq!(producer.handle(at(2.1), ProducerEvent::Added { publish_id: 1 }), []);
 }
@@ -95,7 +92,7 @@ fn refreshes_by_half_ttl_with_one_request_in_flight() {
     assert_eq!(fetched(&producer.handle(at(11.2), ProducerEvent::Tick)), None);
     let actions = producer.handle(at(15.0), ProducerEvent::Tick);
     let Some(ProducerAction::Fetch { request, etag }) = actions.first() else {
-        unreachable!("half of the lease is over")
+        unreachable!("half the TTL has passed")
     };
     assert_eq!(etag.as_deref(), Some("5-a"));
     assert_eq!(fetched(&producer.handle(at(15.5), ProducerEvent::Tick)), None, "one in flight");
@@ -145,7 +142,7 @@ fn first_publish_waits_for_routing() {
     let mut producer = ProducerState::new(ProducerSettings::default());
     let actions = producer.handle(at(0.0), publish(1));
     assert_eq!(added(&actions), []);
-    let request = fetched(&actions).expect("asks at once");
+    let request = fetched(&actions).expect("requests routing immediately");
     let actions = producer.handle(at(0.5), routing(request, 4, 5, "a"));
     assert_eq!(added(&actions).len(), 1);
 }
@@ -185,7 +182,7 @@ fn retry_ignores_refresh_sent_before_failure() {
     assert_eq!(fetched(&producer.handle(at(15.1), ProducerEvent::NoStream { publish_id: 1 })), None);
     let actions = producer.handle(at(15.2), ProducerEvent::Unchanged { request: early });
     assert_eq!(added(&actions), []);
-    let late = fetched(&actions).expect("asks again at once");
+    let late = fetched(&actions).expect("requests routing again immediately");
     assert_eq!(added(&producer.handle(at(15.3), routing(late, 2, 6, "b"))).len(), 1);
 }
 
@@ -219,9 +216,10 @@ fn fails_immediately_without_shards() {
 fn assumes_default_ttl_if_omitted() {
     let settings = ProducerSettings { assumed_ttl: at(10.0), ..ProducerSettings::default() };
     let mut producer = ProducerState::new(settings);
-    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
+    let request =
+        fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("requests routing immediately");
     let ProducerEvent::Routing { mut routing, .. } = routing(request, 4, 5, "") else {
-        unreachable!("see above")
+        unreachable!("unexpected variant")
     };
     routing.routing_cache_ttl_ms = 0;
     assert_eq!(producer.handle(at(1.0), ProducerEvent::Routing { request, routing, etag: None }), []);
@@ -231,7 +229,7 @@ fn assumes_default_ttl_if_omitted() {
 #[test]
 fn does_not_route_cancelled_publish() {
     let mut producer = ProducerState::new(ProducerSettings::default());
-    let request = fetched(&producer.handle(at(0.0), publish(1))).expect("asks at once");
+    let request = fetched(&producer.handle(at(0.0), publish(1))).expect("requests routing immediately");
     assert_eq!(producer.handle(at(0.1), ProducerEvent::NotAdded { publish_id: 1 }), []);
     assert_eq!(producer.handle(at(0.5), routing(request, 4, 5, "a")), []);
 }
@@ -252,9 +250,9 @@ fn rate_limits_refreshes_for_missing_stream() {
     let (mut requests, mut open) = (0, None);
     for tick in 2_000_u32..4_000 {
         let now = at(f64::from(tick) / 1_000.0);
-        let ticket = u64::from(tick);
-        let mut actions = producer.handle(now, publish(ticket));
-        actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id: ticket }));
+        let publish_id = u64::from(tick);
+        let mut actions = producer.handle(now, publish(publish_id));
+        actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id }));
         if let Some(request) = open.take() {
             actions.extend(producer.handle(now, ProducerEvent::Unchanged { request }));
         }
@@ -267,7 +265,8 @@ fn rate_limits_refreshes_for_missing_stream() {
 /// Fails every routing request between `from` and `back`, and returns the time of the next one.
 fn first_retry_after(seed: u64, from: f64, back: f64, retry_after: Option<Duration>) -> Duration {
     let mut producer = ProducerState::new(ProducerSettings { seed, ..ProducerSettings::default() });
-    let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
+    let request =
+        fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("requests routing immediately");
     assert_eq!(producer.handle(at(0.0), routing(request, 4, 5, "a")), []);
     // A missing stream makes all producers refresh at the same time.
     let mut now = at(from);
@@ -287,13 +286,6 @@ fn first_retry_after(seed: u64, from: f64, back: f64, retry_after: Option<Durati
     unreachable!("too many retries")
 }
 
-fn max_per_100ms(mut instants: Vec<Duration>) -> usize {
-    instants.sort();
-    let within =
-        |first: &Duration| instants.iter().filter(|it| *first <= **it && **it < *first + at(0.1)).count();
-    instants.iter().map(within).max().unwrap_or_default()
-}
-
 #[test]
 fn spreads_retries_across_producers() {
     for (from, back, retry_after, max) in [
@@ -311,8 +303,8 @@ fn spreads_retries_across_producers() {
     ] {
         let all: Vec<Duration> =
             (0..200).map(|seed| first_retry_after(seed, from, back, retry_after)).collect();
-        let together = max_per_100ms(all);
-        assert!(together <= max, "{together} of 200 together: {from} {back} {retry_after:?}");
+        let peak = max_per_100ms(all);
+        assert!(peak <= max, "{peak} of 200 within 100 ms: {from} {back} {retry_after:?}");
     }
 }
 
@@ -320,12 +312,13 @@ fn spreads_retries_across_producers() {
 fn spreads_refreshes_across_producers() {
     let all = (0..200).map(|seed| {
         let mut producer = ProducerState::new(ProducerSettings { seed, ..ProducerSettings::default() });
-        let request = fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("asks at once");
+        let request =
+            fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("requests routing immediately");
         assert_eq!(producer.handle(at(0.1), routing(request, 4, 5, "a")), []);
         producer.next_wakeup()
     });
-    let together = max_per_100ms(all.collect());
-    assert!(together <= 20, "{together} of 200 together");
+    let peak = max_per_100ms(all.collect());
+    assert!(peak <= 20, "{peak} of 200 within 100 ms");
 }
 
 #[test]
@@ -344,8 +337,8 @@ fn rate_limits_refreshes_during_outage() {
     let mut requests = 0;
     for tick in 3_000_u32..9_000 {
         let now = at(f64::from(tick) / 100.0);
-        let ticket = u64::from(tick);
-        if let Some(request) = fetched(&producer.handle(now, publish(ticket))) {
+        let publish_id = u64::from(tick);
+        if let Some(request) = fetched(&producer.handle(now, publish(publish_id))) {
             requests += 1;
             let retry_after = None;
             let actions = producer.handle(now, ProducerEvent::Failed { request, retry_after });
@@ -353,4 +346,11 @@ fn rate_limits_refreshes_during_outage() {
         }
     }
     assert!((8..=30).contains(&requests), "{requests} in a minute");
+}
+
+fn max_per_100ms(mut instants: Vec<Duration>) -> usize {
+    instants.sort();
+    let within =
+        |first: &Duration| instants.iter().filter(|it| *first <= **it && **it < *first + at(0.1)).count();
+    instants.iter().map(within).max().unwrap_or_default()
 }

@@ -1,71 +1,32 @@
 //! Long polling and backoff in the consumer state machine. Times are in seconds.
 
-#![expect(clippy::expect_used, reason = "test helpers may panic")]
-
 use std::time::Duration;
 
-use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings};
+use rsc_client::state::{Action, ConsumerState, Event, Settings};
 use rsc_protocol::heartbeat::ShardRef;
-use rsc_protocol::{AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatRequest, Status};
 
-fn at(seconds: f64) -> Duration {
-    Duration::from_secs_f64(seconds)
-}
+use crate::at;
+use crate::consumer::{consumer_with, respond, sent};
 
 fn consumer(instance: &str) -> ConsumerState {
     consumer_with(instance, Settings::default())
 }
 
-fn consumer_with(instance: &str, settings: Settings) -> ConsumerState {
-    let identity = Identity {
-        member_id: "m".to_owned(),
-        member_name: None,
-        instance_id: instance.to_owned(),
-        first_sequence: 1_000,
-    };
-    ConsumerState::new(
-        identity,
-        settings,
-        CapacityReport { runtime_max_concurrency: 1, available_concurrency: 1 },
-    )
-}
-
-fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
-    actions.iter().find_map(|action| match action {
-        Action::Send(request) => Some(*request.clone()),
-        _ => None,
-    })
-}
-
 /// An `OK` response that offers long polls of up to `max_wait_ms`.
 fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
-    let assigned_shards =
-        shards.iter().map(|shard| AssignedShard { shard_index: *shard, fencing_token: None }).collect();
-    Event::Response(Box::new(HeartbeatResponse {
-        response_to: request.request_id.clone(),
-        status: Status::Ok,
-        member_id: "m".to_owned(),
-        member_epoch: 5,
-        heartbeat_interval_ms: 3_000,
-        rebalance_timeout_ms: 60_000,
-        group_epoch: 1,
-        assignment_epoch: 1,
-        metadata_version: 10,
-        assignment: Assignment { assigned_shards, metadata_version: 10, ..Assignment::default() },
-        assignment_lease_ms: 15_000,
-        metadata_token: String::new(),
-        max_wait_ms,
-        reason: String::new(),
-    }))
+    let Event::Response(mut response) = respond(request, Status::Ok, 5, 10, shards) else { unreachable!() };
+    response.max_wait_ms = max_wait_ms;
+    Event::Response(response)
 }
 
 /// Returns a member that reads `shards`, and the long poll it sent at second 0.1.
 fn long_polling(shards: &[u32]) -> (ConsumerState, HeartbeatRequest) {
     let mut consumer = consumer("i");
-    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
     assert_eq!(join.wait_ms, None, "a join never long-polls");
     let actions = consumer.handle(at(0.1), ok(&join, shards, 2_000));
-    let long_polling = sent(&actions).expect("waits at once");
+    let long_polling = sent(&actions).expect("polls immediately");
     assert_eq!(long_polling.wait_ms, Some(2_000));
     (consumer, long_polling)
 }
@@ -74,12 +35,12 @@ fn long_polling(shards: &[u32]) -> (ConsumerState, HeartbeatRequest) {
 fn keeps_a_long_poll_open() {
     let (mut consumer, first) = long_polling(&[1]);
     // After a full-length poll, the next one starts immediately.
-    let second = sent(&consumer.handle(at(2.1), ok(&first, &[1], 2_000))).expect("waits again");
+    let second = sent(&consumer.handle(at(2.1), ok(&first, &[1], 2_000))).expect("polls again");
     assert_eq!(second.wait_ms, Some(2_000));
     // The same applies after an early response with a change.
     let actions = consumer.handle(at(2.3), ok(&second, &[1, 2], 2_000));
     assert!(actions.iter().any(|action| matches!(action, Action::Start(shard) if shard.shard_index == 2)));
-    let third = sent(&actions).expect("waits again");
+    let third = sent(&actions).expect("polls again");
     // After an early response without a change, the normal interval applies.
     let actions = consumer.handle(at(2.4), ok(&third, &[1, 2], 2_000));
     assert_eq!(sent(&actions), None);
@@ -94,7 +55,7 @@ fn polls_again_when_a_shard_becomes_pending() {
         response.assignment.pending_shards = vec![ShardRef { shard_index: 2 }];
         Event::Response(response)
     };
-    let second = sent(&consumer.handle(at(0.2), pending(&first))).expect("waits for it");
+    let second = sent(&consumer.handle(at(0.2), pending(&first))).expect("polls for it");
     assert_eq!(second.wait_ms, Some(2_000));
     // A repeat of the same response is not a change.
     assert_eq!(sent(&consumer.handle(at(0.3), pending(&second))), None);
@@ -121,19 +82,20 @@ fn state_change_replaces_open_long_poll() {
     let (mut consumer, request) = long_polling(&[1, 2]);
     let results = consumer.handle(at(1.0), ok(&request, &[1], 2_000));
     assert!(results.contains(&Action::Drain(2)));
-    let next = sent(&results).expect("waits while it drains");
-    let report = sent(&consumer.handle(at(1.2), Event::Drain { shard: 2, in_flight: 0 })).expect("at once");
+    let next = sent(&results).expect("polls while it drains");
+    let report =
+        sent(&consumer.handle(at(1.2), Event::Drain { shard: 2, in_flight: 0 })).expect("immediately");
     assert!(report.revoking_shards[0].is_finished());
     // The response to the replaced request is ignored.
     assert_eq!(consumer.handle(at(1.3), ok(&next, &[1, 2, 3], 2_000)), []);
-    let leave = sent(&consumer.handle(at(1.4), Event::Leave)).expect("at once");
+    let leave = sent(&consumer.handle(at(1.4), Event::Leave)).expect("immediately");
     assert_eq!((leave.member_epoch, leave.wait_ms), (-1, None));
 }
 
 #[test]
 fn does_not_long_poll_unless_offered() {
     let mut consumer = consumer("i");
-    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
     assert_eq!(sent(&consumer.handle(at(0.1), ok(&join, &[1], 0))), None);
     let request = sent(&consumer.handle(at(3.0), Event::Tick)).expect("is due");
     assert_eq!(request.wait_ms, None);
@@ -147,7 +109,7 @@ fn attempt_time(instance: &str, count: usize) -> Duration {
         let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
         let failed = Event::Failed { request_id: request.request_id, retry_after: None };
         assert_eq!(consumer.handle(now, failed), []);
-        now = consumer.next_wakeup().expect("goes on");
+        now = consumer.next_wakeup().expect("still running");
     }
     now
 }
@@ -172,10 +134,10 @@ fn adds_jitter_to_retry_after() {
     // `Retry-After` exceeds the heartbeat interval.
     let back = |number: u32| {
         let mut consumer = consumer(&format!("instance-{number}"));
-        let request = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
+        let request = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
         let failed = Event::Failed { request_id: request.request_id, retry_after: Some(at(5.0)) };
         let _ = consumer.handle(at(0.0), failed);
-        consumer.next_wakeup().expect("goes on").as_millis()
+        consumer.next_wakeup().expect("still running").as_millis()
     };
     let instants: Vec<u128> = (0..200).map(back).collect();
     let together = |from: &u128| instants.iter().filter(|at| (*from..from + 100).contains(at)).count();
@@ -191,11 +153,11 @@ fn long_poll_is_skipped_after_failure_and_capped_by_lease() {
     let again = sent(&consumer.handle(at(4.2), Event::Tick)).expect("tries again");
     assert_eq!(again.wait_ms, None);
     assert_eq!(consumer.handle(at(4.3), ok(&request, &[1], 2_000)), [], "too late");
-    let next = sent(&consumer.handle(at(4.4), ok(&again, &[1], 2_000))).expect("waits again");
+    let next = sent(&consumer.handle(at(4.4), ok(&again, &[1], 2_000))).expect("polls again");
     assert_eq!(next.wait_ms, Some(2_000));
     // With a short lease, the poll leaves time for its own timeout and one retry.
     let mut short = self::consumer("i");
-    let join = sent(&short.handle(at(0.0), Event::Tick)).expect("joins at once");
+    let join = sent(&short.handle(at(0.0), Event::Tick)).expect("joins immediately");
     let Event::Response(mut response) = ok(&join, &[1], 3_000) else { unreachable!() };
     response.assignment_lease_ms = 5_400;
     let request = sent(&short.handle(at(0.1), Event::Response(response))).expect("waits");
@@ -207,7 +169,7 @@ fn long_poll_is_skipped_after_failure_and_capped_by_lease() {
 #[test]
 fn unconfirmed_member_leaves_after_first_failure() {
     let mut consumer = consumer("i");
-    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
     let _ = consumer.handle(at(0.1), Event::Failed { request_id: join.request_id, retry_after: None });
     let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("leaves");
     assert_eq!(leave.member_epoch, -1);
@@ -223,7 +185,7 @@ fn backoff_is_capped_and_resets_on_success() {
         let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
         let failed = Event::Failed { request_id: request.request_id, retry_after };
         let _ = consumer.handle(now, failed);
-        consumer.next_wakeup().expect("goes on") - now
+        consumer.next_wakeup().expect("still running") - now
     };
     for _ in 0..20 {
         let delay = fail(&mut consumer, now, None);
@@ -234,7 +196,7 @@ fn backoff_is_capped_and_resets_on_success() {
     let _ = consumer.handle(now, ok(&request, &[1], 0));
     now += at(3.0);
     assert!(fail(&mut consumer, now, None) < at(0.75), "the backoff resets");
-    now = consumer.next_wakeup().expect("goes on");
+    now = consumer.next_wakeup().expect("still running");
     let delay = fail(&mut consumer, now, Some(at(2.0)));
     assert!((at(2.0)..=at(3.0)).contains(&delay), "{delay:?}");
     now += delay;
@@ -257,7 +219,7 @@ fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Ve
         now += after + 0.001;
         let mut actions = consumer.handle(at(now), event);
         while sent(&actions).is_none() {
-            now = consumer.next_wakeup().expect("goes on").as_secs_f64();
+            now = consumer.next_wakeup().expect("still running").as_secs_f64();
             actions = consumer.handle(at(now), Event::Tick);
         }
         assert!(consumer.may_read(at(now)), "lease expired at {now}");
@@ -292,7 +254,7 @@ fn max_wait_limits_or_disables_long_polling() {
     for (max_wait, requested) in [(0.0, None), (0.7, None), (0.8, Some(800)), (60.0, Some(2_000))] {
         let settings = Settings { max_wait: at(max_wait), ..Settings::default() };
         let mut consumer = consumer_with("i", settings);
-        let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
+        let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
         let mut actions = consumer.handle(at(0.1), ok(&join, &[1], 2_000));
         if requested.is_none() {
             assert_eq!(sent(&actions), None, "waits for the interval");

@@ -1,7 +1,5 @@
 //! The consumer state machine (protocol: "Client requirements"). Times are in seconds.
 
-#![expect(clippy::expect_used, reason = "test helpers may panic")]
-
 use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
@@ -11,15 +9,13 @@ use rsc_protocol::{
 
 const LEASE_MS: u64 = 15_000;
 
-fn at(seconds: f64) -> Duration {
-    Duration::from_secs_f64(seconds)
-}
+use crate::at;
 
 fn consumer() -> ConsumerState {
-    consumer_of("i")
+    consumer_with("i", Settings::default())
 }
 
-fn consumer_of(instance_id: &str) -> ConsumerState {
+pub(crate) fn consumer_with(instance_id: &str, settings: Settings) -> ConsumerState {
     let identity = Identity {
         member_id: "m".to_owned(),
         member_name: Some("orders-7".to_owned()),
@@ -27,17 +23,23 @@ fn consumer_of(instance_id: &str) -> ConsumerState {
         first_sequence: 1_000,
     };
     let capacity = CapacityReport { runtime_max_concurrency: 4, available_concurrency: 4 };
-    ConsumerState::new(identity, Settings::default(), capacity)
+    ConsumerState::new(identity, settings, capacity)
 }
 
-fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
+pub(crate) fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
     actions.iter().find_map(|action| match action {
         Action::Send(request) => Some(*request.clone()),
         _ => None,
     })
 }
 
-fn respond(request: &HeartbeatRequest, status: Status, epoch: i64, version: u64, shards: &[u32]) -> Event {
+pub(crate) fn respond(
+    request: &HeartbeatRequest,
+    status: Status,
+    epoch: i64,
+    version: u64,
+    shards: &[u32],
+) -> Event {
     let assigned = |shard: &u32| AssignedShard { shard_index: *shard, fencing_token: Some(version) };
     Event::Response(Box::new(HeartbeatResponse {
         response_to: request.request_id.clone(),
@@ -67,8 +69,8 @@ fn member(shards: &[u32]) -> ConsumerState {
 }
 
 fn member_of(instance_id: &str, shards: &[u32]) -> ConsumerState {
-    let mut consumer = consumer_of(instance_id);
-    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
+    let mut consumer = consumer_with(instance_id, Settings::default());
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
     assert_eq!((join.member_epoch, join.metadata_version), (0, 0));
     let actions = consumer.handle(at(0.1), respond(&join, Status::Ok, 5, 10, shards));
     assert_eq!(started(&actions), shards);
@@ -262,7 +264,8 @@ fn reports_completed_drain_immediately() {
     let request = due_heartbeat(&mut consumer, 3.0);
     let _ = consumer.handle(at(3.1), respond(&request, Status::Ok, 6, 11, &[1]));
     assert_eq!(sent(&consumer.handle(at(3.2), Event::Drain { shard: 2, in_flight: 7 })), None);
-    let request = sent(&consumer.handle(at(3.3), Event::Drain { shard: 2, in_flight: 0 })).expect("at once");
+    let request =
+        sent(&consumer.handle(at(3.3), Event::Drain { shard: 2, in_flight: 0 })).expect("immediately");
     assert_eq!(revoking(&request), [(2, RevokingState::Revoked, 0)]);
 }
 
@@ -309,7 +312,7 @@ fn rejoins_when_unknown_or_fenced() {
         let actions = consumer.handle(at(3.1), respond(&request, status, 0, 30, &[]));
         assert_eq!(abandoned(&actions), [1, 2]);
         assert!(matches!(actions.last(), Some(Action::Send(_))), "abandons shards before rejoining");
-        let join = sent(&actions).expect("rejoins at once");
+        let join = sent(&actions).expect("rejoins immediately");
         assert_eq!((join.member_epoch, owned(&join), join.metadata_version), (0, vec![], 30));
         assert!(!consumer.may_read(at(3.2)));
         // A rejected join is retried after a full interval.
@@ -337,7 +340,7 @@ fn sends_leave_epoch_until_drained() {
     let mut consumer = member(&[1, 2]);
     let actions = consumer.handle(at(1.0), Event::Leave);
     assert_eq!(drained(&actions), [1, 2]);
-    let leave = sent(&actions).expect("at once");
+    let leave = sent(&actions).expect("immediately");
     assert_eq!((leave.member_epoch, owned(&leave), leave.revoking_shards.len()), (-1, vec![], 2));
     let _ = consumer.handle(at(1.1), Event::Drain { shard: 1, in_flight: 0 });
     let actions = consumer.handle(at(1.2), respond(&leave, Status::Ok, -1, 11, &[2]));
@@ -471,4 +474,13 @@ fn removed_leaving_member_gets_no_new_lease() {
     response.assignment_lease_ms = 0;
     let _ = consumer.handle(at(1.1), Event::Response(response));
     assert!(consumer.may_read(at(14.9)) && !consumer.may_read(at(15.0)));
+}
+
+#[test]
+fn remaining_lease_caps_long_backoff() {
+    let mut consumer = consumer_with("i", Settings { retry_backoff: at(60.0), ..Settings::default() });
+    let join = due_heartbeat(&mut consumer, 0.0);
+    let _ = consumer.handle(at(0.1), respond(&join, Status::Ok, 5, 10, &[1]));
+    let attempts = retry_times(&mut consumer, 15.0);
+    assert!(attempts.len() >= 4, "{attempts:?}");
 }
