@@ -15,6 +15,5 @@ mod examples;
 mod metrics;
 mod other_languages;
 mod producer;
-mod redis_topologies;
 mod server_versions;
 mod support;

@@ -10,9 +10,9 @@ use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    DrainStatus, GroupStore, HistoryPage, LockResult, MessagePage, MessageRange, MutexToken, ProvisionError,
-    ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion, ShardView, StoreError, StreamReads,
-    WriteOutcome,
+    DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage, MessageRange,
+    MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion,
+    ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -149,7 +149,7 @@ impl FaultyStore {
 }
 
 #[async_trait]
-impl GroupStore for FaultyStore {
+impl MetadataStore for FaultyStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -243,7 +243,10 @@ impl GroupStore for FaultyStore {
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         self.intercept("read", self.inner.read(group)).await
     }
+}
 
+#[async_trait]
+impl GroupIndex for FaultyStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         self.intercept("index", self.inner.index()).await
     }
@@ -259,7 +262,10 @@ impl GroupStore for FaultyStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.intercept("index_remove", self.inner.index_remove(group)).await
     }
+}
 
+#[async_trait]
+impl StreamAdmin for FaultyStore {
     async fn lock_stream(&self, prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError> {
         self.intercept("lock_stream", self.inner.lock_stream(prefix, token)).await
     }
@@ -308,7 +314,10 @@ impl GroupStore for FaultyStore {
         self.intercept("delete_shard", self.inner.delete_shard(stream_prefix, shard, coordinated, not_after))
             .await
     }
+}
 
+#[async_trait]
+impl HealthCheck for FaultyStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         self.intercept("ping", self.inner.ping()).await
     }

@@ -4,7 +4,7 @@ pub(crate) mod backup;
 mod backup_file;
 pub(crate) mod doctor;
 pub(crate) mod hash_password;
-mod look_up;
+mod lookup;
 pub(crate) mod repair;
 pub(crate) mod restore;
 mod scan;
@@ -31,8 +31,8 @@ const INSTANCE: &str = "operator";
 pub(crate) struct UsageError(String);
 
 impl UsageError {
-    pub(crate) fn new(what: String) -> Self {
-        UsageError(what)
+    pub(crate) fn new(message: String) -> Self {
+        UsageError(message)
     }
 }
 

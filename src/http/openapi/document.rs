@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 
 use actix_web::http::Method;
-use rsc_actors::{ActorStatus, GroupList};
+use rsc_actors::ActorStatus;
 use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,
 };
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
+use rsc_protocol::diagnostics::{Assignments, Members};
+use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
@@ -22,10 +24,9 @@ use utoipa::ToSchema;
 use crate::auth::Permission;
 use crate::console;
 use crate::http::extract::query;
-use crate::http::handlers::assignments::{AssignmentRow, Assignments};
-use crate::http::handlers::grafana::{FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow};
-use crate::http::handlers::members::Members;
-use crate::http::handlers::monitoring::{Compatibility, Health};
+use crate::http::handlers::grafana::{
+    AssignmentRow, FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow,
+};
 use crate::http::handlers::probes::Up;
 use crate::http::route_spec::{Access, RouteSpec};
 
@@ -204,12 +205,10 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "events" => text_response("Stream group changes as server-sent events", &["text/event-stream"])
             .with_headers(&[LAST_EVENT_ID]),
         "groups" => read("List groups", schema::<GroupList>),
-        "members" => {
-            read("List a group's members, including recently terminated ones", schema::<Members<'static>>)
-        }
+        "members" => read("List a group's members, including recently terminated ones", schema::<Members>),
         "assignments" => read(
             "Get target and current shard assignments, with the reason for each difference",
-            schema::<Assignments<'static>>,
+            schema::<Assignments>,
         ),
         "migrations" => read("List a group's migrations, oldest first", schema::<MigrationsResponse>),
         "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),

@@ -6,9 +6,7 @@ use crate::support::LegacyClient;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
-use rsc_testkit::{
-    Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, monitoring_path, wait_until,
-};
+use rsc_testkit::{Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, wait_until};
 use serde_json::json;
 
 /// Lease for tests that wait for expiry.
@@ -53,7 +51,7 @@ impl Fixture {
 
     /// Starts a client whose lease is 90% of the coordinator's (ADR 0012).
     fn client(&self, id: &str) -> LegacyClient {
-        let url = format!("http://127.0.0.1:{}", self.front.port());
+        let url = self.front.http_url();
         LegacyClient::start(&url, &self.group, id, self.lease_ms as f64 / 1_000.0 * 0.9)
     }
 
@@ -103,8 +101,7 @@ impl Fixture {
                 && shares.iter().flatten().collect::<BTreeSet<_>>().len() == shards
         })
         .await;
-        let view = self.api.get(&format!("{}/assignments", monitoring_path(&self.group))).await.success();
-        assert_eq!(view["invariantViolations"], json!([]), "{view}");
+        self.api.checked_assignments(&self.group).await;
     }
 }
 
@@ -186,7 +183,7 @@ async fn higher_epoch_resyncs_without_interruption() {
     wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
     // The standbys expire.
     fixture.settle(&[&o0], 1).await;
-    assert_eq!(event_count(&o0, "lease over"), 0);
+    assert_eq!(event_count(&o0, "lease expired"), 0);
     assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
     journal_of(vec![o0]).expect_no_overlap();
 }
@@ -221,8 +218,8 @@ async fn higher_version_resyncs_to_stored_assignment() {
     wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
     assert_eq!(fixture.metric("rsc_correction_begun_total").await, 1.0);
     assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
-    let told = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
-    assert!(told.reading.is_empty(), "the restored metadata grants nothing to o0: {told:?}");
+    let synced = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
+    assert!(synced.reading.is_empty(), "the restored metadata grants nothing to o0: {synced:?}");
     // The old owner expires.
     fixture.settle(&[&o0], SHARDS).await;
     assert_eq!(event_count(&o0, "FENCED_MEMBER_EPOCH"), 0);
@@ -311,21 +308,18 @@ async fn clients_rejoin_recreated_group() {
     let (o0, o1) = (fixture.client("o0"), fixture.client("o1"));
     fixture.settle(&[&o0, &o1], SHARDS).await;
     let api = fixture.api.clone();
-    let forced = json!({"requestedBy": "test", "reason": "to begin again", "force": true});
+    let forced = json!({"requestedBy": "test", "reason": "test", "force": true});
     // The disconnected clients read until their leases expire. Nothing may be granted before then.
     fixture.front.set_upstream(None);
     api.delete(&group_path(&fixture.group), &forced).await.success();
     api.create_group(&fixture.group, SHARDS as u32).await;
     let mut newcomer = Member::new(&api, &fixture.group, "newcomer");
-    let granted_at = async {
-        wait_until("the newcomer is granted a shard", async || {
-            newcomer.heartbeat().await;
-            !newcomer.owned.is_empty()
-        })
-        .await;
-        rsc_testkit::monotonic_us()
-    }
+    wait_until("the newcomer is granted a shard", async || {
+        newcomer.heartbeat().await;
+        !newcomer.owned.is_empty()
+    })
     .await;
+    let granted_at = rsc_testkit::monotonic_us();
     newcomer.leave().await;
     fixture.reconnect_clients();
     fixture.settle(&[&o0, &o1], SHARDS).await;
@@ -337,7 +331,7 @@ async fn clients_rejoin_recreated_group() {
         from_us: granted_at,
         until_us: granted_at + 2,
     });
-    let lease_over = [&o0, &o1].iter().all(|client| event_count(client, "lease over") == 1);
+    let lease_over = [&o0, &o1].iter().all(|client| event_count(client, "lease expired") == 1);
     assert!(lease_over, "both clients read until their leases expire");
     for mut client in [o0, o1] {
         assert_eq!(client.leave().code(), Some(0));
@@ -356,7 +350,7 @@ async fn missing_metadata_stops_clients_until_restored() {
     wait_until("both have stopped", async || {
         [&o0, &o1]
             .iter()
-            .all(|client| event_count(client, "lease over") == 1 && event_count(client, "refused") > 3)
+            .all(|client| event_count(client, "lease expired") == 1 && event_count(client, "rejected") > 3)
     })
     .await;
     assert!(fixture.redis.dump(&fixture.key()).await.is_none(), "joins must not recreate the metadata");
@@ -369,7 +363,7 @@ async fn missing_metadata_stops_clients_until_restored() {
 async fn brief_metadata_loss_does_not_interrupt_reads() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
-    let url = format!("redis://127.0.0.1:{}", proxy.port());
+    let url = proxy.redis_url();
     let fixture = Fixture::on(redis, &url, SHARDS, LONG_MS).await;
     let o0 = fixture.client("o0");
     fixture.settle(&[&o0], SHARDS).await;
@@ -379,15 +373,15 @@ async fn brief_metadata_loss_does_not_interrupt_reads() {
         let dump = fixture.dump().await;
         fixture.redis.command::<()>(&["DEL", &fixture.key()]).await;
         commit.release();
-        wait_until("the heartbeat is rejected", async || event_count(&o0, "refused") >= attempt).await;
+        wait_until("the heartbeat is rejected", async || event_count(&o0, "rejected") >= attempt).await;
         assert!(fixture.redis.dump(&fixture.key()).await.is_none());
         fixture.restore(&dump).await;
         fixture.settle(&[&o0], SHARDS).await;
     }
-    assert_eq!(event_count(&o0, "lease over"), 0);
+    assert_eq!(event_count(&o0, "lease expired"), 0);
     assert_eq!(
         event_count(&o0, "OK"),
-        o0.lines().len() - 1 - event_count(&o0, "refused"),
+        o0.lines().len() - 1 - event_count(&o0, "rejected"),
         "{:?}",
         o0.lines()
     );

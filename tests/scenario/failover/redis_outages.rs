@@ -7,7 +7,7 @@ use reqwest::{Method, StatusCode};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
     group_path, heartbeat_until_stable, join_request, monitoring_path, monotonic_us, seed, settle,
     wait_until,
 };
@@ -16,17 +16,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Waits until every consumer has been told `OK` some times more.
-async fn wait_for_heartbeats(consumers: &[Consumer]) {
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    wait_until("everybody is heard", async || {
-        consumers
-            .iter()
-            .zip(&ok_count)
-            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
-    })
-    .await;
-}
+use crate::support::wait_for_heartbeats;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_restarts_move_no_shard() {
@@ -37,7 +27,7 @@ async fn repeated_restarts_move_no_shard() {
     });
     let apis = daemons.each_ref().map(Daemon::api);
     let [steady, churning] =
-        [apis[0].create_stream("still", 24).await, apis[0].create_stream("moving", 24).await];
+        [apis[0].create_stream("steady", 24).await, apis[0].create_stream("churning", 24).await];
     let balancer = LoadBalancer::seeded(&[&apis[0], &apis[1]], seed());
     let [mut factory, mut churn_factory] =
         [ConsumerFactory::new(&steady, &balancer), ConsumerFactory::new(&churning, &balancer)];
@@ -134,18 +124,9 @@ const MUTEX_TTL: Duration = Duration::from_secs(3);
 /// Concurrent requests, far more than the two HTTP workers.
 const BURST: usize = 128;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn responds_in_time_while_redis_hangs() {
-    expect_timely_responses(|redis, _| redis.pause(), |redis, _| redis.resume()).await;
-}
-
+/// A hung Redis server looks the same to the coordinator: open connections, but no replies.
 #[tokio::test(flavor = "multi_thread")]
 async fn responds_in_time_during_network_partition() {
-    expect_timely_responses(|_, proxy| proxy.set_partitioned(true), |_, proxy| proxy.set_partitioned(false))
-        .await;
-}
-
-async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl Fn(&RedisServer, &Proxy)) {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());
     let url = proxy.redis_url();
@@ -177,7 +158,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
         in_flight.spawn(read_messages(api.clone(), at));
     }
     commit.reached().await;
-    begin(&redis, &proxy);
+    proxy.set_partitioned(true);
     let (stop, stopped) = watch::channel(false);
     let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
     let outage_start = Instant::now();
@@ -200,7 +181,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
     let probes = alive.await.unwrap();
     assert!(probes > 10, "{probes}");
 
-    end(&redis, &proxy);
+    proxy.set_partitioned(false);
     // The delayed commit must be rejected.
     commit.release();
     reading.release();

@@ -1,12 +1,12 @@
 //! Parses script replies. A malformed reply is [`StoreError::Unexpected`].
 
-use ::redis::Value;
+use redis::Value;
 use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 pub(super) use rsc_redis::{text, unexpected};
 
+use crate::api::types::{Conflict, LockResult, ReadResult, StoreError};
 use crate::fields::{blocked_deletion, parse_tombstone, wrong_mutex_type};
-use crate::types::{Conflict, LockResult, ReadResult, StoreError};
 
 /// The reply of the commit, create and delete scripts.
 #[derive(Debug, PartialEq, Eq)]
@@ -131,15 +131,15 @@ pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, Store
     match kind.as_str() {
         "applied" => Ok(WriteReply::Applied { ttl_removed: reply.flag()?, history_error: reply.text()? }),
         "conflict" => Ok(WriteReply::Conflict(match reply.text()?.as_str() {
-            "moved" => Conflict::VersionMismatch,
+            "version_mismatch" => Conflict::VersionMismatch,
             "mutex_lost" => Conflict::MutexLost,
             "missing" => Conflict::Missing,
             "wrong_type" => Conflict::WrongType,
             "exists" => Conflict::Exists,
-            "tombstone_moved" => Conflict::TombstoneMismatch,
+            "tombstone_mismatch" => Conflict::TombstoneMismatch,
             other => return Err(unexpected(&format!("unknown conflict {other:?}"))),
         })),
-        "foreign" => {
+        "wrong_key_type" => {
             let (key, found, purpose) = (reply.text()?, reply.text()?, reply.text()?);
             Err(blocked_deletion(&key, &found, &purpose))
         }
@@ -160,6 +160,25 @@ pub(super) fn timestamp(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
 pub(super) fn parse_time(reply: Value) -> Result<Timestamp, StoreError> {
     let parts = reply.into_sequence().map_err(|_| unexpected("expected an array from TIME"))?;
     timestamp(parts.try_into().map_err(|_| unexpected("expected 2 elements from TIME"))?)
+}
+
+pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
+    match value {
+        Value::Array(items) => Ok(items),
+        _ => Err(unexpected("expected an array")),
+    }
+}
+
+pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
+    match value {
+        Value::BulkString(bytes) => Ok(bytes),
+        _ => Err(unexpected("expected a bulk string")),
+    }
+}
+
+pub(super) fn number(value: Value) -> Result<u64, StoreError> {
+    let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
+    number.ok_or_else(|| unexpected("expected a non-negative integer"))
 }
 
 #[cfg(test)]

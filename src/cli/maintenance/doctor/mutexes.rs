@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::shell_quote;
 
-use super::count;
-use super::facts::FailureBudget;
-use super::groups::{Inventory, key_type, ttl_ms};
+use super::format::count;
+use super::groups::Inventory;
+use super::query::{FailureBudget, key_type, ttl_ms};
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -36,16 +36,21 @@ pub(super) async fn check(
                 Ok(-1) => report.error(
                     "mutex.ttl",
                     key,
-                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps the TTL at coordination.mutex-ttl",
+                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps \
+                     the TTL at coordination.mutex-ttl",
                     format!("DEL {}", shell_quote(key)),
                 ),
                 Ok(remaining) if remaining > max_ttl => report.error(
                     "mutex.ttl",
                     key,
                     format!(
-                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} ms): it blocks writers until it expires or a coordinator caps the TTL"
+                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} \
+                         ms): it blocks writers until it expires or a coordinator caps the TTL"
                     ),
-                    format!("unless a coordinator is configured with a longer mutex-ttl: DEL {}", shell_quote(key)),
+                    format!(
+                        "unless a coordinator is configured with a longer mutex-ttl: DEL {}",
+                        shell_quote(key)
+                    ),
                 ),
                 Ok(_) => {}
             },

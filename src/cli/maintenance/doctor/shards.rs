@@ -7,9 +7,9 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::shell_quote;
 use rsc_store::{BlockReason, DrainBlocker, ShardView, StoreError, StreamReads};
 
-use super::count;
-use super::facts::FailureBudget;
+use super::format::count;
 use super::groups::Inventory;
+use super::query::FailureBudget;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -317,8 +317,12 @@ impl StreamFindings {
             report.warning(
                 "shard.unread",
                 shard_key(prefix, *shard),
-                format!("the shard is no longer read but has unconsumed messages: {}", abbreviate_list(&left)),
-                "scale out to read it again, or copy the messages to other shards and DEL it; check for a producer with stale routing",
+                format!(
+                    "the shard is no longer read but has unconsumed messages: {}",
+                    abbreviate_list(&left)
+                ),
+                "scale out to read it again, or copy the messages to other shards and DEL it; \
+                 check for a producer with stale routing",
             );
         }
     }

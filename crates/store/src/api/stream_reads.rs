@@ -1,0 +1,181 @@
+//! Read-only views of Redis streams for monitoring (protocol: "HTTP API").
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use async_trait::async_trait;
+use rsc_core::ShardSet;
+use rsc_protocol::GroupKey;
+use rsc_protocol::monitoring::EntryId;
+
+use crate::api::drain::DrainBlocker;
+use crate::api::types::StoreError;
+
+/// Lock-free reads of shard streams and group histories.
+///
+/// The Redis store uses a separate connection, so large replies do not delay commits. Methods fail
+/// with a [`StoreError`] if Redis is unavailable or rejects a command.
+#[async_trait]
+pub trait StreamReads: Send + Sync + 'static {
+    /// Returns a view of each shard. Each view is atomic, but the set of views is not.
+    ///
+    /// Undelivered messages are counted for `consumer_group`. Shards in `check_backlog` also get a
+    /// [`StreamView::backlog`].
+    async fn shard_views(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+        check_backlog: &ShardSet,
+    ) -> Result<BTreeMap<u32, ShardView>, StoreError>;
+
+    /// Returns the shards whose keys are streams.
+    async fn existing_streams(&self, stream_prefix: &str, shards: Range<u32>)
+    -> Result<ShardSet, StoreError>;
+
+    /// Returns each shard's pending count by consumer, or `None` if the stream or group is missing.
+    async fn pending_by_consumer(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError>;
+
+    /// Reads messages from a shard. A page ends early at about 4 MiB.
+    async fn messages(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        range: &MessageRange,
+    ) -> Result<MessagePage, StoreError>;
+
+    /// Returns up to `limit` history entries older than `before`, newest first.
+    async fn history(
+        &self,
+        group: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryPage, StoreError>;
+
+    /// Returns up to `limit` history entries after the given ID for each group, oldest first.
+    async fn history_after(
+        &self,
+        groups: &[(GroupKey, EntryId)],
+        limit: usize,
+    ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
+        let mut result = Vec::with_capacity(groups.len());
+        for (group, after) in groups {
+            let mut entries = self.history(group, None, usize::MAX).await?.entries;
+            entries.reverse();
+            entries.retain(|(id, _)| id > after);
+            entries.truncate(limit);
+            result.push(entries);
+        }
+        Ok(result)
+    }
+}
+
+/// The state of a shard's key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShardView {
+    /// There is no such key.
+    Absent,
+    /// The key is not a stream.
+    OtherType {
+        /// The actual Redis type.
+        found: String,
+    },
+    /// A stream.
+    Stream(Box<StreamView>),
+}
+
+/// A shard's stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamView {
+    /// Number of messages.
+    pub length: u64,
+    /// ID of the oldest message.
+    pub first_id: Option<EntryId>,
+    /// ID of the newest message.
+    pub last_id: Option<EntryId>,
+    /// The highest ID ever added.
+    pub last_generated_id: EntryId,
+    /// Number of messages ever added. `None` before Redis 7.
+    pub entries_added: Option<u64>,
+    /// `None` if `MEMORY USAGE` is denied.
+    pub memory_bytes: Option<u64>,
+    /// All Redis consumer groups on the stream.
+    pub groups: Vec<GroupView>,
+    /// Groups with unconsumed messages, if requested. Includes the queried group if it is missing.
+    pub backlog: Vec<DrainBlocker>,
+}
+
+/// One Redis consumer group on a shard's stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupView {
+    /// The group name, with invalid UTF-8 replaced.
+    pub consumer_group: String,
+    /// Number of registered consumers.
+    pub consumers: u64,
+    /// Number of pending entries, including those whose message was deleted.
+    pub pending: u64,
+    /// The last delivered ID.
+    pub cursor: EntryId,
+    /// The `lag` of `XINFO GROUPS`, if known.
+    pub lag: Option<u64>,
+    /// The `entries-read` of `XINFO GROUPS`, if known.
+    pub entries_read: Option<u64>,
+    /// Set only for the queried group.
+    pub undelivered: Option<Undelivered>,
+}
+
+/// The number of messages after a group's last delivered ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Undelivered {
+    /// Counting stops at 100 messages or 256 KiB.
+    pub count: u64,
+    /// Counting stopped early.
+    pub is_lower_bound: bool,
+}
+
+/// A range of messages to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct MessageRange {
+    /// The lowest id, inclusive.
+    pub lowest: EntryId,
+    /// The highest id, inclusive.
+    pub highest: EntryId,
+    /// Whether to read in descending order.
+    pub newest_first: bool,
+    /// Maximum number of messages. At least 1.
+    pub limit: usize,
+}
+
+/// One page of messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MessagePage {
+    /// The Redis type of the key, or `None` if it does not exist.
+    pub key_type: Option<String>,
+    /// The messages in the requested order.
+    pub messages: Vec<StreamMessage>,
+    /// Whether another page may follow.
+    pub more: bool,
+}
+
+/// A stream entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamMessage {
+    /// The entry ID.
+    pub id: EntryId,
+    /// Field names and values in stored order.
+    pub fields: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+/// One page of a history.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryPage {
+    /// Ids and texts, newest first.
+    pub entries: Vec<(EntryId, String)>,
+    /// Whether older entries exist.
+    pub more: bool,
+}
