@@ -114,7 +114,7 @@ async fn execute(command: &AdminCommand) -> CommandResult {
             _ => Ok(()),
         };
     };
-    common.server.coordinator.check();
+    common.server.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
     let screen = Screen::new(common.output);
     let client = Client::new(&common.server)?;
     let (client, screen) = (&client, &screen);

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory};
+use clap::Args;
 use rsc_client::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
 
 /// Coordinator connection flags.
@@ -56,40 +56,39 @@ pub(crate) struct ConnectionArguments {
     sentinel_master: Option<String>,
 }
 
-/// Ends the process with a usage error of the subcommand that runs.
-fn conflict(text: &str) -> ! {
-    let mut command = crate::cli::Cli::command();
-    command.build();
-    let name = std::env::args().nth(1).unwrap_or_default();
-    let command = command.find_subcommand(&name).cloned().unwrap_or(command);
-    command.clone().error(clap::error::ErrorKind::ArgumentConflict, text).exit()
+/// A TLS flag was given, but no URL uses TLS.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsFlagError {
+    #[error("--coordinator-ca-file requires an https:// URL in --coordinator")]
+    Coordinator,
+    #[error("--redis-ca-file, --redis-certificate-file and --redis-key-file require a rediss:// URL")]
+    Redis,
 }
 
 impl CoordinatorArguments {
     /// Rejects a CA file without an `https://` URL, because the user evidently expects TLS.
-    pub(crate) fn check(&self) {
+    pub(crate) fn check(&self) -> Result<(), TlsFlagError> {
         // The environment variable may be set for other invocations, so it is not an error.
         let from_flag =
             self.coordinator_ca_file.is_some() && std::env::var_os("RSC_COORDINATOR_CA_FILE").is_none();
         let is_https = |url: &String| url.to_lowercase().starts_with("https://");
         if from_flag && !self.coordinators.iter().any(is_https) {
-            conflict("--coordinator-ca-file requires an https:// URL in --coordinator");
+            return Err(TlsFlagError::Coordinator);
         }
+        Ok(())
     }
 }
 
 impl ConnectionArguments {
     /// Rejects TLS flags without a TLS URL, because the user evidently expects encryption.
-    pub(crate) fn check(&self) {
+    pub(crate) fn check(&self) -> Result<(), TlsFlagError> {
         let redis_tls_files = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
         if redis_tls_files.iter().any(|file| file.is_some())
             && !self.redis_urls.iter().any(|url| url.starts_with("rediss://"))
         {
-            conflict(
-                "--redis-ca-file, --redis-certificate-file and --redis-key-file require a rediss:// URL in --redis-url",
-            );
+            return Err(TlsFlagError::Redis);
         }
-        self.coordinator.check();
+        self.coordinator.check()
     }
 
     /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.

@@ -18,11 +18,9 @@ use tokio::sync::Notify;
 use super::connection::ConnectionArguments;
 use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::start_error;
-use crate::config::TelemetryConfig;
 use crate::signals::Signals;
 use crate::telemetry::log_writer::print_line;
-use crate::telemetry::logging::{init_logging, report_lost_lines};
-use crate::telemetry::panic;
+use crate::telemetry::logging::report_lost_lines;
 
 /// The exit code when shards were abandoned or their release was not confirmed.
 const EXIT_UNCLEAN: u8 = 3;
@@ -42,7 +40,7 @@ pub(crate) struct ConsumeArguments {
     /// Consumer group
     group: String,
     #[command(flatten)]
-    connection: ConnectionArguments,
+    pub(crate) connection: ConnectionArguments,
     /// Member ID prefix, unique among running consumers; a stable ID moves fewer shards after a
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID")]
@@ -168,20 +166,7 @@ impl<'a> LogLine<'a> {
 
 /// Runs `rsc consume`.
 pub(crate) fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
-    arguments.connection.check();
-    init_logging(&TelemetryConfig {
-        log_filter: arguments.log_filter.clone(),
-        ..TelemetryConfig::default()
-    })?;
-    panic::install_hook();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("failed to start the runtime")?;
-    let code = runtime.block_on(consume(arguments));
-    // Do not wait for a stuck handler.
-    runtime.shutdown_background();
-    code
+    super::block_on(&arguments.log_filter, consume(arguments))
 }
 
 async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {

@@ -6,9 +6,29 @@ pub(crate) mod delivery_log;
 mod message_source;
 pub(crate) mod produce;
 
+use std::process::ExitCode;
+
+use anyhow::Context;
 use rsc_client::StartError;
 
 use crate::cli::maintenance::UsageError;
+use crate::config::TelemetryConfig;
+use crate::telemetry::logging::init_logging;
+use crate::telemetry::panic;
+
+/// Sets up logging and runs `command` on a new runtime.
+fn block_on(
+    log_filter: &str,
+    command: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
+    init_logging(&TelemetryConfig { log_filter: log_filter.to_owned(), ..TelemetryConfig::default() })?;
+    panic::install_hook();
+    let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
+    let result = runtime.block_on(command);
+    // Do not wait for a stuck handler.
+    runtime.shutdown_background();
+    result
+}
 
 /// Converts a startup error, naming the CLI flag instead of the builder method.
 pub(crate) fn start_error(error: StartError) -> anyhow::Error {

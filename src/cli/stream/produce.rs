@@ -16,11 +16,9 @@ use super::connection::ConnectionArguments;
 use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::message_source::{Input, MessageSource, Next};
 use super::start_error;
-use crate::config::TelemetryConfig;
 use crate::signals::Signals;
 use crate::telemetry::log_writer::print_line;
-use crate::telemetry::logging::{init_logging, report_lost_lines};
-use crate::telemetry::panic;
+use crate::telemetry::logging::report_lost_lines;
 
 /// Publish messages to a stream.
 ///
@@ -42,7 +40,7 @@ pub(crate) struct ProduceArguments {
     /// Any consumer group of the stream, used to fetch routing
     group: String,
     #[command(flatten)]
-    connection: ConnectionArguments,
+    pub(crate) connection: ConnectionArguments,
     /// Generate N messages [default: read standard input]
     #[arg(long, value_name = "N")]
     count: Option<u64>,
@@ -134,19 +132,7 @@ struct Counts {
 
 /// Runs `rsc produce`.
 pub(crate) fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
-    arguments.connection.check();
-    init_logging(&TelemetryConfig {
-        log_filter: arguments.log_filter.clone(),
-        ..TelemetryConfig::default()
-    })?;
-    panic::install_hook();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()
-        .context("failed to start the runtime")?;
-    let code = runtime.block_on(produce(arguments));
-    runtime.shutdown_background();
-    code
+    super::block_on(&arguments.log_filter, produce(arguments))
 }
 
 async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {

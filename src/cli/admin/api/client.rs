@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::header::{ACCEPT, DATE};
 use reqwest::{Method, RequestBuilder, Response};
 use rsc_protocol::{ErrorBody, Timestamp};
-use rsc_redis::Trust;
+use rsc_client::http::{TransportError, client_builder, parse_base_url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
@@ -119,7 +119,7 @@ impl Client {
             };
             match response.text().await {
                 Ok(text) => return Ok(ResponseBody { text }),
-                Err(error) => unavailable.push(transport_error(coordinator, &error)),
+                Err(error) => unavailable.push(transport_error(coordinator, error)),
             }
         }
         Err(all_unavailable(&unavailable))
@@ -141,7 +141,7 @@ impl Client {
                     let text = response
                         .text()
                         .await
-                        .map_err(|error| outcome_unknown(&transport_error(coordinator, &error)))?;
+                        .map_err(|error| outcome_unknown(&transport_error(coordinator, error)))?;
                     return Ok(ResponseBody { text });
                 }
                 Attempt::Unavailable(reason) => unavailable.push(reason),
@@ -218,15 +218,15 @@ impl Client {
             Ok(response) => response,
             // Reads are idempotent, and a failed connect sent nothing.
             Err(error) if is_read || error.is_connect() => {
-                return Attempt::Unavailable(transport_error(coordinator, &error));
+                return Attempt::Unavailable(transport_error(coordinator, error));
             }
             Err(error) if error.is_builder() => {
                 return Attempt::Failed(CommandError::usage(format!(
                     "failed to build the request: {}",
-                    root_cause(&error)
+                    TransportError::from(error)
                 )));
             }
-            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, &error))),
+            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, error))),
         };
         let status = response.status().as_u16();
         let body: Option<ErrorBody> =
@@ -255,43 +255,21 @@ pub(crate) struct EventStream {
 }
 
 pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> CommandResult<reqwest::Client> {
-    let needs_tls = urls.iter().any(|url| url.scheme() == "https");
-    let trust = match ca_file {
-        _ if !needs_tls => Trust::None,
-        None => Trust::System,
-        Some(path) => Trust::File(path),
-    };
-    let tls = rsc_redis::client_config(trust)
-        .map_err(|reason| CommandError::usage(format!("--coordinator-ca-file: {reason}")))?;
-    reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .no_proxy()
-        .redirect(reqwest::redirect::Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
+    client_builder(urls, ca_file).map_err(|error| CommandError::usage(format!("--coordinator-ca-file: {error}")))?
+.connect_timeout(CONNECT_TIMEOUT)
         // Never reuse connections: a stale one would make a mutation's outcome unknown.
         .pool_max_idle_per_host(0)
         .user_agent(concat!("rsc/", env!("CARGO_PKG_VERSION")))
         .build()
         .map_err(|error| {
-            CommandError::failed(format!("failed to create the HTTP client: {}", root_cause(&error)))
+            CommandError::failed(format!("failed to create the HTTP client: {}", TransportError::from(error)))
         })
 }
 
 /// Parses and validates the `--coordinator` values.
 pub(crate) fn parse_urls(texts: &[String]) -> CommandResult<Vec<Url>> {
-    let read = |text: &String| {
-        let invalid = |reason: &str| CommandError::usage(format!("--coordinator {text:?} {reason}"));
-        let url = Url::parse(text.trim())
-            .map_err(|error| invalid(&format!("is not a URL ({error}): expected http://host:8080")))?;
-        if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-            return Err(invalid("must start with http:// or https://"));
-        }
-        if url.path().contains("/coord/v1") {
-            return Err(invalid("must not include the /coord/v1 path"));
-        }
-        Ok(url)
-    };
-    texts.iter().map(read).collect()
+    let urls: Result<_, _> = texts.iter().map(|text| parse_base_url(text)).collect();
+urls.map_err(|error| CommandError::usage(format!("--coordinator: {error}")))
 }
 
 /// Builds a URL under `/coord/v1`, percent-encoding each path segment.
@@ -358,27 +336,10 @@ fn date(response: &Response) -> Option<Timestamp> {
     Some(Timestamp::from_millis(date.timestamp().as_millisecond()))
 }
 
-fn transport_error(coordinator: &Coordinator, error: &reqwest::Error) -> String {
-    let reason = if error.is_timeout() { "timed out".to_owned() } else { root_cause(error) };
-    let hint = match coordinator.url.scheme() {
-        "http" if reason.contains("HTTP") => ": if it speaks TLS there, write https://",
-        "https" if reason.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
-        "https" if reason.contains("UnknownIssuer") => {
-            ": name the authority that signed its certificate, --coordinator-ca-file"
-        }
-        _ => "",
-    };
-    format!("{}: {reason}{hint}", address(&coordinator.url))
+fn transport_error(coordinator: &Coordinator, error: reqwest::Error) -> String {
+format!("{}: {}", address(&coordinator.url), TransportError::from(error))
 }
 
-/// Returns the innermost error, which reqwest omits from its own message.
-pub(crate) fn root_cause(error: &reqwest::Error) -> String {
-    let mut innermost: &dyn std::error::Error = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
-}
 
 pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
     let message = format!("no coordinator is available: {}; check --coordinator", unavailable.join("; "));

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use rsc_client::TransportError;
 use rsc_protocol::ErrorBody;
 use rsc_protocol::auth::{LoginRequest, LoginResponse};
 
-use crate::cli::admin::api::client::{all_unavailable, api_url, http_client, parse_urls, root_cause};
+use crate::cli::admin::api::client::{all_unavailable, api_url, http_client, parse_urls};
 use crate::cli::admin::api::session::{self, Session, address};
 use crate::cli::admin::error::{CommandError, CommandResult, should_try_next};
 use crate::cli::admin::output::format::escaped;
@@ -45,7 +46,7 @@ pub(crate) struct LogoutArguments {
 }
 
 pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
-    arguments.coordinator.check();
+    arguments.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
     let urls = parse_urls(&arguments.coordinator.coordinators)?;
     let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
     let (username, password) = read_credentials(arguments.user.as_deref())?;
@@ -58,7 +59,7 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
         let http_response = match sent {
             Ok(http_response) => http_response,
             Err(error) => {
-                unavailable.push(format!("{}: {}", address(url), root_cause(&error)));
+                unavailable.push(format!("{}: {}", address(url), TransportError::from(error)));
                 continue;
             }
         };

@@ -6,12 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
+use rsc_client::TransportError;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
-use crate::cli::admin::api::client::{Client, EventStream, all_unavailable, root_cause};
+use crate::cli::admin::api::client::{Client, EventStream, all_unavailable};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::CommandResult;
 use crate::cli::admin::output::format::escaped;
@@ -144,7 +145,7 @@ fn events<B: AsRef<[u8]>>(
 ) -> impl Stream<Item = Result<Event, String>> {
     let timed = stream::unfold(Box::pin(chunks), move |mut chunks| async move {
         let chunk = match tokio::time::timeout(idle_timeout, chunks.next()).await {
-            Ok(chunk) => chunk?.map_err(|error| root_cause(&error)),
+            Ok(chunk) => chunk?.map_err(|error| TransportError::from(error).to_string()),
             Err(_) => Err("idle timeout".to_owned()),
         };
         Some((chunk, chunks))
