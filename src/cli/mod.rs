@@ -84,32 +84,36 @@ pub(crate) enum Command {
 /// through the environment as if they were required.
 pub(crate) fn parse() -> Cli {
     let matches = help::group_by_task(Cli::command()).try_get_matches();
-    matches.and_then(|matches| Cli::from_arg_matches(&matches)).and_then(check_tls_flags).unwrap_or_else(|mut error| {
-        if error.get(ContextKind::Usage).is_some() {
-            error.insert(ContextKind::Usage, ContextValue::StyledStr(invoked_command().render_usage()));
-        }
-        error.exit()
-    })
+    matches.and_then(|matches| Cli::from_arg_matches(&matches)).and_then(check_tls_flags).unwrap_or_else(
+        |mut error| {
+            if error.get(ContextKind::Usage).is_some() {
+                error.insert(ContextKind::Usage, ContextValue::StyledStr(invoked_command().render_usage()));
+            }
+            error.exit()
+        },
+    )
 }
 
 fn check_tls_flags(cli: Cli) -> Result<Cli, clap::Error> {
-let result = match &cli.command {
-Command::Consume(arguments) => arguments.connection.check(),
-Command::Produce(arguments) => arguments.connection.check(),
-_ => Ok(()),
-};
-result.map(|()| cli).map_err(|error| invoked_command().error(clap::error::ErrorKind::ArgumentConflict, error))
+    let result = match &cli.command {
+        Command::Consume(arguments) => arguments.connection.check(),
+        Command::Produce(arguments) => arguments.connection.check(),
+        _ => Ok(()),
+    };
+    result
+        .map(|()| cli)
+        .map_err(|error| invoked_command().error(clap::error::ErrorKind::ArgumentConflict, error))
 }
 
 /// Returns the innermost subcommand named on the command line.
 fn invoked_command() -> clap::Command {
-let mut command = Cli::command();
-command.build();
-for argument in std::env::args_os().skip(1) {
-let Some(next) = command.find_subcommand(&argument).cloned() else { break };
-command = next;
-}
-command
+    let mut command = Cli::command();
+    command.build();
+    for argument in std::env::args_os().skip(1) {
+        let Some(next) = command.find_subcommand(&argument).cloned() else { break };
+        command = next;
+    }
+    command
 }
 
 /// Generates the completion script for `shell`.

@@ -177,6 +177,8 @@ async fn exits_2_on_invalid_arguments() {
         (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),
         (&["--redis-username", "u"], "--redis-username: requires --redis-password"),
         (&["--redis-mode", "sentinel"], "--sentinel-master"),
+        (&["--dead-letter-stream", "dead", "--max-deliveries", "0"], "error: --max-deliveries: "),
+        (&["--coordinator", "ftp://user:secret@x"], "error: --coordinator: the URL must start with"),
         (&["--block", "soon"], "--block"),
         (&["--log-filter", "=="], "--log-filter"),
         (&["--count", "0"], "--count"),

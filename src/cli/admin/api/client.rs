@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{ACCEPT, DATE};
 use reqwest::{Method, RequestBuilder, Response};
-use rsc_protocol::{ErrorBody, Timestamp};
 use rsc_client::http::{TransportError, client_builder, parse_base_url};
+use rsc_protocol::{ErrorBody, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
@@ -255,8 +255,9 @@ pub(crate) struct EventStream {
 }
 
 pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> CommandResult<reqwest::Client> {
-    client_builder(urls, ca_file).map_err(|error| CommandError::usage(format!("--coordinator-ca-file: {error}")))?
-.connect_timeout(CONNECT_TIMEOUT)
+    client_builder(urls, ca_file)
+        .map_err(|error| CommandError::usage(format!("--coordinator-ca-file: {error}")))?
+        .connect_timeout(CONNECT_TIMEOUT)
         // Never reuse connections: a stale one would make a mutation's outcome unknown.
         .pool_max_idle_per_host(0)
         .user_agent(concat!("rsc/", env!("CARGO_PKG_VERSION")))
@@ -269,7 +270,7 @@ pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> CommandResult
 /// Parses and validates the `--coordinator` values.
 pub(crate) fn parse_urls(texts: &[String]) -> CommandResult<Vec<Url>> {
     let urls: Result<_, _> = texts.iter().map(|text| parse_base_url(text)).collect();
-urls.map_err(|error| CommandError::usage(format!("--coordinator: {error}")))
+    urls.map_err(|error| CommandError::usage(format!("--coordinator: {error}")))
 }
 
 /// Builds a URL under `/coord/v1`, percent-encoding each path segment.
@@ -337,9 +338,8 @@ fn date(response: &Response) -> Option<Timestamp> {
 }
 
 fn transport_error(coordinator: &Coordinator, error: reqwest::Error) -> String {
-format!("{}: {}", address(&coordinator.url), TransportError::from(error))
+    format!("{}: {}", address(&coordinator.url), TransportError::from(error))
 }
-
 
 pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
     let message = format!("no coordinator is available: {}; check --coordinator", unavailable.join("; "));
