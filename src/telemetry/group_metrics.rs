@@ -11,9 +11,10 @@ use rsc_actors::{Coordinator, GroupOverview};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{GroupState, MemberState};
+use rsc_protocol::diagnostics::ShardState;
 use serde::Serialize;
 
-use crate::http::{ShardState, shard_states};
+use crate::diagnostics::{readable, shard_states};
 
 /// How long a reading of all groups is good enough for the next who scrapes.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -52,7 +53,7 @@ impl GroupMetrics {
     /// `rsc_group_metrics_complete` tells.
     pub(crate) async fn text(&self, coordinator: &Coordinator) -> Arc<str> {
         let read = async {
-            let overviews = coordinator.overviews().await.map_err(|error| error.message)?;
+            let overviews = coordinator.overviews().await.map_err(|error| error.to_string())?;
             let text = render(&overviews, self.per_member).map_err(|error| error.to_string())?;
             Ok::<_, String>(Arc::from(text))
         };
@@ -288,7 +289,7 @@ impl Families {
             set(&self.member_lease_remaining, &labels, seconds(remaining(member)));
             set(&self.member_drain_age, &labels, seconds(drain_age(member, now)));
             let target = group.target(id);
-            let readable = crate::http::readable(&target, member);
+            let readable = readable(&target, member);
             for (state, count) in [
                 ("READABLE", readable.len()),
                 ("PENDING", target.minus(&readable).len()),

@@ -1,44 +1,34 @@
-//! Connections to Redis, standalone, cluster or behind sentinels: they come back by themselves, follow the keys, and say
-//! of every failure whether the command can have been carried out (ADR 0016).
+//! A Redis client that reports whether a failed command may have been executed (ADR 0016).
 //!
-//! The coordinator's store and the client library stand on it. Whoever sends a command names its key and nothing else:
-//! [`Servers::command`].
+//! [`Deployment::new`] builds a [`RedisClient`] for a standalone, Cluster or Sentinel deployment.
+//! The client routes by key and reconnects automatically. It never resends a command that may have
+//! run, and classifies every failure as a [`CommandError`].
 //!
-//! # Metrics
-//!
-//! | name | labels | counts |
-//! | --- | --- | --- |
-//! | `rsc_redis_connect_total` | `outcome`: `connected`, `failed` | attempts to connect |
+//! Each module imports only from those before it: `error`, `values`, `config`, `connection`,
+//! `topology`, `client`, `deployment`.
 
-mod address;
-mod cluster;
+mod client;
+mod config;
+mod connection;
 mod deployment;
-mod dial;
 mod error;
-mod home;
-mod link;
-mod meter;
-mod remedy;
-mod sentinel;
-mod servers;
-mod settings;
-mod slots;
-mod stranger;
-mod tls;
+mod topology;
 mod values;
-mod words;
 
-pub use address::{Address, NodeMappings};
-pub use cluster::Cluster;
-pub use deployment::{Deployment, IoRuntime};
-pub use dial::{Dialer, Endpoint, ServerKind};
-pub use error::RedisClientError;
-pub use home::use_thread_local_connections;
-pub use link::{CommandError, Connection, Deadlines, Reply, ServerError, Target};
-pub use sentinel::Sentinels;
-pub use servers::{ConnectionRole, Node, RedisClient};
-pub use settings::{ConnectionSettings, RedisMode, SettingsError};
-pub use slots::{key_slot, parse_slotless_nodes, parse_slotless_shards};
-pub use tls::{TlsSettings, Trust, client_config};
+pub use client::RedisClient;
+pub use config::address::{Address, Endpoint, NodeMappings};
+pub use config::settings::{ConnectionSettings, RedisMode};
+pub use config::tls::{TlsSettings, Trust, client_config};
+pub use connection::dial::{Dialer, ServerKind};
+pub use connection::pool::{ConnectionRole, Node};
+pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};
+pub use connection::runtime::{IoRuntime, use_thread_local_connections};
+pub use deployment::Deployment;
+pub use error::{
+    Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, RedisClientError, ServerError, Setting,
+    SettingNameStyle, SettingsError, TlsError, WrongTypeError,
+};
+pub use topology::cluster::Cluster;
+pub use topology::sentinel::Sentinels;
+pub use topology::slots::{key_slot, parse_slotless_nodes, parse_slotless_shards};
 pub use values::{text, unexpected};
-pub use words::SettingNameStyle;

@@ -100,20 +100,20 @@ async fn resharding_loses_and_misroutes_nothing() {
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let runs = [0, 1_000_000].map(|first| tokio::spawn(run(producer.clone(), stopped.clone(), first)));
-    let some_more = async |shards: u32| {
+    let publish_more = async |shards: u32| {
         wait_until("the producer routes by the new count", async || {
             producer.health().shard_count == Some(shards)
         })
         .await;
         let before = count(&redis, 8).await;
-        wait_until("records are published", async || count(&redis, 8).await > before + 50).await;
+        wait_until("messages are published", async || count(&redis, 8).await > before + 50).await;
     };
-    some_more(4).await;
+    publish_more(4).await;
     let id = stream.scale(8).await;
-    some_more(8).await;
+    publish_more(8).await;
     stream.wait_for(&id, rsc_protocol::resharding::MigrationState::Deprecated).await;
     stream.scale(4).await;
-    some_more(4).await;
+    publish_more(4).await;
     // The producer no longer routes to the removed shards.
     let removed = async || {
         let all = entries(&redis, 8).await;
@@ -121,13 +121,13 @@ async fn resharding_loses_and_misroutes_nothing() {
     };
     let left = removed().await;
     let before = count(&redis, 4).await;
-    wait_until("more records are published", async || count(&redis, 4).await > before + 50).await;
+    wait_until("more messages are published", async || count(&redis, 4).await > before + 50).await;
     assert_eq!(removed().await, left, "a removed shard has grown");
     stop.send_replace(true);
     let mut expected = HashMap::new();
     for run in runs {
         let (acknowledged, failed) = run.await.unwrap();
-        assert_eq!(failed, []);
+        assert!(failed.is_empty(), "{failed:?}");
         for (number, published) in acknowledged {
             let key = format!("key-{number}");
             let is_routed =
@@ -169,7 +169,7 @@ async fn publishes_until_routing_expires_without_coordinator() {
     };
     assert!(matches!(error, PublishError::RoutingExpired { .. }), "{error}");
     assert!(error.is_retryable() && !error.may_be_published());
-    assert!(error.to_string().contains("did not answer"), "{error}");
+    assert!(error.to_string().contains("request to coordinator"), "{error}");
     // Publishing stops close to the expiry time.
     let last = last.unwrap();
     assert!(until - Duration::from_millis(500) < last, "{:?} too early", until - last);
@@ -185,8 +185,8 @@ async fn publishes_until_routing_expires_without_coordinator() {
     // The producer recovers when a coordinator returns.
     let daemon = configure(Daemon::redis(&redis)).start();
     proxy.set_upstream(Some(daemon.port()));
-    wait_until("it publishes again", async || publish(&producer, number).await.is_ok()).await;
-    assert_eq!(producer.health().last_refresh_error, None);
+    wait_until("the producer publishes again", async || publish(&producer, number).await.is_ok()).await;
+    assert!(producer.health().last_refresh_error.is_none());
 }
 
 #[tokio::test]
@@ -226,40 +226,40 @@ async fn fails_immediately_with_zero_shards() {
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     stream.scale(0).await;
-    wait_until("the producer knows", async || producer.health().shard_count == Some(0)).await;
+    wait_until("the producer sees zero shards", async || producer.health().shard_count == Some(0)).await;
     let started = Instant::now();
     let error = publish(&producer, 1).await.unwrap_err();
-    assert_eq!(error, PublishError::NoShards { stream: "orders".to_owned() });
+    assert!(matches!(&error, PublishError::NoShards { stream } if stream == "orders"), "{error}");
     assert!(started.elapsed() < Duration::from_secs(1));
     assert!(!producer.health().can_route() && !error.is_retryable() && !error.may_be_published());
     stream.settle_at(0).await;
     stream.scale(2).await;
-    wait_until("it publishes again", async || publish(&producer, 1).await.is_ok()).await;
+    wait_until("the producer publishes again", async || publish(&producer, 1).await.is_ok()).await;
 }
 
 #[tokio::test]
 async fn reports_missing_group_at_start_and_on_publish() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).short_routing_ttl().start();
-    let refused = builder(&daemon.url(), &redis).start().await.unwrap_err();
-    let StartError::Rejected(event) = &refused else { panic!("{refused}") };
-    assert!(event.contains("GROUP_NOT_FOUND"), "{event}");
+    let error = builder(&daemon.url(), &redis).start().await.unwrap_err();
+    let StartError::Rejected(cause) = &error else { panic!("{error}") };
+    assert_eq!(cause.code(), Some("GROUP_NOT_FOUND"));
     let stream = stream(&daemon, 2).await;
     let producer = builder(&daemon.url(), &redis).start().await.unwrap();
     let forced = json!({"requestedBy": "test", "reason": "over", "force": true});
     daemon.api().delete(&group_path(stream.group()), &forced).await.success();
     let mut last = None;
-    wait_until("the lease is over", async || {
+    wait_until("the routing expires", async || {
         last = publish(&producer, 1).await.err();
         last.is_some()
     })
     .await;
     assert!(
-        matches!(&last, Some(PublishError::RoutingRejected { reason: error, .. }) if error.contains("GROUP_NOT_FOUND")),
+        matches!(&last, Some(PublishError::RoutingRejected { cause, .. }) if cause.code() == Some("GROUP_NOT_FOUND")),
         "{last:?}"
     );
     daemon.api().create_group(stream.group(), 2).await;
-    wait_until("it publishes again", async || publish(&producer, 1).await.is_ok()).await;
+    wait_until("the producer publishes again", async || publish(&producer, 1).await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -276,7 +276,7 @@ async fn starts_before_coordinator() {
         .unwrap();
     assert!(!producer.health().can_route());
     proxy.set_upstream(Some(daemon.port()));
-    wait_until("it publishes", async || publish(&producer, 1).await.is_ok()).await;
+    wait_until("the producer publishes", async || publish(&producer, 1).await.is_ok()).await;
 }
 
 #[tokio::test]

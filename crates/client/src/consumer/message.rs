@@ -7,7 +7,10 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::shard::session::ShardSession;
+use super::lease::ShardLease;
+
+/// A type-erased handler error.
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A handler error that leaves the message pending without counting a delivery.
 ///
@@ -30,7 +33,7 @@ pub enum DecodeError {
         field: String,
     },
     /// The field's value has the wrong format.
-    #[error("failed to decode field {field:?} of message {id} in {stream_key}: {reason}")]
+    #[error("failed to decode field {field:?} of message {id} in {stream_key}: {cause}")]
     Malformed {
         /// The shard's stream key.
         stream_key: String,
@@ -39,14 +42,14 @@ pub enum DecodeError {
         /// The field name.
         field: String,
         /// The decoder's error.
-        reason: String,
+        cause: BoxError,
     },
 }
 
 /// A stream entry delivered to a handler.
 #[derive(Clone)]
 pub struct Message {
-    pub(super) session: Arc<ShardSession>,
+    pub(super) lease: Arc<ShardLease>,
     pub(super) id: String,
     pub(super) fields: Fields,
     pub(super) delivery_count: u64,
@@ -59,13 +62,13 @@ impl Message {
     /// Returns the shard index.
     #[must_use]
     pub fn shard(&self) -> u32 {
-        self.session.index()
+        self.lease.index
     }
 
     /// Returns the shard's stream key, such as `orders:3`.
     #[must_use]
     pub fn stream_key(&self) -> &str {
-        &self.session.key
+        &self.lease.stream_key
     }
 
     /// Returns the entry ID, in the form `milliseconds-sequence`.
@@ -77,7 +80,7 @@ impl Message {
     /// Returns the ID of the member handling the message.
     #[must_use]
     pub fn member_id(&self) -> &str {
-        &self.session.member.id
+        &self.lease.member.member_id
     }
 
     /// Returns the number of deliveries, including this one.
@@ -96,7 +99,7 @@ impl Message {
     /// writes from a previous owner, store it with your data and reject lower tokens.
     #[must_use]
     pub fn fencing_token(&self) -> Option<u64> {
-        self.session.fencing_token()
+        self.lease.fencing_token()
     }
 
     /// Returns all fields.
@@ -121,7 +124,7 @@ impl Message {
     /// Fails if the field is missing or is not UTF-8.
     pub fn text(&self, name: &str) -> Result<&str, DecodeError> {
         let value = self.required(name)?;
-        std::str::from_utf8(value).map_err(|error| self.malformed(name, &error.to_string()))
+        std::str::from_utf8(value).map_err(|error| self.malformed(name, error.into()))
     }
 
     /// Deserializes a field's value from JSON.
@@ -130,26 +133,26 @@ impl Message {
     /// Fails if the field is missing or is not a valid `T`.
     pub fn json<T: DeserializeOwned>(&self, name: &str) -> Result<T, DecodeError> {
         let value = self.required(name)?;
-        serde_json::from_slice(value).map_err(|error| self.malformed(name, &error.to_string()))
+        serde_json::from_slice(value).map_err(|error| self.malformed(name, error.into()))
     }
 
     /// Returns whether this consumer still owns the shard and may process the message.
     #[must_use]
     pub fn is_current(&self) -> bool {
-        self.session.is_current()
+        self.lease.is_current()
     }
 
     /// Returns the time left on the lease. Heartbeats renew it, so this is not a handler deadline.
     #[must_use]
     pub fn lease_remaining(&self) -> Duration {
-        self.session.lease_left()
+        self.lease.remaining()
     }
 
     /// Waits until this consumer may no longer process the message.
     ///
     /// The handler is cancelled automatically. Use this to stop tasks that it spawned.
     pub async fn lost(&self) {
-        self.session.invalidated().await;
+        self.lease.invalidated().await;
     }
 
     fn required(&self, name: &str) -> Result<&[u8], DecodeError> {
@@ -160,12 +163,12 @@ impl Message {
         })
     }
 
-    fn malformed(&self, name: &str, reason: &str) -> DecodeError {
+    fn malformed(&self, name: &str, cause: BoxError) -> DecodeError {
         DecodeError::Malformed {
             stream_key: self.stream_key().to_owned(),
             id: self.id.clone(),
             field: name.to_owned(),
-            reason: reason.to_owned(),
+            cause,
         }
     }
 }

@@ -1,9 +1,10 @@
 //! State shared by publishing tasks and the refresh thread. Its lock is never held during I/O.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -13,9 +14,8 @@ use super::error::PublishError;
 use super::health::Health;
 use super::metrics::Metrics;
 use crate::clock::Clock;
-use crate::state;
-use crate::state::{ProducerAction, ProducerEvent, ProducerSettings};
-use crate::transport::coordinator::RequestError;
+use crate::error::RequestError;
+use crate::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
 use crate::transport::redis::Redis;
 
 pub(super) struct Shared {
@@ -32,14 +32,14 @@ pub(super) struct Shared {
 }
 
 struct State {
-    machine: state::ProducerState,
+    machine: ProducerState,
     last_publish_id: u64,
     /// Messages waiting for a route, by publish ID.
     waiting: HashMap<u64, oneshot::Sender<Route>>,
     /// The next request for the refresh thread to send.
     fetch: Option<Fetch>,
     /// The error from the last routing request, if it failed.
-    failure: Option<RequestError>,
+    refresh_error: Option<RequestError>,
     /// `None` once the producer is closed.
     redis: Option<Arc<Redis>>,
     in_flight: usize,
@@ -63,7 +63,7 @@ pub(super) enum RefreshAction {
 #[derive(Debug)]
 pub(super) enum Route {
     Shard { shard: u32, stream_key: String, valid_until: Duration },
-    Failed(state::RouteError),
+    Failed(RouteError),
 }
 
 /// A route that may have to wait for a refresh.
@@ -92,7 +92,7 @@ pub(super) struct InFlightGuard {
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         self.shared.handle(&mut state, ProducerEvent::NotAdded { publish_id: self.publish_id }, None);
         state.waiting.remove(&self.publish_id);
         state.in_flight -= 1;
@@ -113,7 +113,7 @@ impl InFlightGuard {
         } else {
             ProducerEvent::NoStream { publish_id }
         };
-        let mut state = self.shared.state();
+        let mut state = self.shared.state.lock();
         let route = self.shared.handle(&mut state, event, Some(publish_id));
         pending_route(&mut state, publish_id, route)
     }
@@ -134,11 +134,11 @@ impl Shared {
             xadd,
             publish_timeout,
             state: Mutex::new(State {
-                machine: state::ProducerState::new(settings),
+                machine: ProducerState::new(settings),
                 last_publish_id: 0,
                 waiting: HashMap::new(),
                 fetch: None,
-                failure: None,
+                refresh_error: None,
                 redis: Some(Arc::new(redis)),
                 in_flight: 0,
                 thread_ended: false,
@@ -153,7 +153,7 @@ impl Shared {
         self: &Arc<Self>,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Result<(Arc<Redis>, Vec<Admitted>), PublishError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(redis) = state.redis.clone() else { return Err(PublishError::Closed) };
         let admitted = keys.map(|key| {
             state.last_publish_id += 1;
@@ -173,33 +173,23 @@ impl Shared {
     /// Builds the error for an unroutable message. `stream_key` is the last shard tried.
     pub(super) fn routing_error(
         &self,
-        reason: Option<state::RouteError>,
+        reason: Option<RouteError>,
         stream_key: Option<String>,
     ) -> PublishError {
         let stream = self.group.stream_prefix().to_owned();
-        let failure = self.state().failure.clone();
-        let is_permanent = failure.as_ref().is_some_and(|failure| failure.is_permanent);
-        let receiver = failure.map(|failure| failure.what);
-        match (reason, stream_key) {
-            (Some(state::RouteError::NoShards), _) => PublishError::NoShards { stream },
-            (Some(state::RouteError::StreamMissing), Some(stream_key)) => {
-                let reason =
-                    receiver.unwrap_or_else(|| "routing asked for afterwards still leads to it".to_owned());
-                PublishError::StaleRoute { stream_key, reason }
+        let cause = self.state.lock().refresh_error.clone().map(Box::new);
+        match (reason, stream_key, cause) {
+            (Some(RouteError::NoShards), ..) => PublishError::NoShards { stream },
+            (Some(RouteError::StreamMissing), Some(stream_key), cause) => {
+                PublishError::StaleRoute { stream_key, cause }
             }
-            _ => {
-                let reason = receiver.unwrap_or_else(|| "no coordinator has answered in time".to_owned());
-                if is_permanent {
-                    PublishError::RoutingRejected { stream, reason }
-                } else {
-                    PublishError::RoutingExpired { stream, reason }
-                }
-            }
+            (.., Some(cause)) if cause.is_permanent() => PublishError::RoutingRejected { stream, cause },
+            (.., cause) => PublishError::RoutingExpired { stream, cause },
         }
     }
 
     pub(super) fn next_action(&self) -> RefreshAction {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.redis.is_none() {
             return RefreshAction::Stop;
         }
@@ -215,17 +205,17 @@ impl Shared {
         self.wake.notified().await;
     }
 
-    pub(super) fn on_response(&self, event: ProducerEvent, failure: Option<RequestError>) {
-        self.metrics.refreshed(failure.is_none());
-        let mut state = self.state();
-        match (&state.failure, &failure) {
-            (None, Some(failure)) => {
-                tracing::warn!(group = %self.group, error = failure.what, "routing refresh failed; using cached routing until it expires");
+    pub(super) fn on_response(&self, event: ProducerEvent, refresh_error: Option<RequestError>) {
+        self.metrics.refreshed(refresh_error.is_none());
+        let mut state = self.state.lock();
+        match (&state.refresh_error, &refresh_error) {
+            (None, Some(refresh_error)) => {
+                tracing::warn!(group = %self.group, error = %refresh_error, "routing refresh failed; using cached routing until it expires");
             }
             (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
             _ => {}
         }
-        state.failure = failure;
+        state.refresh_error = refresh_error;
         self.handle(&mut state, event, None);
         drop(state);
         self.changed.notify_waiters();
@@ -234,7 +224,7 @@ impl Shared {
     /// Waits until `deadline` for routing. Returns the error if it is permanently rejected.
     pub(super) async fn first_response(&self, deadline: Instant) -> Option<RequestError> {
         let on_response = self.until(|state, now| {
-            let rejected = state.failure.clone().filter(|failure| failure.is_permanent);
+            let rejected = state.refresh_error.clone().filter(RequestError::is_permanent);
             (rejected.is_some() || state.machine.routing(now).is_some()).then_some(rejected)
         });
         timeout_at(deadline, on_response).await.ok().flatten()
@@ -242,7 +232,7 @@ impl Shared {
 
     /// Rejects new messages and stops the refresh thread.
     pub(super) fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let redis = state.redis.take();
         // Dropping the senders wakes the tasks waiting for a route.
         let waiting = std::mem::take(&mut state.waiting);
@@ -257,16 +247,16 @@ impl Shared {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.state().redis.is_none()
+        self.state.lock().redis.is_none()
     }
 
     pub(super) fn thread_ended(&self) {
-        self.state().thread_ended = true;
+        self.state.lock().thread_ended = true;
         self.changed.notify_waiters();
     }
 
     pub(super) fn health(&self) -> Health {
-        let state = self.state();
+        let state = self.state.lock();
         let now = self.clock.now();
         let routing = state.machine.routing(now);
         let (sent_at, until) = state.machine.lease().unwrap_or((now, now));
@@ -274,7 +264,7 @@ impl Shared {
             shard_count: routing.map(|routing| routing.shard_count),
             valid_for: until.saturating_sub(now),
             routing_age: state.machine.lease().map(|_| now.saturating_sub(sent_at)),
-            last_refresh_error: state.failure.as_ref().map(|failure| failure.what.clone()),
+            last_refresh_error: state.refresh_error.clone(),
             is_closed: state.redis.is_none(),
         }
     }
@@ -284,7 +274,7 @@ impl Shared {
             let mut changed = std::pin::pin!(self.changed.notified());
             // Register before checking, so that no notification is missed.
             changed.as_mut().enable();
-            let met = condition(&self.state(), self.clock.now());
+            let met = condition(&self.state.lock(), self.clock.now());
             if let Some(met) = met {
                 return met;
             }
@@ -295,7 +285,7 @@ impl Shared {
     /// Applies an event. Returns the route for the publish ID `own` and sends others to their
     /// tasks.
     fn handle(&self, state: &mut State, event: ProducerEvent, own: Option<u64>) -> Option<Route> {
-        let woke_at = state.machine.next_wakeup();
+        let previous_wakeup = state.machine.next_wakeup();
         let mut found = None;
         let actions = state.machine.handle(self.clock.now(), event);
         let mut route = |state: &mut State, publish_id: u64, route: Route| {
@@ -317,14 +307,10 @@ impl Shared {
                 }
             }
         }
-        if state.fetch.is_some() || state.machine.next_wakeup() < woke_at {
+        if state.fetch.is_some() || state.machine.next_wakeup() < previous_wakeup {
             self.wake.notify_one();
         }
         found
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,24 +8,27 @@ mod keyspace;
 mod stream_reads;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use parking_lot::{Mutex, MutexGuard};
 use rsc_core::{RawFields, ShardSet, StoreVersion, Tombstone, Write, WriteKind, changes_since};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 
 pub use self::clock::{Clock, ManualClock};
 pub use self::keyspace::{Content, Keyspace};
-use crate::drain::{DrainStatus, ShardDeletion};
-use crate::fields::{
-    HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, foreign_value, initial_version,
-    parse_tombstone, partial_create, tombstone_fields,
+use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::traits::{GroupIndex, HealthCheck, MetadataStore, StreamAdmin};
+use crate::api::types::{
+    Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome,
 };
-use crate::group_store::GroupStore;
-use crate::meter::{self, Operation};
-use crate::types::{Conflict, LockResult, MutexToken, ProvisionError, ReadResult, StoreError, WriteOutcome};
+use crate::fields::{
+    HashUpdate, LIVE_REVISION, REVISION, TOMBSTONE_IDENTITY_LEN, WRITE_ID, blocked_deletion, initial_version,
+    parse_tombstone, partial_create, tombstone_fields, wrong_index_type, wrong_mutex_type,
+};
+use crate::metrics::{self, Operation};
 
 /// Group metadata in process memory. Clones share their data.
 #[derive(Clone, Debug)]
@@ -59,7 +62,7 @@ impl MemoryStore {
 
     /// Locks the keyspace and removes expired keys.
     fn locked(&self) -> (MutexGuard<'_, Keyspace>, Timestamp) {
-        let mut keyspace = self.keyspace.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut keyspace = self.keyspace.lock();
         let now = self.clock.now();
         keyspace.set_now(now);
         (keyspace, now)
@@ -86,7 +89,7 @@ impl MemoryStore {
             apply(fields, &update);
         }
         if keyspace.persist(&metadata) {
-            meter::ttl_removed();
+            metrics::ttl_removed();
         }
         self.remove_tombstone(&mut keyspace, group);
         self.append_history(&mut keyspace, group, write);
@@ -142,12 +145,12 @@ impl MemoryStore {
         if !self.holds(&keyspace, &mutex, token)? {
             return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
         }
-        for (key, kind, is_for) in [
+        for (key, kind, purpose) in [
             (self.keys.history(group), "stream", "history"),
             (self.keys.tombstone(group), "hash", "tombstone"),
         ] {
             if let Some(found) = keyspace.content(&key).map(Content::kind).filter(|found| *found != kind) {
-                return Err(foreign_value(&key, found, is_for));
+                return Err(blocked_deletion(&key, found, purpose));
             }
         }
         keyspace.remove(&mutex);
@@ -191,7 +194,7 @@ impl MemoryStore {
     fn append_history(&self, keyspace: &mut Keyspace, group: &GroupKey, write: &Write) {
         let Some(entry) = &write.history else { return };
         if !keyspace.append(&self.keys.history(group), entry, MAX_HISTORY_ENTRIES) {
-            meter::history_failed();
+            metrics::history_failed();
         }
     }
 
@@ -250,7 +253,7 @@ impl MemoryStore {
         let (mut keyspace, _) = self.locked();
         match keyspace.set_mut(&key) {
             Some(index) => Ok(work(index)),
-            None => Err(StoreError::WrongType(format!("WRONGTYPE the index holds another type (key {key})"))),
+            None => Err(wrong_index_type(&key)),
         }
     }
 
@@ -282,10 +285,7 @@ fn mutex_holder(keyspace: &Keyspace, mutex: &str) -> Result<Option<String>, Stor
     match keyspace.content(mutex) {
         None => Ok(None),
         Some(Content::Text(token)) => Ok(Some(String::from_utf8_lossy(token).into_owned())),
-        Some(other) => Err(StoreError::WrongType(format!(
-            "key {mutex} holds a {}, not a mutex: remove it",
-            other.kind()
-        ))),
+        Some(other) => Err(wrong_mutex_type(mutex, other.kind())),
     }
 }
 
@@ -329,7 +329,7 @@ fn apply(fields: &mut RawFields, update: &HashUpdate<'_>) {
 }
 
 #[async_trait]
-impl GroupStore for MemoryStore {
+impl MetadataStore for MemoryStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -338,7 +338,7 @@ impl GroupStore for MemoryStore {
         cached: Option<&StoreVersion>,
     ) -> Result<LockResult, StoreError> {
         let result = self.try_lock_and_load(group, token, takeover, cached);
-        meter::record_lock(&result);
+        metrics::record_lock(&result);
         result
     }
 
@@ -350,7 +350,7 @@ impl GroupStore for MemoryStore {
         write: &Write,
     ) -> WriteOutcome {
         let outcome = self.try_commit(group, token, expected, write).unwrap_or_else(WriteOutcome::NotApplied);
-        meter::record_write(Operation::of(&write.kind), &outcome);
+        metrics::record_write(Operation::of(&write.kind), &outcome);
         outcome
     }
 
@@ -371,7 +371,7 @@ impl GroupStore for MemoryStore {
     ) -> WriteOutcome {
         let outcome =
             self.try_create(group, token, tombstone, write).unwrap_or_else(WriteOutcome::NotApplied);
-        meter::record_write(Operation::Create, &outcome);
+        metrics::record_write(Operation::Create, &outcome);
         outcome
     }
 
@@ -384,7 +384,7 @@ impl GroupStore for MemoryStore {
     ) -> WriteOutcome {
         let outcome =
             self.try_delete(group, token, expected, tombstone).unwrap_or_else(WriteOutcome::NotApplied);
-        meter::record_write(Operation::Delete, &outcome);
+        metrics::record_write(Operation::Delete, &outcome);
         outcome
     }
 
@@ -392,7 +392,10 @@ impl GroupStore for MemoryStore {
         let (keyspace, now) = self.locked();
         Ok(self.read_group(&keyspace, group, now))
     }
+}
 
+#[async_trait]
+impl GroupIndex for MemoryStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         self.with_index(|index| index.iter().cloned().collect())
     }
@@ -408,7 +411,10 @@ impl GroupStore for MemoryStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.with_index(|index| index.remove(&self.keys.metadata(group))).map(|_| ())
     }
+}
 
+#[async_trait]
+impl StreamAdmin for MemoryStore {
     async fn lock_stream(
         &self,
         stream_prefix: &str,
@@ -460,7 +466,10 @@ impl GroupStore for MemoryStore {
     ) -> Result<ShardDeletion, StoreError> {
         Ok(ShardDeletion::Absent)
     }
+}
 
+#[async_trait]
+impl HealthCheck for MemoryStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         Ok(self.clock.now())
     }

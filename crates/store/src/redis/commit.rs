@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use ::redis::{Cmd, Value};
+use redis::{Cmd, Value};
 use rsc_core::{StoreVersion, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole};
@@ -11,11 +11,10 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::scripts::SCRIPTS;
-use super::start_check::is_about_rights;
 use super::{RedisStore, reply, script_call, version_args};
+use crate::api::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
 use crate::fields::HashUpdate;
-use crate::meter::{self, Operation};
-use crate::types::{MutexToken, RenewOutcome, ReplicaShortfall, WriteOutcome};
+use crate::metrics::{self, Operation};
 
 /// `WAIT` timeout while the replicas are known to lag.
 const LAGGING_WAIT_TIMEOUT: Duration = Duration::from_millis(20);
@@ -63,7 +62,7 @@ pub(super) async fn commit(
     let call = CommitCall::new(store, group, token, expected, write);
     let reply = store.run(&SCRIPTS.commit, &call.keys(), &call.arguments).await;
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);
-    meter::record_write(Operation::of(&write.kind), &outcome);
+    metrics::record_write(Operation::of(&write.kind), &outcome);
     outcome
 }
 
@@ -93,7 +92,7 @@ pub(super) async fn try_renew_leases(
         Ok(Err(error)) | Err(CommandError::Unknown(error)) => RenewOutcome::Unknown(error),
         Err(failure) => RenewOutcome::NotApplied(failure.into_error()),
     };
-    meter::record_fast_path(&outcome);
+    metrics::record_fast_path(&outcome);
     outcome
 }
 
@@ -111,26 +110,20 @@ pub(super) async fn commit_replicated(
     let call = CommitCall::new(store, group, token, expected, write);
     let started = Instant::now();
     let by_hash = script_call("EVALSHA", &SCRIPTS.commit.sha, &call.keys(), &call.arguments);
-    let span = meter::span("commit_replicated", &call.keys[0]);
+    let span = metrics::span("commit_replicated", &call.keys[0]);
     let mut reply = send_and_wait(store, &call, by_hash, started).instrument(span.clone()).await;
     if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
-        meter::script_resent(SCRIPTS.commit.name);
+        metrics::script_resent(SCRIPTS.commit.name);
         let by_text = script_call("EVAL", SCRIPTS.commit.source, &call.keys(), &call.arguments);
         reply = send_and_wait(store, &call, by_text, started).instrument(span).await;
     }
-    metrics::histogram!("rsc_store_command_seconds", "command" => "commit_replicated")
-        .record(started.elapsed().as_secs_f64());
+    metrics::record_latency("commit_replicated", started.elapsed());
     let (reply, confirmed) = match reply {
         Ok((value, confirmed)) => (Ok(value), confirmed),
-        Err(CommandError::Rejected(server_error)) if is_about_rights(&server_error) => {
-            let keys: Vec<&str> = call.keys.iter().map(String::as_str).collect();
-            let named = store.name_missing_rights(server_error, &SCRIPTS.commit, &keys).await;
-            (Err(CommandError::Rejected(named.with_key(&call.keys[0]))), 0)
-        }
-        Err(failure) => (Err(failure.with_key(&call.keys[0])), 0),
+        Err(error) => (Err(store.diagnose(error, &call.keys()).await), 0),
     };
     let outcome = store.write_outcome(reply, &call.keys[1], call.version);
-    meter::record_write(Operation::of(&write.kind), &outcome);
+    metrics::record_write(Operation::of(&write.kind), &outcome);
     let required = store.wait_replicas;
     (outcome, (confirmed < required).then_some(ReplicaShortfall { required, confirmed }))
 }
@@ -147,7 +140,7 @@ async fn send_and_wait(
     let wait_timeout = store.command_timeout / 6;
     let lagging = store.client.replicas_lagging(&call.keys[0]);
     let wait_timeout = if lagging { wait_timeout.min(LAGGING_WAIT_TIMEOUT) } else { wait_timeout };
-    let mut wait = ::redis::cmd("WAIT");
+    let mut wait = redis::cmd("WAIT");
     wait.arg(store.wait_replicas).arg(u64::try_from(wait_timeout.as_millis()).unwrap_or(u64::MAX).max(1));
     let key = &call.keys[0];
     let deadline = started + store.command_timeout;
@@ -155,12 +148,15 @@ async fn send_and_wait(
         store.client.pipeline(ConnectionRole::Durable, key, &[script, wait], deadline).await?.into_iter();
     let value = match replies.next() {
         Some(reply) => reply.map_err(CommandError::Rejected)?,
-        None => return Err(CommandError::Unknown(super::reply::unexpected("fewer answers than commands"))),
+        None => return Err(CommandError::missing_reply()),
     };
     let confirmed = match replies.next() {
         Some(Ok(Value::Int(count))) => u32::try_from(count).unwrap_or(0),
         Some(Err(server_error)) => {
-            tracing::warn!(said = server_error.message, "WAIT was rejected; redis.wait-replicas requires it");
+            tracing::warn!(
+                error = server_error.message,
+                "WAIT was rejected; redis.wait-replicas requires it"
+            );
             0
         }
         _ => 0,

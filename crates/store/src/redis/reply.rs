@@ -1,12 +1,12 @@
 //! Parses script replies. A malformed reply is [`StoreError::Unexpected`].
 
-use ::redis::Value;
+use redis::Value;
 use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
 pub(super) use rsc_redis::{text, unexpected};
 
-use crate::fields::{foreign_value, parse_tombstone};
-use crate::types::{Conflict, LockResult, ReadResult, StoreError};
+use crate::api::types::{Conflict, LockResult, ReadResult, StoreError};
+use crate::fields::{blocked_deletion, parse_tombstone, wrong_mutex_type};
 
 /// The reply of the commit, create and delete scripts.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,11 +36,7 @@ impl ScriptReply {
         let mut reply = ScriptReply { items: items.into_iter() };
         let kind = reply.text()?;
         if kind == "mutex_type" {
-            let found = reply.text()?;
-            return Err(StoreError::WrongType(format!(
-                "key {mutex} holds a {found}, not a mutex: find out who put it there, then DEL {}",
-                rsc_protocol::shell_quote(mutex)
-            )));
+            return Err(wrong_mutex_type(mutex, &reply.text()?));
         }
         Ok((kind, reply))
     }
@@ -135,17 +131,17 @@ pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, Store
     match kind.as_str() {
         "applied" => Ok(WriteReply::Applied { ttl_removed: reply.flag()?, history_error: reply.text()? }),
         "conflict" => Ok(WriteReply::Conflict(match reply.text()?.as_str() {
-            "moved" => Conflict::VersionMismatch,
+            "version_mismatch" => Conflict::VersionMismatch,
             "mutex_lost" => Conflict::MutexLost,
             "missing" => Conflict::Missing,
             "wrong_type" => Conflict::WrongType,
             "exists" => Conflict::Exists,
-            "tombstone_moved" => Conflict::TombstoneMismatch,
+            "tombstone_mismatch" => Conflict::TombstoneMismatch,
             other => return Err(unexpected(&format!("unknown conflict {other:?}"))),
         })),
-        "foreign" => {
-            let (key, found, is_for) = (reply.text()?, reply.text()?, reply.text()?);
-            Err(foreign_value(&key, &found, &is_for))
+        "wrong_key_type" => {
+            let (key, found, purpose) = (reply.text()?, reply.text()?, reply.text()?);
+            Err(blocked_deletion(&key, &found, &purpose))
         }
         other => Err(unexpected(&format!("unknown script status {other:?}"))),
     }
@@ -164,6 +160,25 @@ pub(super) fn timestamp(parts: [Value; 2]) -> Result<Timestamp, StoreError> {
 pub(super) fn parse_time(reply: Value) -> Result<Timestamp, StoreError> {
     let parts = reply.into_sequence().map_err(|_| unexpected("expected an array from TIME"))?;
     timestamp(parts.try_into().map_err(|_| unexpected("expected 2 elements from TIME"))?)
+}
+
+pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
+    match value {
+        Value::Array(items) => Ok(items),
+        _ => Err(unexpected("expected an array")),
+    }
+}
+
+pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
+    match value {
+        Value::BulkString(bytes) => Ok(bytes),
+        _ => Err(unexpected("expected a bulk string")),
+    }
+}
+
+pub(super) fn number(value: Value) -> Result<u64, StoreError> {
+    let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
+    number.ok_or_else(|| unexpected("expected a non-negative integer"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,4 @@
 //! HTTP client of the admin commands.
 
 pub(crate) mod client;
-pub(crate) mod failure;
 pub(crate) mod session;
-pub(crate) mod views;

@@ -2,14 +2,15 @@
 //!
 //! The only write is a temporary key used to probe ACL permissions.
 
-mod beside;
+mod acl;
+mod auxiliary_keys;
 mod clock;
 mod durability;
-mod facts;
+mod format;
 mod groups;
 mod mutexes;
+mod query;
 mod report;
-mod rights;
 mod sentinels;
 mod server;
 mod shards;
@@ -18,13 +19,14 @@ mod timeouts;
 use std::process::ExitCode;
 
 use clap::Args;
-use rsc_protocol::pluralize;
-use rsc_store::{GroupStore, NodeRole, RedisNode, StoreError};
+use rsc_redis::Hint;
+use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
-use facts::{FailureBudget, ServerInfo, words};
+use format::{addresses, count, mode_name};
+use query::{FailureBudget, ServerInfo};
 use report::Report;
 
 /// Arguments of `rsc doctor`.
@@ -54,15 +56,6 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::
         crate::print(&text)?;
         Ok(if report.has_errors() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
-}
-
-/// Returns the value of `redis.mode`.
-fn mode_name(mode: RedisMode) -> &'static str {
-    match mode {
-        RedisMode::Standalone => "standalone",
-        RedisMode::Cluster => "cluster",
-        RedisMode::Sentinel => "sentinel",
-    }
 }
 
 /// Runs the checks, ordered so that causes are reported before their symptoms.
@@ -119,7 +112,7 @@ async fn check_servers(redis: &RedisContext, nodes: &[RedisNode], report: &mut R
         }
         return;
     }
-    let acl = rights::check(redis, &servers, report).await;
+    let acl = acl::check(redis, &servers, report).await;
     report_if_aborted("acl", acl, redis, report);
     let mut budget = FailureBudget::new();
     let found = groups::check(redis, &mut budget, report).await;
@@ -134,7 +127,7 @@ fn report_if_aborted(
     report: &mut Report,
 ) {
     if let Err(error) = checked {
-        report.unknown(id, urls(redis), format!("check aborted: {}", words(error)));
+        report.unknown(id, urls(redis), format!("check aborted: {error}"));
     }
 }
 
@@ -210,15 +203,16 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
         return;
     }
     let hint = match error {
-        StoreError::Rejected(text) => match text.split(' ').next().unwrap_or_default() {
+        StoreError::Rejected(error) => match error.code.as_str() {
             "NOPERM" => "grant the permissions listed in docs/operations.md",
             "CLUSTERDOWN" => {
-                "point redis.urls to the right cluster, or assign slots with redis-cli --cluster create or --cluster fix"
+                "point redis.urls to the right cluster, or assign slots with redis-cli --cluster \
+                 create or --cluster fix"
             }
             "LOADING" => "wait until the server has loaded its data",
             _ => "check the server's log",
         },
-        StoreError::Misconfigured(text) if text.contains("redis.password") => {
+        StoreError::Misconfigured(detail) if detail.hints.contains(&Hint::CREDENTIALS) => {
             "correct redis.username and redis.password; ACL LIST shows the server's users"
         }
         StoreError::Misconfigured(_) => "correct the setting named in the message",
@@ -234,22 +228,4 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
 /// The configured URLs, without passwords.
 fn urls(redis: &RedisContext) -> String {
     redis.config.redis.urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}
-
-fn addresses(servers: &[ServerInfo]) -> String {
-    super::abbreviate_list(&servers.iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
-}
-
-/// Groups servers by value and returns `(addresses, value)` pairs.
-fn grouped<'s>(rows: impl Iterator<Item = (&'s ServerInfo, String)>) -> Vec<(String, String)> {
-    let mut groups: std::collections::BTreeMap<String, Vec<ServerInfo>> = std::collections::BTreeMap::new();
-    for (server, what) in rows {
-        groups.entry(what).or_default().push(server.clone());
-    }
-    groups.into_iter().map(|(what, servers)| (addresses(&servers), what)).collect()
-}
-
-/// `1 server`, `2 servers`.
-fn count(number: usize, what: &str) -> String {
-    pluralize(u64::try_from(number).unwrap_or(u64::MAX), what)
 }

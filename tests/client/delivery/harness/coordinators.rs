@@ -5,7 +5,7 @@ use tokio::task::spawn_blocking;
 use super::consumers::peak_rss_kb;
 use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
 
-const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
+const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "group actor crashed"];
 
 /// Coordinators that share one Redis, each behind its own proxy.
 pub(crate) struct Coordinators {
@@ -68,7 +68,7 @@ impl Coordinators {
         let successor = start(self.configure, &self.redis_url).await;
         let (proxy, leaving) = &mut self.instances[index];
         leaving.terminate();
-        wait_until("the replaced coordinator has ended", async || leaving.has_exited()).await;
+        wait_until("the replaced coordinator has exited", async || leaving.has_exited()).await;
         proxy.set_upstream(Some(successor.port()));
         assert_eq!(leaving.wait_for_exit().code(), Some(0), "{}", leaving.log());
         self.inspect(index);

@@ -1,0 +1,214 @@
+//! Runs one reconciliation pass: asks the planner for the next steps and executes them until none
+//! is ready. The caller holds the stream mutex.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
+use rsc_core::{Command, Group, MigrationStep, ShardSet};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::{BlockReason, DrainStatus, MutexToken, ShardDeletion};
+
+use super::drain::{DrainChecker, group_names, missing_groups, planner_checks};
+use crate::dispatch::submit;
+use crate::error::{CoordinatorError, Result};
+use crate::message::Request;
+use crate::metrics;
+use crate::runtime::time::millis;
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+use crate::storage::provision::provision;
+use crate::storage::stream_lock::MutexKeepAlive;
+use crate::storage::{index, stream_lock};
+
+/// Limits how long a pass holds the stream mutex. The next pass continues the work.
+const MAX_ITERATIONS: usize = 64;
+const MAX_CONCURRENT_DELETIONS: usize = 16;
+
+/// The state of the stream at the end of a pass.
+pub(super) struct PassResult {
+    pub(super) groups: Vec<Group>,
+    pub(super) next: Plan,
+    /// The Redis time at which `next` was planned.
+    pub(super) now: Timestamp,
+}
+
+/// Executes every migration step that is ready.
+///
+/// # Errors
+/// Stops at the first error. Committed steps remain, and the next pass resumes after them.
+pub(super) async fn reconcile(
+    services: &Arc<Services>,
+    drains: &DrainChecker,
+    prefix: &str,
+    token: &MutexToken,
+) -> Result<PassResult> {
+    let mutexes = MutexKeepAlive { stream: (prefix, token), groups: Vec::new() };
+    let result = mutexes.run(services, run_steps(services, drains, prefix, token)).await;
+    metrics::migration_pass(if result.is_ok() { "done" } else { "failed" });
+    result
+}
+
+async fn run_steps(
+    services: &Arc<Services>,
+    drains: &DrainChecker,
+    prefix: &str,
+    token: &MutexToken,
+) -> Result<PassResult> {
+    let mut checks = BTreeMap::new();
+    let new_migration_id = new_migration_id();
+    let mut iterations = 0;
+    loop {
+        let groups = index::load_stream_groups(services, prefix).await?;
+        let now = redis_time(services, prefix).await?;
+        let view = StreamView {
+            groups: &groups,
+            now,
+            settings: &services.settings.timing,
+            checks: &checks,
+            fresh_id: &new_migration_id,
+        };
+        let next = plan_next(&view);
+        iterations += 1;
+        if next.actions.is_empty() || iterations > MAX_ITERATIONS {
+            return Ok(PassResult { groups, next, now });
+        }
+        // The plan is valid only if the mutex was held throughout.
+        stream_lock::renew(services, prefix, token).await?;
+        for action in next.actions {
+            match action {
+                Action::CheckDrained(shards) => {
+                    checks.extend(planner_checks(&drains.check(prefix, &shards, &groups).await?))
+                }
+                Action::Delete(shards) => {
+                    // Read each shard server's clock before renewing the mutex. A deletion that
+                    // runs within one TTL of that time then runs while the mutex is held.
+                    let times = services.store.shard_times(prefix, &shards).await;
+                    let failed = |error| {
+                        CoordinatorError::store_logged(&error, "read the time of shard servers", prefix)
+                    };
+                    let deadlines = times.map_err(failed)?;
+                    let ttl = millis(services.settings.mutex_ttl);
+                    let deadlines =
+                        deadlines.into_iter().map(|(shard, time)| (shard, time.plus(ttl))).collect();
+                    stream_lock::renew(services, prefix, token).await?;
+                    checks.extend(delete(services, prefix, deadlines, &groups).await?);
+                }
+                Action::Provision { group, shards } => {
+                    checks.clear();
+                    ensure_streams(services, &group, &shards).await?;
+                    report_progress();
+                }
+                Action::Step { group, resharding_id, step } => {
+                    checks.clear();
+                    commit_step(services, &group, &resharding_id, step).await?;
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn new_migration_id() -> String {
+    format!("reshard-{}", uuid::Uuid::new_v4())
+}
+
+pub(super) async fn redis_time(services: &Services, prefix: &str) -> Result<Timestamp> {
+    let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
+    services.store.ping().await.map_err(failed)
+}
+
+/// Commits one migration step through the group's actor.
+pub(super) async fn commit_step(
+    services: &Arc<Services>,
+    group: &GroupKey,
+    resharding_id: &str,
+    step: MigrationStep,
+) -> Result<()> {
+    let name = step.name();
+    let command = Command::Migrate { resharding_id: resharding_id.to_owned(), step };
+    let result = submit(services, group, Request::Command(command)).await.map(|_| ());
+    if result.is_ok() {
+        report_progress();
+    }
+    if let Err(error) = &result {
+        let code = error.code.as_str();
+        tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
+    }
+    result
+}
+
+/// Provisions the shards or, if provisioning is disabled, checks that they exist.
+pub(super) async fn ensure_streams(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
+    if services.settings.provisioning_enabled || services.store.kind() == "memory" {
+        return provision(services, group, shards).await;
+    }
+    let (prefix, name) = (group.stream_prefix(), group.consumer_group().to_owned());
+    let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
+    let drain_checks =
+        services.store.check_drained(prefix, shards, std::slice::from_ref(&name)).await.map_err(failed)?;
+    let is_missing = |check: &DrainStatus| match check {
+        DrainStatus::Empty { key_exists, .. } => !key_exists,
+        DrainStatus::NotEmpty { blockers } => {
+            blockers.iter().any(|blocker| blocker.reason == BlockReason::GroupMissing)
+        }
+    };
+    match drain_checks.iter().find(|(_, check)| is_missing(check)) {
+        None => Ok(()),
+        Some((shard, _)) => {
+            let message = format!(
+                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}"
+            );
+            Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint(format!(
+                "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the migration will continue"
+            )))
+        }
+    }
+}
+
+/// Deletes removed shards. Each deletion atomically checks that the shard is drained and that its
+/// deadline has not passed.
+async fn delete(
+    services: &Services,
+    prefix: &str,
+    shards: BTreeMap<u32, Timestamp>,
+    groups: &[Group],
+) -> Result<BTreeMap<u32, DrainCheck>> {
+    let coordinated = group_names(groups);
+    let coordinated = coordinated.as_slice();
+    let deletions = shards.into_iter().map(|(shard, not_after)| async move {
+        let outcome = services.store.delete_shard(prefix, shard, coordinated, not_after).await;
+        outcome.map(|outcome| (shard, outcome))
+    });
+    let mut checks = BTreeMap::new();
+    let mut outcomes = futures_util::stream::iter(deletions).buffer_unordered(MAX_CONCURRENT_DELETIONS);
+    while let Some(outcome) = outcomes.next().await {
+        let failed = |error| CoordinatorError::store_logged(&error, "delete an empty shard", prefix);
+        let (shard, outcome) = outcome.map_err(failed)?;
+        metrics::shard_deleted(matches!(outcome, ShardDeletion::Deleted));
+        let check = match outcome {
+            ShardDeletion::Deleted => {
+                tracing::info!(prefix, shard, "deleted drained shard");
+                DrainCheck { is_empty: true, ..DrainCheck::default() }
+            }
+            ShardDeletion::Absent => DrainCheck { is_empty: true, ..DrainCheck::default() },
+            ShardDeletion::TooLate => {
+                let message = format!("timed out deleting removed shards of stream {prefix}");
+                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+                    .with_hint("the deletion will be retried"));
+            }
+            ShardDeletion::NotEmpty { blockers } => {
+                let is_scattered =
+                    blockers.iter().all(|blocker| blocker.reason == BlockReason::PendingUndecided);
+                DrainCheck {
+                    is_empty: is_scattered,
+                    exists: true,
+                    is_scattered,
+                    missing_groups: missing_groups(&blockers),
+                }
+            }
+        };
+        checks.insert(shard, check);
+    }
+    Ok(checks)
+}

@@ -1,0 +1,171 @@
+//! Resolves entries of the group index.
+//!
+//! An entry is a metadata key. Names may contain colons, so `{a:b:c}` can belong to stream `a` or
+//! stream `a:b`. Only the stored metadata identifies the owner.
+
+use rsc_core::{Group, LoadError, Loaded, RawFields};
+use rsc_protocol::GroupKey;
+use rsc_protocol::keys::Keys;
+use rsc_store::{ReadResult, StoreError};
+
+use crate::error::{CoordinatorError, Corruption, Result};
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+
+/// Returns every group whose metadata key is `entry`.
+///
+/// The key prefix cannot contain braces, so it ends at the first one.
+pub(crate) fn candidates(entry: &str) -> Vec<GroupKey> {
+    let prefix = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
+    prefix.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
+}
+
+/// A resolved index entry.
+#[derive(Debug)]
+pub(crate) enum IndexEntry {
+    /// The key holds valid metadata.
+    Group {
+        group: GroupKey,
+        loaded: Box<Loaded>,
+        /// The Redis type of the mutex key, if it is not a string.
+        invalid_mutex: Option<String>,
+    },
+    /// The key cannot be decoded.
+    Corrupt {
+        /// The most likely owner.
+        group: GroupKey,
+        cause: Corruption,
+    },
+    /// The key is missing and no candidate has a tombstone.
+    Missing { candidates: Vec<GroupKey> },
+    /// The key is missing and the group has a tombstone.
+    Deleted { group: GroupKey },
+    /// The entry is not a valid metadata key.
+    InvalidKey,
+}
+
+/// Resolves an index entry, given its [`candidates`].
+pub(crate) async fn resolve(
+    services: &Services,
+    candidates: Vec<GroupKey>,
+) -> Result<IndexEntry, StoreError> {
+    // All candidates share one key, so any of them can be used to read it.
+    let Some(first) = candidates.first().cloned() else { return Ok(IndexEntry::InvalidKey) };
+    Ok(match services.store.read(&first).await? {
+        ReadResult::Metadata { fields, invalid_mutex_type: invalid_mutex, .. } => {
+            decode(services, first, &fields, invalid_mutex)
+        }
+        ReadResult::WrongType { found, .. } => {
+            IndexEntry::Corrupt { group: first, cause: Corruption::WrongType(found) }
+        }
+        ReadResult::Missing { tombstone, .. } => {
+            let deleted = tombstone
+                .and_then(|tombstone| candidates.iter().find(|group| tombstone.belongs_to(group)).cloned());
+            match deleted {
+                Some(group) => IndexEntry::Deleted { group },
+                None => IndexEntry::Missing { candidates },
+            }
+        }
+    })
+}
+
+fn decode(
+    services: &Services,
+    candidate: GroupKey,
+    fields: &RawFields,
+    invalid_mutex: Option<String>,
+) -> IndexEntry {
+    let timing = &services.settings.timing;
+    let result = match rsc_core::load(&candidate, fields, timing) {
+        Err(LoadError::Collision { stream_prefix, consumer_group }) => {
+            match GroupKey::new(stream_prefix, consumer_group) {
+                Ok(owner) => rsc_core::load(&owner, fields, timing).map_err(|error| (owner, error)),
+                Err(_) => return IndexEntry::InvalidKey,
+            }
+        }
+        other => other.map_err(|error| (candidate, error)),
+    };
+    match result {
+        Ok(loaded) => {
+            IndexEntry::Group { group: loaded.group.key.clone(), loaded: Box::new(loaded), invalid_mutex }
+        }
+        Err((group, error)) => IndexEntry::Corrupt { group, cause: error.into() },
+    }
+}
+
+/// Returns the [`candidates`] of every metadata key that may belong to the stream, including groups
+/// that have a local actor but are missing from the index.
+pub(crate) async fn candidates_for_stream(
+    services: &Services,
+    prefix: &str,
+) -> Result<Vec<Vec<GroupKey>>, StoreError> {
+    let in_stream = |group: &GroupKey| group.stream_prefix() == prefix;
+    let entries = services.store.index().await?;
+    let mut keys: Vec<Vec<GroupKey>> = entries
+        .iter()
+        .map(|entry| candidates(entry))
+        .filter(|candidates| candidates.iter().any(in_stream))
+        .collect();
+    let known = services.registry.groups().into_iter().filter(in_stream);
+    let unindexed: Vec<GroupKey> =
+        known.filter(|group| !keys.iter().any(|candidates| candidates.contains(group))).collect();
+    keys.extend(unindexed.into_iter().map(|group| vec![group]));
+    Ok(keys)
+}
+
+/// Loads all groups of a stream, sorted by name.
+///
+/// # Errors
+/// `REDIS_UNAVAILABLE`, or `GROUP_METADATA_MISSING` or `GROUP_METADATA_CORRUPT` for any of them.
+pub(crate) async fn load_stream_groups(services: &Services, prefix: &str) -> Result<Vec<Group>> {
+    let failed = |error: StoreError| CoordinatorError::store_logged(&error, "read a stream's groups", prefix);
+    let mut groups = Vec::new();
+    for candidates in candidates_for_stream(services, prefix).await.map_err(failed)? {
+        let entry = resolve(services, candidates).await.map_err(failed)?;
+        report_progress();
+        match entry {
+            IndexEntry::Group { group, loaded, .. } if group.stream_prefix() == prefix => {
+                groups.push(loaded.group)
+            }
+            IndexEntry::Group { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
+            IndexEntry::Missing { candidates } => {
+                let group = candidates.into_iter().find(|group| group.stream_prefix() == prefix);
+                return Err(
+                    group.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group))
+                );
+            }
+            IndexEntry::Corrupt { group, cause } => {
+                return Err(CoordinatorError::corrupt(&group, cause));
+            }
+        }
+    }
+    groups.sort_by(|one, other| one.key.cmp(&other.key));
+    Ok(groups)
+}
+
+/// Returns whether a group without a tombstone should have metadata (protocol: "Group lifecycle").
+pub(crate) async fn should_exist(services: &Services, group: &GroupKey) -> Result<bool, StoreError> {
+    Ok(services.registry.is_known_to_exist(group) || services.store.index_contains(group).await?)
+}
+
+/// Removes a deleted group from the index. The supervisor retries if this fails.
+pub(crate) async fn remove(services: &Services, group: &GroupKey) {
+    if let Err(error) = services.store.index_remove(group).await {
+        tracing::warn!(%group, %error, "failed to remove deleted group from index");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_all_groups_sharing_a_key() {
+        let pair = |prefix: &str, group: &str| GroupKey::new(prefix, group).unwrap();
+        assert_eq!(candidates("redis-stream:coord:{orders:billing}:metadata"), [pair("orders", "billing")]);
+        assert_eq!(candidates("p:{a:b:c}:metadata"), [pair("a", "b:c"), pair("a:b", "c")]);
+        for entry in ["", "p:groups", "p:{a}:metadata", "p:{a:b}:mutex", "{a:b}:metadata"] {
+            assert!(candidates(entry).is_empty(), "{entry}");
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! The storage traits.
+//!
+//! Every round trip is bounded by the command timeout. Methods fail with a [`StoreError`] if Redis
+//! is unavailable or rejects a command. Callers must derive deadlines from the returned Redis time,
+//! never from a local clock (protocol: "Redis layout").
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use async_trait::async_trait;
+use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
+use rsc_protocol::{GroupKey, Timestamp};
+
+use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::stream_reads::StreamReads;
+use crate::api::types::{
+    AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
+    StoreError, WriteOutcome,
+};
+
+/// A complete storage backend for the coordinator.
+pub trait GroupStore: MetadataStore + GroupIndex + StreamAdmin + StreamReads + HealthCheck {}
+
+impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamReads + HealthCheck> GroupStore for T {}
+
+/// Group metadata and the mutex that protects it.
+#[async_trait]
+pub trait MetadataStore: Send + Sync + 'static {
+    /// Acquires the group mutex and loads the metadata unless it is still at version `cached`.
+    ///
+    /// `takeover` is the token of an earlier attempt with an unknown outcome. If it still holds the
+    /// mutex, `token` replaces it, which fences a delayed commit from that attempt.
+    ///
+    /// # Errors
+    /// After an error the mutex may be held until its TTL expires.
+    async fn lock_and_load(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        takeover: Option<&MutexToken>,
+        cached: Option<&StoreVersion>,
+    ) -> Result<LockResult, StoreError>;
+
+    /// Applies `write` if `token` holds the mutex and the stored version is `expected`.
+    ///
+    /// Also removes any TTL from the metadata key and appends to the history. Releases the mutex,
+    /// even on a conflict.
+    async fn commit(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> WriteOutcome;
+
+    /// Renews member leases in one round trip, without taking the group mutex.
+    ///
+    /// The write is applied atomically, and only if:
+    /// - the group is unlocked and has no tombstone,
+    /// - the metadata key exists, has no TTL and is at version `expected`, and
+    /// - Redis `TIME` is within `times`.
+    ///
+    /// Otherwise returns `Declined`; retry on the locked path. Without a write, only checks the
+    /// conditions.
+    async fn try_renew_leases(
+        &self,
+        _group: &GroupKey,
+        _expected: &StoreVersion,
+        _write: Option<&Write>,
+        _times: RangeInclusive<Timestamp>,
+    ) -> RenewOutcome {
+        RenewOutcome::Declined
+    }
+
+    /// Returns whether the store implements [`Self::try_renew_leases`].
+    fn supports_fast_path(&self) -> bool {
+        false
+    }
+
+    /// Like [`Self::commit`], but also waits for the configured number of replicas.
+    ///
+    /// A shortfall is reported but does not undo the write.
+    async fn commit_replicated(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: &StoreVersion,
+        write: &Write,
+    ) -> (WriteOutcome, Option<ReplicaShortfall>) {
+        (self.commit(group, token, expected, write).await, None)
+    }
+
+    /// Releases the group mutex if `token` holds it. After an error the mutex expires by its TTL.
+    async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError>;
+
+    /// Resets the TTL of the group mutex. Returns `false` if `token` no longer holds it.
+    async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError>;
+
+    /// Creates the metadata key from a full `write` and removes the tombstone.
+    ///
+    /// Conflicts if the key exists, another token holds the mutex, or the stored tombstone is not
+    /// `tombstone`. On success `token` **keeps** the mutex, so that the group stays locked until
+    /// its shards are provisioned.
+    async fn create(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        tombstone: Option<&Tombstone>,
+        write: &Write,
+    ) -> WriteOutcome;
+
+    /// Deletes the metadata and history, writes `tombstone` with a one-day TTL and releases the
+    /// mutex.
+    ///
+    /// Without `expected`, the metadata key is deleted even if it is corrupt or of the wrong type.
+    /// Nothing is deleted if the history or tombstone key has the wrong type, because it may belong
+    /// to another application. Pass no tombstone to roll back a creation.
+    async fn delete(
+        &self,
+        group: &GroupKey,
+        token: &MutexToken,
+        expected: Option<&StoreVersion>,
+        tombstone: Option<&Tombstone>,
+    ) -> WriteOutcome;
+
+    /// Reads a group without taking the mutex.
+    async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError>;
+
+    /// Reads only the stored version. Returns `None` if the metadata is missing or has no valid
+    /// version.
+    async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
+        Ok(match self.read(group).await? {
+            ReadResult::Metadata { fields, .. } => rsc_core::read_version(&fields).ok(),
+            ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
+        })
+    }
+}
+
+/// The set of all groups, used to discover them after a restart.
+#[async_trait]
+pub trait GroupIndex: Send + Sync + 'static {
+    /// Returns the metadata keys in the index, in no particular order.
+    async fn index(&self) -> Result<Vec<String>, StoreError>;
+
+    /// Returns whether the group is in the index.
+    async fn index_contains(&self, group: &GroupKey) -> Result<bool, StoreError>;
+
+    /// Adds the group to the index.
+    async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError>;
+
+    /// Removes the group from the index.
+    async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError>;
+}
+
+/// Locks streams, and creates, checks and deletes their shards.
+#[async_trait]
+pub trait StreamAdmin: Send + Sync + 'static {
+    /// Acquires the stream mutex, which serializes group creation on one stream prefix.
+    ///
+    /// Returns the holder if another token has it.
+    async fn lock_stream(
+        &self,
+        stream_prefix: &str,
+        token: &MutexToken,
+    ) -> Result<Option<String>, StoreError>;
+
+    /// Resets the TTL of the stream mutex. Returns `false` if `token` no longer holds it.
+    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError>;
+
+    /// Releases the stream mutex if `token` holds it. After an error the mutex expires by its TTL.
+    async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError>;
+
+    /// Runs `XGROUP CREATE <shard> <group> 0 MKSTREAM` for each shard. Idempotent.
+    ///
+    /// # Errors
+    /// Also fails if a shard key is not a stream.
+    async fn provision(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<(), ProvisionError>;
+
+    /// Checks whether each shard is drained (protocol: "Resharding").
+    ///
+    /// A shard is drained if its stream does not exist, or if all `coordinated` groups exist on it
+    /// and no Redis consumer group, coordinated or not, has undelivered or pending messages.
+    ///
+    /// Each shard is checked atomically, unless messages and dangling entries alternate more than
+    /// about 1,000 times. The check then takes several calls and can miss an entry moved by `XCLAIM
+    /// FORCE` or `XGROUP SETID` in between. [`Self::delete_shard`] never relies on such a result.
+    async fn check_drained(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        coordinated: &[String],
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError>;
+
+    /// Returns the time of the server that owns each shard, for [`Self::delete_shard`].
+    async fn shard_times(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, Timestamp>, StoreError>;
+
+    /// Atomically checks that a shard is drained and deletes its stream. Idempotent.
+    ///
+    /// If messages and dangling entries alternate more than about 5,000 times, the result is
+    /// [`PendingUndecided`](crate::BlockReason::PendingUndecided) until those entries are
+    /// acknowledged.
+    ///
+    /// `not_after` is a deadline on the shard server's clock. It prevents a delayed command from
+    /// deleting a stream that a later resharding has recreated.
+    ///
+    /// # Errors
+    /// After an error the stream may have been deleted.
+    async fn delete_shard(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        coordinated: &[String],
+        not_after: Timestamp,
+    ) -> Result<ShardDeletion, StoreError>;
+}
+
+/// Checks that the store is reachable and usable.
+#[async_trait]
+pub trait HealthCheck: Send + Sync + 'static {
+    /// Returns Redis `TIME`.
+    async fn ping(&self) -> Result<Timestamp, StoreError>;
+
+    /// Checks connectivity, server mode and permissions at startup.
+    ///
+    /// # Errors
+    /// [`StoreError::Misconfigured`] is permanent. Other errors may be transient.
+    async fn preflight(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Finds missing ACL permissions and server conditions that block writes.
+    ///
+    /// Covers the keys and shards of `groups`, including `XGROUP CREATE` if `provisioning` is set.
+    /// Writes only to a temporary probe key.
+    async fn check_access(
+        &self,
+        _groups: &[GroupKey],
+        _provisioning: bool,
+    ) -> Result<AccessCheck, StoreError> {
+        Ok(AccessCheck::default())
+    }
+
+    /// `redis` or `memory`.
+    fn kind(&self) -> &'static str;
+}

@@ -1,0 +1,192 @@
+-- The drain check, prepended to the scripts that inspect shards (protocol: "Resharding").
+--
+-- It writes nothing and does a bounded amount of work. The pending list and the stream are
+-- intersected by seeking alternately in each, so a long run of acknowledged messages or of dangling
+-- entries (pending entries whose message was deleted) costs one step.
+
+-- Counting of undelivered and pending messages stops here.
+local MAX_COUNT = 100
+-- XRANGE returns payloads, so counting also stops at this size.
+local MAX_COUNT_BYTES = 262144
+-- Commands (about 8 µs each) that one script call may spend on pending entries.
+local RESUMABLE_BUDGET = 2000
+local ATOMIC_BUDGET = 10000
+-- The budget when the shard is known to be blocked and only the counts are needed.
+local COUNT_ONLY_BUDGET = 500
+-- Redis rejects an exclusive range that starts at this ID.
+local LAST_ID = '18446744073709551615-18446744073709551615'
+
+-- Returns the exclusive range start for an ID, or nil.
+local function after(id)
+  if id == LAST_ID then
+    return nil
+  end
+  return '(' .. id
+end
+
+-- Converts a flat list of names and values to a table.
+local function to_table(list)
+  local fields = {}
+  for i = 1, #list, 2 do
+    fields[list[i]] = list[i + 1]
+  end
+  return fields
+end
+
+-- Returns the number of messages after an ID, 1 if that is a lower bound, and the oldest ID.
+local function count_after(key, id)
+  local start, counted, bytes, oldest = after(id), 0, 0, ''
+  local batch_size = 1
+  while start do
+    local messages = redis.call('XRANGE', key, start, '+', 'COUNT', batch_size)
+    if counted == 0 and #messages > 0 then
+      oldest = messages[1][1]
+    end
+    counted = counted + #messages
+    if #messages < batch_size then
+      return counted, 0, oldest
+    end
+    for _, message in ipairs(messages) do
+      for _, text in ipairs(message[2]) do
+        bytes = bytes + #text
+      end
+    end
+    if counted >= MAX_COUNT or bytes >= MAX_COUNT_BYTES then
+      return counted, 1, oldest
+    end
+    start = after(messages[#messages][1])
+    batch_size = math.min(batch_size * 2, MAX_COUNT - counted)
+  end
+  return counted, 0, oldest
+end
+
+-- Counts a group's pending messages from `start`, skipping dangling entries. Stops at the count
+-- limit, the command budget or the end (`complete`). The result's `start` is where to resume.
+local function walk_pending(key, group, start, limit)
+  local walk = { pending = 0, oldest = '', complete = false, start = start, spent = 0 }
+  local batch_size = 1
+  while walk.pending < MAX_COUNT and walk.spent < limit do
+    local entries = redis.call('XPENDING', key, group, walk.start, '+', batch_size)
+    walk.spent = walk.spent + 1
+    if #entries == 0 then
+      walk.complete = true
+      return walk
+    end
+    local skipped = false
+    for _, entry in ipairs(entries) do
+      local id = entry[1]
+      local messages = redis.call('XRANGE', key, id, '+', 'COUNT', 1)
+      walk.spent = walk.spent + 1
+      if #messages == 0 then
+        walk.complete = true
+        return walk
+      end
+      if messages[1][1] ~= id then
+        walk.start = messages[1][1]
+        skipped = true
+        break
+      end
+      if walk.pending == 0 then
+        walk.oldest = id
+      end
+      walk.pending = walk.pending + 1
+      local next_start = after(id)
+      if not next_start then
+        walk.complete = true
+        return walk
+      end
+      walk.start = next_start
+    end
+    batch_size = skipped and 1 or math.min(batch_size * 2, MAX_COUNT)
+  end
+  return walk
+end
+
+-- Finds the consumer groups that block a drain. The `coordinated` groups must exist, `cursors`
+-- holds each group's resume position, and `budget` limits the commands spent on pending entries.
+--
+-- Returns `rows`, the total of `dangling` entries, and `undecided`: the group-cursor pairs to
+-- resume from if the budget ran out before a blocker was found. Each row is:
+-- { group, reason, undelivered, is lower bound, pending, is upper bound, dangling, oldest ID }
+local function find_blockers(key, coordinated, cursors, budget)
+  local rows, next_cursors, total_dangling = {}, {}, 0
+  local blocked, inconclusive = false, false
+  local exists = {}
+  for _, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+    local group = to_table(info)
+    exists[group.name] = true
+    local undelivered, is_lower_bound, oldest = count_after(key, group['last-delivered-id'])
+    local pending, is_upper_bound, reason = 0, 0, nil
+    local dangling = 0
+    if undelivered > 0 then
+      reason = 'UNDELIVERED'
+    end
+    if group.pending > 0 then
+      local limit = reason and math.min(budget, COUNT_ONLY_BUDGET) or budget
+      local walk = walk_pending(key, group.name, cursors[group.name] or '-', limit)
+      budget = budget - walk.spent
+      next_cursors[#next_cursors + 1] = group.name
+      next_cursors[#next_cursors + 1] = walk.start
+      if walk.pending > 0 and not reason then
+        reason, oldest = 'PENDING', walk.oldest
+      end
+      if walk.complete then
+        pending, dangling = walk.pending, group.pending - walk.pending
+      else
+        pending, is_upper_bound = group.pending, 1
+        reason = reason or 'PENDING_UNDECIDED'
+      end
+    end
+    total_dangling = total_dangling + dangling
+    if reason then
+      rows[#rows + 1] =
+        { group.name, reason, undelivered, is_lower_bound, pending, is_upper_bound, dangling, oldest }
+      inconclusive = inconclusive or reason == 'PENDING_UNDECIDED'
+      blocked = blocked or reason ~= 'PENDING_UNDECIDED'
+    end
+  end
+  for _, name in ipairs(coordinated) do
+    if not exists[name] then
+      -- Once created, the group will read from the start.
+      local undelivered, is_lower_bound, oldest = count_after(key, '0-0')
+      rows[#rows + 1] = { name, 'GROUP_MISSING', undelivered, is_lower_bound, 0, 0, 0, oldest }
+      blocked = true
+    end
+  end
+  return { rows = rows, dangling = total_dangling, undecided = inconclusive and not blocked and next_cursors }
+end
+
+-- Returns { 'absent' }, { 'wrong_type', type }, { 'drained', dangling }, { 'blocked', rows } or
+-- { 'undecided', rows, cursors }.
+local function check_drained(key, coordinated, cursors, budget)
+  local kind = redis.call('TYPE', key).ok
+  if kind ~= 'none' and kind ~= 'stream' then
+    return { 'wrong_type', kind }
+  end
+  -- A no-op write. It fails on a replica or an isolated master, whose data may be stale.
+  redis.call('XACK', key, '', '0-0')
+  if kind == 'none' then
+    return { 'absent' }
+  end
+  local found = find_blockers(key, coordinated, cursors, budget)
+  if found.undecided then
+    return { 'undecided', found.rows, found.undecided }
+  end
+  if #found.rows > 0 then
+    return { 'blocked', found.rows }
+  end
+  return { 'drained', found.dangling }
+end
+
+-- ARGV: 1 number of coordinated groups, then their names, then group-cursor pairs
+local function parse_drain_args()
+  local coordinated, cursors = {}, {}
+  local last = 1 + tonumber(ARGV[1])
+  for i = 2, last do
+    coordinated[#coordinated + 1] = ARGV[i]
+  end
+  for i = last + 1, #ARGV, 2 do
+    cursors[ARGV[i]] = ARGV[i + 1]
+  end
+  return coordinated, cursors
+end
