@@ -314,7 +314,7 @@ impl TxnError {
             Self::Store(_) | Self::OutcomeUnknown(_) => "unavailable",
             Self::Missing => "missing",
             Self::Corrupt(_) => "corrupt",
-            Self::Absent(_) => "gone",
+            Self::Absent(_) => "not_found",
             Self::EnginePanicked => "panicked",
         }
     }

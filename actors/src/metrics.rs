@@ -23,10 +23,10 @@ struct HotPathMetrics {
 static HOT: LazyLock<HotPathMetrics> = LazyLock::new(|| HotPathMetrics {
     queue_depth: gauge!("rsc_actor_queue_depth"),
     heartbeats_ok: counter!("rsc_heartbeat_total", "status" => Status::Ok.as_str()),
-    txns_done: counter!("rsc_turn_total", "outcome" => "done"),
-    commits_applied: counter!("rsc_turn_commit_total", "outcome" => "applied"),
-    batch_commands: histogram!("rsc_turn_batch_commands"),
-    txn_seconds: histogram!("rsc_turn_seconds"),
+    txns_done: counter!("rsc_txn_total", "outcome" => "done"),
+    commits_applied: counter!("rsc_txn_commit_total", "outcome" => "applied"),
+    batch_commands: histogram!("rsc_txn_batch_commands"),
+    txn_seconds: histogram!("rsc_txn_seconds"),
 });
 
 #[expect(clippy::cast_precision_loss, reason = "a gauge is a float; a queue is far below 2^52")]
@@ -43,11 +43,11 @@ pub(crate) fn dequeued(requests: usize) {
 }
 
 pub(crate) fn long_polls_started(heartbeats: usize) {
-    gauge!("rsc_heartbeats_waiting").increment(float(heartbeats));
+    gauge!("rsc_long_polls").increment(float(heartbeats));
 }
 
 pub(crate) fn long_polls_ended(heartbeats: usize) {
-    gauge!("rsc_heartbeats_waiting").decrement(float(heartbeats));
+    gauge!("rsc_long_polls").decrement(float(heartbeats));
 }
 
 pub(crate) fn heartbeat(status: Status) {
@@ -58,13 +58,13 @@ pub(crate) fn heartbeat(status: Status) {
 }
 
 pub(crate) fn rejected(code: &'static str) {
-    counter!("rsc_refused_total", "code" => code).increment(1);
+    counter!("rsc_request_errors_total", "code" => code).increment(1);
 }
 
 pub(crate) fn txn_finished(outcome: &'static str, batch: usize, elapsed: Duration) {
     match outcome {
         "done" => HOT.txns_done.increment(1),
-        _ => counter!("rsc_turn_total", "outcome" => outcome).increment(1),
+        _ => counter!("rsc_txn_total", "outcome" => outcome).increment(1),
     }
     HOT.batch_commands.record(float(batch));
     HOT.txn_seconds.record(elapsed.as_secs_f64());
@@ -87,13 +87,13 @@ pub(crate) fn committed(outcome: &WriteOutcome) {
         WriteOutcome::Unknown(_) => "unknown",
         WriteOutcome::NotApplied(_) => "not_applied",
     };
-    counter!("rsc_turn_commit_total", "outcome" => outcome).increment(1);
+    counter!("rsc_txn_commit_total", "outcome" => outcome).increment(1);
 }
 
 /// Counts the effects of a committed decision.
 pub(crate) fn decided(counts: &DecisionStats) {
     for (name, number) in [
-        ("rsc_evidence_of_loss_total", counts.evidence_of_loss),
+        ("rsc_metadata_loss_detected_total", counts.evidence_of_loss),
         ("rsc_progress_rows_dropped_total", counts.progress_rows_dropped),
         ("rsc_ownership_violation_total", counts.ownership_violations),
         ("rsc_rebalance_timeout_total", counts.rebalance_timeouts),
@@ -103,8 +103,8 @@ pub(crate) fn decided(counts: &DecisionStats) {
         ("rsc_grant_total", counts.grants),
         ("rsc_release_total", counts.releases),
         ("rsc_hold_lifted_total", counts.holds_lifted),
-        ("rsc_correction_begun_total", counts.corrections_started - counts.corrections_restarted),
-        ("rsc_correction_begun_anew_total", counts.corrections_restarted),
+        ("rsc_correction_started_total", counts.corrections_started - counts.corrections_restarted),
+        ("rsc_correction_restarted_total", counts.corrections_restarted),
     ] {
         if number > 0 {
             counter!(name).increment(number);
@@ -126,7 +126,7 @@ pub(crate) fn redis_time_behind() {
 }
 
 pub(crate) fn grace_period_started(cause: &'static str) {
-    counter!("rsc_out_of_service_total", "cause" => cause).increment(1);
+    counter!("rsc_expiry_grace_period_total", "cause" => cause).increment(1);
 }
 
 pub(crate) fn version_regressed() {
@@ -167,7 +167,7 @@ pub(crate) fn admin_operation<T>(operation: &'static str, result: &Result<T>) {
     let outcome = match result {
         Ok(_) => "done",
         Err(error) if error.in_doubt().is_some() => "in_doubt",
-        Err(_) => "refused",
+        Err(_) => "failed",
     };
     lifecycle(operation, outcome);
 }
@@ -202,5 +202,5 @@ pub(crate) fn shard_deleted(deleted: bool) {
 }
 
 pub(crate) fn stream_read(query: &'static str, outcome: &'static str) {
-    counter!("rsc_stream_read_total", "question" => query, "outcome" => outcome).increment(1);
+    counter!("rsc_stream_read_total", "query" => query, "outcome" => outcome).increment(1);
 }

@@ -271,7 +271,7 @@ async def measure_parked(rsc, count):
         await asyncio.sleep(10)
         later = Process(deployment.daemon.pid)
         # Scrape last: it loads the group, which would inflate the memory measurement.
-        if deployment.metric("rsc_heartbeats_waiting") != count:
+        if deployment.metric("rsc_long_polls") != count:
             sys.exit("not all heartbeats are parked")
         latencies = []
         for _ in range(100):

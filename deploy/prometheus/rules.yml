@@ -187,8 +187,8 @@ groups:
     rules:
       - alert: RscEvidenceOfLoss
         expr: |
-          (increase(rsc_evidence_of_loss_total[10m]) > 0)
-          or max_over_time((rsc_evidence_of_loss_total unless rsc_evidence_of_loss_total offset 1m)[10m:30s]) > 0
+          (increase(rsc_metadata_loss_detected_total[10m]) > 0)
+          or max_over_time((rsc_metadata_loss_detected_total unless rsc_metadata_loss_detected_total offset 1m)[10m:30s]) > 0
         labels:
           severity: critical
         annotations:
@@ -277,7 +277,7 @@ groups:
       - alert: RscRedisRefusesCommands
         expr: |
           sum without (outcome, operation) (rate(rsc_store_commit_total{outcome="not_applied"}[1m])) > 0
-          or sum without (outcome) (rate(rsc_store_enter_total{outcome=~"refused|unexpected"}[1m])) > 0
+          or sum without (outcome) (rate(rsc_store_lock_total{outcome=~"rejected|unexpected"}[1m])) > 0
         for: 30s
         labels:
           severity: critical
@@ -286,7 +286,7 @@ groups:
           description: Rights, memory, a replica, or a server that lacks the command. /monitoring/health and rsc doctor name it.
           runbook_url: docs/runbooks/redis-commands-refused.md
       - alert: RscMutexSlow
-        expr: histogram_quantile(0.99, sum by (le) (rate(rsc_store_command_seconds_bucket{command="enter"}[5m]))) > 0.25
+        expr: histogram_quantile(0.99, sum by (le) (rate(rsc_store_command_seconds_bucket{command="lock_and_load"}[5m]))) > 0.25
         for: 10m
         labels:
           severity: warning
@@ -295,7 +295,7 @@ groups:
           description: Redis or the way to it is slow; at redis.command-timeout (1.5 s) heartbeats begin to fail.
           runbook_url: docs/runbooks/other.md#redis-is-slow
       - alert: RscMutexBusy
-        expr: sum(rate(rsc_store_enter_total{outcome="busy"}[5m])) / sum(rate(rsc_store_enter_total[5m])) > 0.2
+        expr: sum(rate(rsc_store_lock_total{outcome="busy"}[5m])) / sum(rate(rsc_store_lock_total[5m])) > 0.2
         for: 10m
         labels:
           severity: warning
@@ -304,7 +304,7 @@ groups:
           description: Instances stand in each other's way, or one hangs in the middle of a write.
           runbook_url: docs/runbooks/other.md#instances-stand-in-each-others-way
       - alert: RscRevisionConflicts
-        expr: sum(rate(rsc_turn_commit_total{outcome="conflict"}[5m])) / sum(rate(rsc_turn_commit_total[5m])) > 0.05
+        expr: sum(rate(rsc_txn_commit_total{outcome="conflict"}[5m])) / sum(rate(rsc_txn_commit_total[5m])) > 0.05
         for: 10m
         labels:
           severity: warning
@@ -465,8 +465,8 @@ groups:
           runbook_url: docs/runbooks/redis-commands-refused.md#the-clients-redis-user
       - alert: RscClientAcksRefused
         expr: |
-          (increase(rsc_client_acks_refused_total[10m]) > 0)
-          or max_over_time((rsc_client_acks_refused_total unless rsc_client_acks_refused_total offset 1m)[10m:30s]) > 0
+          (increase(rsc_client_acks_expired_total[10m]) > 0)
+          or max_over_time((rsc_client_acks_expired_total unless rsc_client_acks_expired_total offset 1m)[10m:30s]) > 0
         labels:
           severity: warning
         annotations:

@@ -265,8 +265,8 @@ tests:
   # RscRedisRefusesCommands
   - interval: 5s
     input_series:
-      - { series: 'rsc_store_commit_total{instance="a",operation="structural",outcome="not_applied"}', values: '0+0x24 0+1x60' }
-      - { series: 'rsc_store_commit_total{instance="a",operation="structural",outcome="applied"}', values: '0+1x90' }
+      - { series: 'rsc_store_commit_total{instance="a",operation="full",outcome="not_applied"}', values: '0+0x24 0+1x60' }
+      - { series: 'rsc_store_commit_total{instance="a",operation="full",outcome="applied"}', values: '0+1x90' }
     alert_rule_test:
       - { alertname: RscRedisRefusesCommands, eval_time: 2m30s, exp_alerts: [] }
     promql_expr_test:
@@ -277,8 +277,8 @@ tests:
   # RscRedisRefusesCommands
   - interval: 5s
     input_series:
-      - { series: 'rsc_store_enter_total{instance="a",outcome="refused"}', values: '0+0x24 0+1x60' }
-      - { series: 'rsc_store_enter_total{instance="a",outcome="busy"}', values: '0+1x90' }
+      - { series: 'rsc_store_lock_total{instance="a",outcome="rejected"}', values: '0+0x24 0+1x60' }
+      - { series: 'rsc_store_lock_total{instance="a",outcome="busy"}', values: '0+1x90' }
     alert_rule_test:
       - { alertname: RscRedisRefusesCommands, eval_time: 2m, exp_alerts: [] }
     promql_expr_test:
@@ -289,10 +289,10 @@ tests:
   # RscMutexSlow
   - interval: 5s
     input_series:
-      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="enter",le="0.1"}', values: '0+10x60 600+0x240' }
-      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="enter",le="0.25"}', values: '0+10x60 600+0x240' }
-      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="enter",le="0.5"}', values: '0+10x60 600+10x240' }
-      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="enter",le="+Inf"}', values: '0+10x60 600+10x240' }
+      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="lock_and_load",le="0.1"}', values: '0+10x60 600+0x240' }
+      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="lock_and_load",le="0.25"}', values: '0+10x60 600+0x240' }
+      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="lock_and_load",le="0.5"}', values: '0+10x60 600+10x240' }
+      - { series: 'rsc_store_command_seconds_bucket{instance="a",command="lock_and_load",le="+Inf"}', values: '0+10x60 600+10x240' }
       - { series: 'rsc_store_command_seconds_bucket{instance="a",command="commit",le="0.25"}', values: '0+0x300' }
       - { series: 'rsc_store_command_seconds_bucket{instance="a",command="commit",le="+Inf"}', values: '0+9x300' }
     alert_rule_test:
@@ -305,8 +305,8 @@ tests:
   # RscMutexBusy
   - interval: 5s
     input_series:
-      - { series: 'rsc_store_enter_total{instance="a",outcome="busy"}', values: '0+1x60 60+9x240' }
-      - { series: 'rsc_store_enter_total{instance="a",outcome="unchanged"}', values: '0+9x300' }
+      - { series: 'rsc_store_lock_total{instance="a",outcome="busy"}', values: '0+1x60 60+9x240' }
+      - { series: 'rsc_store_lock_total{instance="a",outcome="unchanged"}', values: '0+9x300' }
     alert_rule_test:
       - { alertname: RscMutexBusy, eval_time: 14m, exp_alerts: [] }
     promql_expr_test:
@@ -317,8 +317,8 @@ tests:
   # RscRevisionConflicts
   - interval: 5s
     input_series:
-      - { series: 'rsc_turn_commit_total{instance="a",outcome="conflict"}', values: '0+1x60 60+9x240' }
-      - { series: 'rsc_turn_commit_total{instance="a",outcome="applied"}', values: '0+99x300' }
+      - { series: 'rsc_txn_commit_total{instance="a",outcome="conflict"}', values: '0+1x60 60+9x240' }
+      - { series: 'rsc_txn_commit_total{instance="a",outcome="applied"}', values: '0+99x300' }
     alert_rule_test:
       - { alertname: RscRevisionConflicts, eval_time: 14m, exp_alerts: [] }
     promql_expr_test:
@@ -390,7 +390,7 @@ tests:
   - interval: 5s
     input_series:
       - { series: 'rsc_client_producer_refresh_total{instance="shop-1",stream="orders",group="billing",outcome="failed"}', values: '0+0x24 1+0x3 2+1x60' }
-      - { series: 'rsc_client_producer_refresh_total{instance="shop-1",stream="orders",group="billing",outcome="answered"}', values: '0+1x90' }
+      - { series: 'rsc_client_producer_refresh_total{instance="shop-1",stream="orders",group="billing",outcome="done"}', values: '0+1x90' }
     alert_rule_test:
       - { alertname: RscClientRefreshFails, eval_time: 2m15s, exp_alerts: [] }
     promql_expr_test:
@@ -460,7 +460,7 @@ tests:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '_x24 1+0x180' }
       - { series: 'rsc_lease_expired_total{instance="a"}', values: '_x24 1+0x180' }
       - { series: 'rsc_ownership_violation_total{instance="a"}', values: '_x24 1+0x180' }
-      - { series: 'rsc_evidence_of_loss_total{instance="a"}', values: '_x24 1+0x180' }
+      - { series: 'rsc_metadata_loss_detected_total{instance="a"}', values: '_x24 1+0x180' }
       - { series: 'rsc_metadata_version_regression_total{instance="a"}', values: '_x24 1+0x180' }
       - { series: 'rsc_metadata_missing_total{instance="a"}', values: '_x24 1+0x180' }
       - { series: 'rsc_metadata_corrupt_total{instance="a"}', values: '_x24 1+0x180' }
@@ -471,7 +471,7 @@ tests:
       - { series: 'rsc_decide_panic_total{instance="a"}', values: '_x24 1+0x180' }
       - { series: 'rsc_http_panics_total{instance="b"}', values: '_x24 1+0x180' }
       - { series: 'rsc_actor_restart_total{instance="a"}', values: '_x24 1+0x180' }
-      - { series: 'rsc_client_acks_refused_total{instance="app-1",stream="orders",group="billing"}', values: '_x24 1+0x180' }
+      - { series: 'rsc_client_acks_expired_total{instance="app-1",stream="orders",group="billing"}', values: '_x24 1+0x180' }
     alert_rule_test:
       - { alertname: RscRebalanceTimeout, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscLeaseExpired, eval_time: 1m55s, exp_alerts: [] }
@@ -512,7 +512,7 @@ tests:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_lease_expired_total{instance="a"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_ownership_violation_total{instance="a"}', values: '3+0x144 4+0x20' }
-      - { series: 'rsc_evidence_of_loss_total{instance="a"}', values: '3+0x144 4+0x20' }
+      - { series: 'rsc_metadata_loss_detected_total{instance="a"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_metadata_version_regression_total{instance="a"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_metadata_missing_total{instance="a"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_metadata_corrupt_total{instance="a"}', values: '3+0x144 4+0x20' }
@@ -523,7 +523,7 @@ tests:
       - { series: 'rsc_decide_panic_total{instance="a"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_http_panics_total{instance="b"}', values: '3+0x144 4+0x20' }
       - { series: 'rsc_actor_restart_total{instance="a"}', values: '3+0x144 4+0x20' }
-      - { series: 'rsc_client_acks_refused_total{instance="app-1",stream="orders",group="billing"}', values: '3+0x144 4+0x20' }
+      - { series: 'rsc_client_acks_expired_total{instance="app-1",stream="orders",group="billing"}', values: '3+0x144 4+0x20' }
     promql_expr_test:
       - { expr: 'ALERTS{alertstate="firing", alertname!="RscDown"}', eval_time: 12m, exp_samples: [] }
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
@@ -549,7 +549,7 @@ tests:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_lease_expired_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_ownership_violation_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
-      - { series: 'rsc_evidence_of_loss_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
+      - { series: 'rsc_metadata_loss_detected_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_metadata_version_regression_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_metadata_missing_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_metadata_corrupt_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
@@ -560,7 +560,7 @@ tests:
       - { series: 'rsc_decide_panic_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_http_panics_total{instance="b"}', values: '1+0x144 stale _x24 1+0x20' }
       - { series: 'rsc_actor_restart_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
-      - { series: 'rsc_client_acks_refused_total{instance="app-1",stream="orders",group="billing"}', values: '1+0x144 stale _x24 1+0x20' }
+      - { series: 'rsc_client_acks_expired_total{instance="app-1",stream="orders",group="billing"}', values: '1+0x144 stale _x24 1+0x20' }
     promql_expr_test:
       - { expr: 'ALERTS{alertstate="firing", alertname!="RscDown"}', eval_time: 13m45s, exp_samples: [] }
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
@@ -586,7 +586,7 @@ tests:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_lease_expired_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_ownership_violation_total{instance="a"}', values: '_x12 0+0x60' }
-      - { series: 'rsc_evidence_of_loss_total{instance="a"}', values: '_x12 0+0x60' }
+      - { series: 'rsc_metadata_loss_detected_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_metadata_version_regression_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_metadata_missing_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_metadata_corrupt_total{instance="a"}', values: '_x12 0+0x60' }
@@ -597,7 +597,7 @@ tests:
       - { series: 'rsc_decide_panic_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_http_panics_total{instance="a"}', values: '_x12 0+0x60' }
       - { series: 'rsc_actor_restart_total{instance="a"}', values: '_x12 0+0x60' }
-      - { series: 'rsc_client_acks_refused_total{instance="a"}', values: '_x12 0+0x60' }
+      - { series: 'rsc_client_acks_expired_total{instance="a"}', values: '_x12 0+0x60' }
     promql_expr_test:
       - expr: ALERTS{alertname!="RscDown"}
         eval_time: 1m30s

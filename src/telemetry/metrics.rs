@@ -53,7 +53,7 @@ pub(crate) fn install() -> anyhow::Result<PrometheusHandle> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), SECONDS)
         .and_then(|builder| {
-            builder.set_buckets_for_metric(Matcher::Full("rsc_turn_batch_commands".to_owned()), COMMANDS)
+            builder.set_buckets_for_metric(Matcher::Full("rsc_txn_batch_commands".to_owned()), COMMANDS)
         })
         .and_then(PrometheusBuilder::install_recorder)
         .context("metrics cannot be recorded")?;
@@ -102,6 +102,6 @@ mod tests {
         }
         let named = |name: &str| rows.iter().find(|row| row.name == name);
         assert_eq!(named("rsc_fenced_total").map(|row| (row.labels, row.kind)), Some(("", "counter")));
-        assert_eq!(named("rsc_turn_total").map(|row| row.labels), Some("`outcome`"));
+        assert_eq!(named("rsc_txn_total").map(|row| row.labels), Some("`outcome`"));
     }
 }

@@ -68,13 +68,13 @@ async fn emitted_metrics_match_documentation() {
     })
     .await;
     for (name, labels, min) in [
-        ("rsc_client_records_read_total", &[][..], 10.0),
-        ("rsc_client_records_handled_total", &["done"], 8.0),
-        ("rsc_client_records_handled_total", &["failed"], 2.0),
-        ("rsc_client_records_handled_total", &["undecodable"], 2.0),
-        ("rsc_client_records_handled_total", &["panicked"], 1.0),
+        ("rsc_client_messages_read_total", &[][..], 10.0),
+        ("rsc_client_messages_handled_total", &["done"], 8.0),
+        ("rsc_client_messages_handled_total", &["failed"], 2.0),
+        ("rsc_client_messages_handled_total", &["undecodable"], 2.0),
+        ("rsc_client_messages_handled_total", &["panicked"], 1.0),
         ("rsc_client_redeliveries_total", &[], 5.0),
-        ("rsc_client_records_claimed_total", &["self"], 5.0),
+        ("rsc_client_messages_claimed_total", &["self"], 5.0),
         ("rsc_client_shards", &["a-m0", "owned"], 2.0),
         ("rsc_client_lease_remaining_seconds", &["a-m0"], 1.0),
         ("rsc_client_producer_routing_valid_seconds", &[], 1.0),
@@ -96,11 +96,11 @@ async fn emitted_metrics_match_documentation() {
     let silent: Vec<&String> = known.difference(&reported).collect();
     // This test does not trigger these failures.
     let error_metrics = [
-        "rsc_client_acks_refused_total",
+        "rsc_client_acks_expired_total",
         "rsc_client_heartbeat_failures_total",
         "rsc_client_late_reads_total",
         "rsc_client_read_failures_total",
-        "rsc_client_records_vanished_total",
+        "rsc_client_messages_deleted_total",
     ];
     assert!(silent.iter().all(|name| error_metrics.contains(&name.as_str())), "{silent:?}");
     consumer.stop().await;

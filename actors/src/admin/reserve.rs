@@ -272,7 +272,7 @@ async fn try_roll_back(services: &Arc<Services>, reservation: &Reservation) -> b
         }
     };
     if is_deleted {
-        metrics::lifecycle("create", "undone");
+        metrics::lifecycle("create", "rolled_back");
         index::remove(services, group).await;
     }
     is_deleted

@@ -31,12 +31,12 @@ pub(crate) enum GraceCause {
 impl GraceCause {
     pub(crate) fn label(self) -> &'static str {
         match self {
-            GraceCause::ProcessPaused => "stalled",
-            GraceCause::NoProgress => "no_turn",
-            GraceCause::ClockJumped => "time_jumped",
-            GraceCause::VersionRegressed => "older_record",
-            GraceCause::KeyRestored => "key_came_back",
-            GraceCause::MetadataCorrection => "correction_round",
+            GraceCause::ProcessPaused => "process_paused",
+            GraceCause::NoProgress => "no_progress",
+            GraceCause::ClockJumped => "clock_jumped",
+            GraceCause::VersionRegressed => "version_regressed",
+            GraceCause::KeyRestored => "key_restored",
+            GraceCause::MetadataCorrection => "metadata_correction",
         }
     }
 }

@@ -29,7 +29,7 @@ impl Operation {
 
     fn label(self) -> &'static str {
         match self {
-            Operation::Full => "structural",
+            Operation::Full => "full",
             Operation::Partial => "partial",
             Operation::LeaseOnly => "lease_only",
             Operation::Create => "create",
@@ -60,10 +60,10 @@ pub(crate) fn record_lock(result: &Result<LockResult, StoreError>) {
         Ok(LockResult::Missing { .. }) => "missing",
         Ok(LockResult::WrongType { .. }) => "wrong_type",
         Err(StoreError::Unavailable(_)) => "unavailable",
-        Err(StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_)) => "refused",
+        Err(StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_)) => "rejected",
         Err(StoreError::Unexpected(_)) => "unexpected",
     };
-    counter!("rsc_store_enter_total", "outcome" => outcome).increment(1);
+    counter!("rsc_store_lock_total", "outcome" => outcome).increment(1);
 }
 
 pub(crate) fn record_write(operation: Operation, outcome: &WriteOutcome) {
@@ -84,7 +84,7 @@ pub(crate) fn record_write(operation: Operation, outcome: &WriteOutcome) {
 /// Counts a fast-path renewal. A declined one is counted again when it is retried under the mutex.
 pub(crate) fn record_fast_path(outcome: &RenewOutcome) {
     static APPLIED: LazyLock<Counter> = LazyLock::new(
-        || counter!("rsc_store_commit_total", "operation" => "at_once", "outcome" => "applied"),
+        || counter!("rsc_store_commit_total", "operation" => "renew_leases", "outcome" => "applied"),
     );
     let outcome = match outcome {
         RenewOutcome::Applied { .. } => return APPLIED.increment(1),
@@ -92,7 +92,7 @@ pub(crate) fn record_fast_path(outcome: &RenewOutcome) {
         RenewOutcome::Unknown(_) => "unknown",
         RenewOutcome::NotApplied(_) => "not_applied",
     };
-    counter!("rsc_store_commit_total", "operation" => "at_once", "outcome" => outcome).increment(1);
+    counter!("rsc_store_commit_total", "operation" => "renew_leases", "outcome" => outcome).increment(1);
 }
 
 /// Counts a TTL that a commit removed from a metadata key.
@@ -113,9 +113,9 @@ pub(crate) fn script_resent(command: &'static str) {
 /// Records a command's latency. The fast path's histogram is cached because most heartbeats use it.
 pub(crate) fn record_latency(script: &'static str, elapsed: Duration) {
     static FAST_PATH: LazyLock<Histogram> =
-        LazyLock::new(|| histogram!("rsc_store_command_seconds", "command" => "at_once"));
+        LazyLock::new(|| histogram!("rsc_store_command_seconds", "command" => "renew_leases"));
     match script {
-        "at_once" => FAST_PATH.record(elapsed),
+        "renew_leases" => FAST_PATH.record(elapsed),
         _ => histogram!("rsc_store_command_seconds", "command" => script).record(elapsed),
     }
 }

@@ -23,7 +23,7 @@ use crate::http::state::AppState;
 use crate::telemetry::{panic, traces};
 
 const MAX_LOGGED_PATH_CHARS: usize = 1024;
-const LONG_POLL: &str = "waiting_heartbeat";
+const LONG_POLL: &str = "long_poll";
 
 /// A response extension for long polls, whose latency is recorded separately from other heartbeats.
 pub(crate) struct LongPoll;

@@ -96,11 +96,11 @@ async fn exports_request_transaction_and_redis_spans() {
     assert_eq!(attribute(request, "http.response.status_code").as_deref(), Some("200"));
     let children =
         |of: &Span| spans.iter().filter(|span| span.parent_span_id == of.span_id).collect::<Vec<_>>();
-    let txn = *children(request).iter().find(|span| span.name == "turn").unwrap();
+    let txn = *children(request).iter().find(|span| span.name == "txn").unwrap();
     assert_eq!(attribute(txn, "rsc.stream").as_deref(), Some("orders"));
     assert_eq!(attribute(txn, "rsc.outcome").as_deref(), Some("done"));
     let redis_calls = children(txn);
-    for name in ["enter", "commit"] {
+    for name in ["lock_and_load", "commit"] {
         let call = redis_calls
             .iter()
             .find(|span| span.name == name)

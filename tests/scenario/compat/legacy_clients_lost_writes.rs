@@ -131,10 +131,10 @@ async fn new_coordinator_detects_lost_join() {
     fixture.reconnect_clients();
     fixture.settle(&[&o0, &o1, &o2], SHARDS).await;
     assert!(
-        fixture.metric("rsc_evidence_of_loss_total").await >= 2.0,
+        fixture.metric("rsc_metadata_loss_detected_total").await >= 2.0,
         "both known and unknown members report the loss"
     );
-    assert!(fixture.metric("rsc_correction_begun_total").await >= 1.0);
+    assert!(fixture.metric("rsc_correction_started_total").await >= 1.0);
     assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
     assert!(event_count(&o2, "UNKNOWN_MEMBER_ID") >= 1);
     assert!(event_count(&o0, "SYNC_METADATA") + event_count(&o1, "SYNC_METADATA") >= 1);
@@ -177,8 +177,10 @@ async fn higher_epoch_resyncs_without_interruption() {
     assert_eq!(fixture.version().await, version);
     fixture.roll_back_with_new_coordinator(&before).await;
     fixture.reconnect_clients();
-    wait_until("the loss is detected", async || fixture.metric("rsc_evidence_of_loss_total").await > 0.0)
-        .await;
+    wait_until("the loss is detected", async || {
+        fixture.metric("rsc_metadata_loss_detected_total").await > 0.0
+    })
+    .await;
     assert_eq!(fixture.version().await, version);
     wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
     // The standbys expire.
@@ -216,7 +218,7 @@ async fn higher_version_resyncs_to_stored_assignment() {
     let (fixture, o0, _) = lose_grant().await;
     fixture.reconnect_clients();
     wait_until("o0 receives SYNC_METADATA", async || event_count(&o0, "SYNC_METADATA") >= 1).await;
-    assert_eq!(fixture.metric("rsc_correction_begun_total").await, 1.0);
+    assert_eq!(fixture.metric("rsc_correction_started_total").await, 1.0);
     assert_eq!(fixture.metric("rsc_metadata_version_regression_total").await, 0.0);
     let synced = o0.lines().into_iter().find(|line| line.event == "SYNC_METADATA").unwrap();
     assert!(synced.reading.is_empty(), "the restored metadata grants nothing to o0: {synced:?}");
@@ -241,7 +243,7 @@ async fn fences_client_with_divergent_ownership() {
     fixture.reconnect_clients();
     wait_until("o0 is fenced", async || event_count(&o0, "FENCED_MEMBER_EPOCH") >= 1).await;
     assert_eq!(fixture.metric("rsc_ownership_violation_total").await, 1.0);
-    assert_eq!(fixture.metric("rsc_correction_begun_total").await, 0.0, "no other evidence of loss exists");
+    assert_eq!(fixture.metric("rsc_correction_started_total").await, 0.0, "no other evidence of loss exists");
     for newcomer in &mut newcomers {
         newcomer.leave().await;
     }
@@ -323,7 +325,7 @@ async fn clients_rejoin_recreated_group() {
     newcomer.leave().await;
     fixture.reconnect_clients();
     fixture.settle(&[&o0, &o1], SHARDS).await;
-    assert_eq!(fixture.metric("rsc_correction_begun_total").await, 0.0);
+    assert_eq!(fixture.metric("rsc_correction_started_total").await, 0.0);
     let journal = OwnershipJournal::default();
     journal.record(rsc_testkit::ReadInterval {
         shard: 0,

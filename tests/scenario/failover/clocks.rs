@@ -257,7 +257,7 @@ async fn clock_jump_counts(apis: &[Api]) -> Vec<usize> {
     let mut counts = Vec::new();
     for api in apis {
         let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
-        let jumped = metrics.lines().find(|line| line.contains(r#"{cause="time_jumped"}"#));
+        let jumped = metrics.lines().find(|line| line.contains(r#"{cause="clock_jumped"}"#));
         counts.push(jumped.map_or(0, |line| line.rsplit_once(' ').unwrap().1.parse().unwrap()));
     }
     counts

@@ -61,7 +61,7 @@ async fn paused_coordinator_expires_no_members() {
     let after = api.group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
-    assert!(metrics.contains(r#"rsc_out_of_service_total{cause="stalled"}"#), "{metrics}");
+    assert!(metrics.contains(r#"rsc_expiry_grace_period_total{cause="process_paused"}"#), "{metrics}");
 }
 
 #[tokio::test]

@@ -91,7 +91,7 @@ async fn times_out_at_advertised_maximum() {
         assert_eq!((response.status, response.response_to), (Status::Ok, request.request_id));
         assert_eq!(member.owned.len(), 2);
     }
-    assert_eq!(api.metric("rsc_heartbeats_waiting").await, 0.0);
+    assert_eq!(api.metric("rsc_long_polls").await, 0.0);
 }
 
 #[tokio::test]
@@ -187,7 +187,7 @@ async fn newer_heartbeat_replaces_parked_one() {
         let (api, group, request) = (api.clone(), group.clone(), request.clone());
         tokio::spawn(async move { api.heartbeat(&group, &request).await })
     };
-    let is_parked = async || api.metric("rsc_heartbeats_waiting").await == 1.0;
+    let is_parked = async || api.metric("rsc_long_polls").await == 1.0;
     let late = member.request();
     let first = HeartbeatRequest { wait_ms: Some(180_000), ..member.request() };
     let original = send(&first);
@@ -217,7 +217,7 @@ async fn works_without_instance_id() {
     let mut newer = member.clone();
     let request = HeartbeatRequest { wait_ms: Some(180_000), ..member.request() };
     let poll = tokio::spawn(async move { member.send(&request).await });
-    wait_until("the heartbeat is parked", async || api.metric("rsc_heartbeats_waiting").await == 1.0).await;
+    wait_until("the heartbeat is parked", async || api.metric("rsc_long_polls").await == 1.0).await;
     assert_eq!(newer.heartbeat().await.status, Status::Ok);
     assert_eq!(poll.await.unwrap().status, Status::Retry);
 }
@@ -236,8 +236,7 @@ async fn shutdown_completes_parked_heartbeats() {
         let body = serde_json::to_string(&request).unwrap();
         connections.push(tokio::spawn(async move { connection.request("POST", &target, &body).await }));
     }
-    wait_until("both heartbeats are parked", async || api.metric("rsc_heartbeats_waiting").await == 2.0)
-        .await;
+    wait_until("both heartbeats are parked", async || api.metric("rsc_long_polls").await == 2.0).await;
     let started = Instant::now();
     daemon.terminate();
     for connection in connections {
@@ -260,8 +259,8 @@ async fn discards_poll_of_disconnected_client() {
     let (group, mut a, _) = two_readers(&api).await;
     let request = HeartbeatRequest { wait_ms: Some(6_000), ..a.request() };
     heartbeat_and_disconnect(daemon.address(), &group, &request).await;
-    wait_until("the heartbeat is parked", async || api.metric("rsc_heartbeats_waiting").await == 1.0).await;
-    wait_until("the poll is discarded", async || api.metric("rsc_heartbeats_waiting").await == 0.0).await;
+    wait_until("the heartbeat is parked", async || api.metric("rsc_long_polls").await == 1.0).await;
+    wait_until("the poll is discarded", async || api.metric("rsc_long_polls").await == 0.0).await;
     // An abandoned poll does not block the member's next heartbeat.
     let request = HeartbeatRequest { wait_ms: Some(6_000), ..a.request() };
     heartbeat_and_disconnect(daemon.address(), &group, &request).await;

@@ -82,8 +82,8 @@ impl Fixture {
     /// by the actor.
     async fn loss_metrics(&self) -> [f64; 3] {
         [
-            self.api.metric("rsc_evidence_of_loss_total").await,
-            self.api.metric("rsc_correction_begun_total").await,
+            self.api.metric("rsc_metadata_loss_detected_total").await,
+            self.api.metric("rsc_correction_started_total").await,
             self.api.metric("rsc_metadata_version_regression_total").await,
         ]
     }
@@ -510,7 +510,7 @@ async fn renewals_by_another_coordinator_are_not_a_loss() {
     .await;
     for api in &apis {
         assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
-        assert_eq!(api.metric("rsc_correction_begun_total").await, 0.0);
+        assert_eq!(api.metric("rsc_correction_started_total").await, 0.0);
     }
 }
 

@@ -166,8 +166,8 @@ async fn dump_of_deleted_group_starts_correction() {
         "granted after {:?}, while a could still read",
         deleted.elapsed()
     );
-    assert_eq!(api.metric("rsc_correction_begun_total").await, 0.0);
-    assert_eq!(api.metric("rsc_evidence_of_loss_total").await, 0.0);
+    assert_eq!(api.metric("rsc_correction_started_total").await, 0.0);
+    assert_eq!(api.metric("rsc_metadata_loss_detected_total").await, 0.0);
     newcomer.leave().await;
     heartbeat_until_stable(&api, &group, &mut members).await;
 

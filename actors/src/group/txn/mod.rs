@@ -107,7 +107,7 @@ fn txn_span(group: &GroupKey, work: &Work) -> Span {
     let span = tracing::trace_span!(
         target: TRACE_TARGET,
         parent: parent,
-        "turn",
+        "txn",
         rsc.stream = group.stream_prefix(),
         rsc.group = group.consumer_group(),
         rsc.batch = field::Empty,

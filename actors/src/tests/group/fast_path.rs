@@ -131,7 +131,7 @@ fn applies_peer_renewals_without_full_reload() {
         let server = RedisServer::start();
         let both = ["a", "b"].map(|name| start(long_lease(name), &server.store()));
         let mut member = settled_member(&both[0]).await;
-        let deltas_applied = || metrics::counter("rsc_store_enter_total outcome=changed");
+        let deltas_applied = || metrics::counter("rsc_store_lock_total outcome=changed");
         let before = deltas_applied();
         for coordinator in both.iter().cycle().take(14) {
             member.heartbeat_ok(coordinator, &orders()).await;

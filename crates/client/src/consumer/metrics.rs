@@ -43,7 +43,7 @@ pub(crate) fn heartbeat_failed(group: &GroupKey, member: &str) {
 }
 
 pub(crate) fn read(group: &GroupKey, messages: usize) {
-    counter!("rsc_client_records_read_total", &group_labels(group)).increment(count(messages));
+    counter!("rsc_client_messages_read_total", &group_labels(group)).increment(count(messages));
 }
 
 pub(crate) fn read_failed(group: &GroupKey) {
@@ -55,7 +55,7 @@ pub(crate) fn late_read(group: &GroupKey) {
 }
 
 pub(crate) fn claimed(group: &GroupKey, foreign: usize, all: usize) {
-    let from = |from| counter!("rsc_client_records_claimed_total", &labels_with(group, "from", from));
+    let from = |from| counter!("rsc_client_messages_claimed_total", &labels_with(group, "from", from));
     from("others").increment(count(foreign.min(all)));
     from("self").increment(count(all.saturating_sub(foreign)));
 }
@@ -65,11 +65,11 @@ pub(crate) fn redelivered(group: &GroupKey, messages: usize) {
 }
 
 pub(crate) fn deleted(group: &GroupKey) {
-    counter!("rsc_client_records_vanished_total", &group_labels(group)).increment(1);
+    counter!("rsc_client_messages_deleted_total", &group_labels(group)).increment(1);
 }
 
 pub(crate) fn unacknowledged(group: &GroupKey, messages: usize) {
-    counter!("rsc_client_acks_refused_total", &group_labels(group)).increment(count(messages));
+    counter!("rsc_client_acks_expired_total", &group_labels(group)).increment(count(messages));
 }
 
 pub(crate) fn dead_letter(group: &GroupKey) {
@@ -82,9 +82,9 @@ pub(crate) fn handled(group: &GroupKey, result: HandlerOutcome, elapsed: Duratio
         HandlerOutcome::Failed => "failed",
         HandlerOutcome::Panicked => "panicked",
         HandlerOutcome::Undecodable => "undecodable",
-        HandlerOutcome::Cancelled => "given_up",
+        HandlerOutcome::Cancelled => "cancelled",
     };
-    counter!("rsc_client_records_handled_total", &labels_with(group, "outcome", outcome)).increment(1);
+    counter!("rsc_client_messages_handled_total", &labels_with(group, "outcome", outcome)).increment(1);
     histogram!("rsc_client_handler_seconds", &group_labels(group)).record(elapsed.as_secs_f64());
 }
 

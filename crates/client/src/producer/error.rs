@@ -149,14 +149,14 @@ impl PublishError {
     pub(super) fn reason(&self) -> &'static str {
         match self {
             PublishError::RoutingExpired { .. } => "routing_expired",
-            PublishError::RoutingRejected { .. } => "routing_refused",
+            PublishError::RoutingRejected { .. } => "routing_rejected",
             PublishError::NoShards { .. } => "no_shards",
             PublishError::StaleRoute { .. } => "stale_route",
             PublishError::StreamFull { .. } => "stream_full",
             PublishError::OutOfMemory { .. } => "out_of_memory",
             PublishError::TooLarge { .. } => "too_large",
             PublishError::NoFields => "no_fields",
-            PublishError::Rejected { .. } | PublishError::Misconfigured { .. } => "refused",
+            PublishError::Rejected { .. } | PublishError::Misconfigured { .. } => "rejected",
             PublishError::Unavailable { .. } => "unavailable",
             PublishError::Indeterminate { .. } => "unknown",
             PublishError::Closed => "closed",

@@ -29,7 +29,7 @@ impl Metrics {
             seconds: histogram!("rsc_client_producer_publish_seconds", &labels),
             age: gauge!("rsc_client_producer_routing_age_seconds", &labels),
             valid_for: gauge!("rsc_client_producer_routing_valid_seconds", &labels),
-            refreshed: refresh("answered"),
+            refreshed: refresh("done"),
             refresh_failed: refresh("failed"),
             labels,
         }

@@ -68,19 +68,19 @@ macro_rules! script {
 }
 
 pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
-    lock_and_load: script!("enter", ["common", "lock_and_load"]),
+    lock_and_load: script!("lock_and_load", ["common", "lock_and_load"]),
     commit: script!("commit", ["common", "commit"]),
-    renew_leases: script!("at_once", ["renew_leases"]),
+    renew_leases: script!("renew_leases", ["renew_leases"]),
     create: script!("create", ["common", "create"]),
     delete: script!("delete", ["common", "delete"]),
     read: script!("read", ["common", "read"]),
     lock: script!("lock", ["common", "lock"]),
-    unlock: script!("release", ["common", "unlock"]),
-    extend_lock: script!("renew", ["common", "extend_lock"]),
-    check_drained: script!("prove_empty", ["common", "drain", "check_drained"]),
+    unlock: script!("unlock", ["common", "unlock"]),
+    extend_lock: script!("extend_lock", ["common", "extend_lock"]),
+    check_drained: script!("check_drained", ["common", "drain", "check_drained"]),
     delete_shard: script!("delete_shard", ["common", "drain", "delete_shard"]),
     shard_time: script!("shard_time", ["common", "shard_time"]),
     view: script!("view", ["common", "drain", "view"]),
-    acl_probe: script!("rights", ["common", "acl_probe"]),
-    acl_check: script!("may", ["common", "acl_check"]),
+    acl_probe: script!("acl_probe", ["common", "acl_probe"]),
+    acl_check: script!("acl_check", ["common", "acl_check"]),
 });

@@ -151,7 +151,9 @@ impl StreamReads for RedisStore {
                     (key, command)
                 })
                 .collect();
-            for ((group, _), reply) in batch.iter().zip(self.monitoring_pipeline("news", &commands).await?) {
+            for ((group, _), reply) in
+                batch.iter().zip(self.monitoring_pipeline("history_after", &commands).await?)
+            {
                 entries.push(match reply {
                     Ok(reply) => {
                         entry_texts(list(reply)?.into_iter().map(parse_message).collect::<Result<_, _>>()?)
@@ -218,7 +220,7 @@ impl RedisStore {
             let count = fetch_size.min(missing);
             let type_of = redis::cmd("TYPE").arg(key).to_owned();
             let commands = [(key.to_owned(), type_of), (key.to_owned(), range_command(key, &range, count))];
-            let mut replies = self.monitoring_pipeline("records", &commands).await?.into_iter();
+            let mut replies = self.monitoring_pipeline("messages", &commands).await?.into_iter();
             let mut next = || replies.next().ok_or_else(|| unexpected("fewer replies than commands"));
             let kind = text(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
             if kind != "stream" {

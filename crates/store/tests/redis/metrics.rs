@@ -14,13 +14,13 @@ async fn records_store_metrics() {
     work().await;
     let text = rendered.render();
     for line in [
-        "rsc_store_enter_total{outcome=\"unchanged\"} 2",
-        "rsc_store_enter_total{outcome=\"missing\"} 1",
-        "rsc_store_enter_total{outcome=\"busy\"} 1",
-        "rsc_store_enter_total{outcome=\"unavailable\"} 1",
+        "rsc_store_lock_total{outcome=\"unchanged\"} 2",
+        "rsc_store_lock_total{outcome=\"missing\"} 1",
+        "rsc_store_lock_total{outcome=\"busy\"} 1",
+        "rsc_store_lock_total{outcome=\"unavailable\"} 1",
         "rsc_store_commit_total{operation=\"create\",outcome=\"applied\"} 1",
         "rsc_store_commit_total{operation=\"create\",outcome=\"conflict_exists\"} 1",
-        "rsc_store_commit_total{operation=\"structural\",outcome=\"applied\"} 1",
+        "rsc_store_commit_total{operation=\"full\",outcome=\"applied\"} 1",
         "rsc_store_commit_total{operation=\"lease_only\",outcome=\"applied\"} 1",
         "rsc_store_commit_total{operation=\"lease_only\",outcome=\"conflict_mutex_lost\"} 1",
         "rsc_store_commit_total{operation=\"delete\",outcome=\"not_applied\"} 1",
@@ -29,7 +29,7 @@ async fn records_store_metrics() {
         "rsc_redis_connect_total{outcome=\"connected\"} 1",
         "rsc_redis_connect_total{outcome=\"failed\"} 1",
         "rsc_store_script_resent_total{command=\"commit\"} 1",
-        "rsc_store_command_seconds_count{command=\"enter\"} 5",
+        "rsc_store_command_seconds_count{command=\"lock_and_load\"} 5",
         "rsc_store_command_seconds_count{command=\"commit\"} 3",
     ] {
         assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
