@@ -20,7 +20,6 @@ pub(crate) struct AuditLog {
 
 impl AuditLog {
     pub(crate) fn new(trail: Option<(Arc<dyn AuditTrail>, u32)>) -> Self {
-        metrics::counter!("rsc_audit_write_failures_total").absolute(0);
         AuditLog { trail, recent: Mutex::default() }
     }
 

@@ -78,7 +78,6 @@ impl Drop for Subscription {
 impl Default for EventHub {
     fn default() -> Self {
         metrics::gauge!("rsc_sse_clients").set(0.0);
-        metrics::counter!("rsc_sse_clients_dropped_total").absolute(0);
         EventHub {
             sender: broadcast::Sender::new(CHANNEL_CAPACITY),
             subscribers: Arc::default(),

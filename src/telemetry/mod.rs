@@ -1,5 +1,6 @@
 //! Logging, tracing and metrics.
 
+mod catalog;
 pub(crate) mod group_metrics;
 pub(crate) mod log_writer;
 pub(crate) mod logging;

@@ -56,10 +56,7 @@ pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
 
 /// `GET /metrics`.
 pub(crate) async fn metrics(state: Data<AppState>) -> HttpResponse {
-    let degraded = async {
-        let is_degraded = state.group_metrics.is_degraded(super::monitoring::is_degraded(&state)).await;
-        metrics::gauge!("rsc_degraded").set(if is_degraded { 1.0 } else { 0.0 });
-    };
+    let degraded = state.group_metrics.update_degraded(super::monitoring::is_degraded(&state));
     let (groups, ()) = tokio::join!(state.group_metrics.text(&state.coordinator), degraded);
     metrics::counter!("rsc_log_lines_lost_total").absolute(crate::telemetry::log_writer::lost());
     let mut text = state.metrics.render();

@@ -34,13 +34,7 @@ fn metrics(text: &str) -> BTreeSet<String> {
 
 /// Returns the metrics that the documentation mentions in backticks.
 fn documented() -> BTreeSet<String> {
-    ["docs/metrics.md", "docs/producing.md", "docs/consuming.md", "crates/client/src/consumer/mod.rs"]
-        .iter()
-        .flat_map(|page| {
-            let text = read(page);
-            text.split('`').skip(1).step_by(2).flat_map(metrics).collect::<Vec<_>>()
-        })
-        .collect()
+    read("docs/metrics.md").split('`').skip(1).step_by(2).flat_map(metrics).collect()
 }
 
 /// Collects the dashboard's panel and variable queries.

@@ -115,38 +115,3 @@ async fn readme_requests_succeed() {
         assert!(status.is_success(), "{words:?}: {status} {text}");
     }
 }
-
-/// Returns the metric names in the daemon's non-test string literals.
-fn metrics_in_code() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for path in files(&[".rs"]) {
-        let relative = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-        let is_daemon = ["src/", "actors/src/", "crates/store/src/", "crates/redis/src/"]
-            .iter()
-            .any(|directory| relative.starts_with(directory));
-        if !is_daemon || relative.contains("tests") {
-            continue;
-        }
-        let text = read(&path);
-        let code = text.split("#[cfg(test)]").next().unwrap();
-        for rest in after(code, "\"rsc_") {
-            let name: String = rest.chars().take_while(|it| it.is_ascii_lowercase() || *it == '_').collect();
-            let ends = rest[name.len()..].starts_with('"');
-            // Skip crate names and span targets, which appear in log filters.
-            let is_crate =
-                ["actors", "client", "core", "link", "protocol", "store", "trace"].contains(&name.as_str());
-            if ends && !is_crate && !name.starts_with("client_") && !name.contains("__") {
-                found.insert(format!("rsc_{name}"));
-            }
-        }
-    }
-    found
-}
-
-#[test]
-fn metrics_page_matches_the_code() {
-    let page = read("docs/metrics.md");
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `rsc_")?.split('`').next());
-    let documented: BTreeSet<_> = rows.map(|name| format!("rsc_{name}")).collect();
-    assert_eq!(documented, metrics_in_code());
-}

@@ -1,0 +1,238 @@
+//! The definition of every metric: name, type, labels and help text.
+//!
+//! `docs/metrics.md` is generated from this file. Tests check that the page is current and that
+//! the workspace emits exactly these metrics.
+
+#[cfg(test)]
+mod tests;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Kind {
+    Counter,
+    Gauge,
+    Histogram,
+}
+
+pub(super) struct Metric {
+    pub(super) kind: Kind,
+    pub(super) name: &'static str,
+    pub(super) labels: &'static [&'static str],
+    /// May contain Markdown code spans.
+    pub(super) help: &'static str,
+}
+
+impl Metric {
+    /// Registers the help text with the current recorder.
+    pub(super) fn describe(&self) {
+        let help = self.help.replace('`', "");
+        match self.kind {
+            Kind::Counter => metrics::describe_counter!(self.name, help),
+            Kind::Gauge => metrics::describe_gauge!(self.name, help),
+            Kind::Histogram => metrics::describe_histogram!(self.name, help),
+        }
+    }
+}
+
+/// Builds a `&[Metric]` from entries of the form `Kind name(labels) "help";`.
+macro_rules! define {
+    ($($kind:ident $name:ident($($label:ident),*) $help:literal;)+) => {
+        &[$(Metric {
+            kind: Kind::$kind,
+            name: stringify!($name),
+            labels: &[$(stringify!($label)),*],
+            help: $help,
+        }),+]
+    };
+}
+
+/// Returns the metrics of the process-wide recorder.
+pub(super) fn process() -> impl Iterator<Item = &'static Metric> {
+    [SERVER, COORDINATION, FAULTS, ACTORS, STORE].into_iter().flatten()
+}
+
+/// Returns the metrics that are computed from group metadata for each scrape.
+pub(super) fn per_scrape() -> impl Iterator<Item = &'static Metric> {
+    GROUPS.iter().chain(MEMBERS)
+}
+
+const SERVER: &[Metric] = define! {
+    Counter rsc_http_requests_total(route, method, status, error_code) "Completed HTTP requests.";
+    Histogram rsc_http_request_seconds(route)
+        "Time until the response headers. Heartbeats with `waitMs` use the route `long_poll`.";
+    Gauge rsc_http_requests_in_flight() "HTTP requests in progress.";
+    Counter rsc_http_panics_total() "Panics in request handlers. Always a bug.";
+    Gauge rsc_sse_clients() "Connected event subscribers.";
+    Counter rsc_sse_clients_dropped_total() "Event subscribers disconnected for falling behind.";
+    Counter rsc_audit_entries_total(outcome) "Audit entries logged.";
+    Counter rsc_audit_write_failures_total() "Audit entries that could not be written to Redis.";
+    Gauge rsc_build_info(version) "Always 1.";
+    Gauge rsc_degraded() "1 if the health check reports `DEGRADED` or takes longer than 3 s.";
+    Gauge rsc_group_metrics_complete()
+        "0 if this scrape has no group and member series because Redis could not be read within 3 \
+         s.";
+    Counter rsc_log_lines_lost_total()
+        "Log lines dropped because standard error was blocked or not writable.";
+    Gauge rsc_terminating() "1 while this instance is shutting down.";
+};
+
+const COORDINATION: &[Metric] = define! {
+    Counter rsc_heartbeat_total(status) "Heartbeats by response status.";
+    Counter rsc_request_errors_total(code) "Requests to group actors that failed, by error code.";
+    Counter rsc_lease_expired_total() "Members whose lease expired.";
+    Counter rsc_fenced_total()
+        "Members fenced for an ownership violation, a rebalance timeout or an eviction.";
+    Counter rsc_ownership_violation_total() "Members that reported shards they were not granted.";
+    Counter rsc_rebalance_timeout_total() "Members that did not release revoked shards in time.";
+    Counter rsc_eviction_total() "Members evicted by an operator.";
+    Counter rsc_superseded_total() "Member incarnations replaced by a newer one.";
+    Counter rsc_grant_total() "Shards granted to members.";
+    Counter rsc_release_total() "Shards released by members.";
+    Counter rsc_hold_lifted_total()
+        "Holds lifted early because the former owner confirmed that it had stopped.";
+    Counter rsc_progress_rows_dropped_total()
+        "Progress reports ignored because the member did not report owning the shard.";
+    Counter rsc_lifecycle_total(operation, outcome)
+        "Administrative operations (`create`, `delete`, `scale`, `rollback`). Outcomes: `done`, \
+         `failed`, `rolled_back`, `in_doubt` (returned an error but may have succeeded).";
+    Counter rsc_migration_step_total(step) "Resharding steps committed, counted once per group.";
+    Counter rsc_migration_pass_total(outcome)
+        "Reconciliation passes over a stream that is being resharded: `done`, `failed`.";
+    Counter rsc_shard_delete_total(outcome)
+        "Attempts to delete the key of a removed shard: `deleted`, `kept`.";
+    Counter rsc_provision_total(outcome)
+        "Attempts to create a group's Redis streams: `done`, `failed`.";
+};
+
+const GROUPS: &[Metric] = define! {
+    Gauge rsc_group_healthy()
+        "0 if the metadata is missing or corrupt, or the mutex key has the wrong type. The series \
+         derived from the metadata are then absent.";
+    Gauge rsc_group_state(state)
+        "1 for the current state: `EMPTY`, `ASSIGNING`, `RECONCILING`, `STABLE`.";
+    Gauge rsc_group_epoch() "Current group epoch.";
+    Gauge rsc_group_assignment_epoch() "Group epoch of the target assignment.";
+    Gauge rsc_group_metadata_version() "Current metadata version.";
+    Gauge rsc_group_members(state)
+        "Members by state: `STARTING`, `ACTIVE`, `LEAVING`, `EXPIRED`, `FENCED`.";
+    Gauge rsc_group_routed_shards() "Shard count used by producers.";
+    Gauge rsc_group_shards(state)
+        "Shards by state: `OWNED`, `DRAINING`, `HELD`, `PENDING`, `UNOWNED`.";
+    Gauge rsc_group_holds(cause)
+        "Holds, which block a shard while its former owner may still be reading.";
+    Gauge rsc_group_hold_remaining_seconds() "Time until the last hold ends, or 0.";
+    Gauge rsc_group_drain_age_seconds()
+        "Longest time that a member has been draining revoked shards, or 0.";
+    Gauge rsc_group_heartbeat_age_seconds()
+        "Longest time since an active member's last heartbeat. Absent without active members.";
+    Gauge rsc_group_lease_remaining_seconds()
+        "Shortest remaining lease of an active member. Absent without active members.";
+    Gauge rsc_group_correction_running() "1 during a metadata correction after Redis lost writes.";
+    Gauge rsc_group_migration_running() "1 while the stream is being resharded.";
+    Gauge rsc_group_migration_age_seconds() "Age of the running migration, or 0.";
+    Gauge rsc_group_queue_depth() "Requests queued for the group on this instance.";
+};
+
+const MEMBERS: &[Metric] = define! {
+    Gauge rsc_member_heartbeat_age_seconds() "Time since the last heartbeat.";
+    Gauge rsc_member_lease_remaining_seconds() "Time until the lease expires.";
+    Gauge rsc_member_shards(state) "Shards by state: `READABLE`, `PENDING`, `REVOKING`.";
+    Gauge rsc_member_drain_age_seconds() "Time spent draining revoked shards, or 0.";
+};
+
+const FAULTS: &[Metric] = define! {
+    Counter rsc_metadata_loss_detected_total()
+        "Heartbeats showing that Redis lost writes, for example by a `metadataVersion` above the \
+         stored one.";
+    Counter rsc_correction_started_total() "Metadata corrections started.";
+    Counter rsc_correction_restarted_total() "Metadata corrections restarted after further loss.";
+    Counter rsc_metadata_version_regression_total()
+        "Loads of metadata older than this instance's last commit.";
+    Counter rsc_metadata_missing_total() "Transactions that found no metadata.";
+    Counter rsc_metadata_corrupt_total()
+        "Transactions that found corrupt metadata or an unsupported format version.";
+    Counter rsc_metadata_ttl_found_total() "Transactions that found a TTL on the metadata key.";
+    Counter rsc_redis_time_behind_total()
+        "Times the Redis clock was at least 1 s behind the metadata. Nothing expires until it \
+         catches up.";
+    Counter rsc_expiry_grace_period_total(cause)
+        "Times member expiry was suspended for one lease: `process_paused`, `no_progress`, \
+         `clock_jumped`, `version_regressed`, `key_restored`, `metadata_correction`.";
+    Counter rsc_invariant_violation_total(invariant)
+        "Invariant violations after a decision. Always a bug.";
+    Counter rsc_decide_panic_total() "Panics in the state machine. Always a bug.";
+    Counter rsc_replica_shortfall_total()
+        "Commits acknowledged by fewer than `redis.wait-replicas` replicas.";
+    Gauge rsc_unreplicated_groups()
+        "Groups whose last commit has too few replica acknowledgements.";
+};
+
+const ACTORS: &[Metric] = define! {
+    Gauge rsc_actor_groups() "Group actors in this process.";
+    Gauge rsc_actor_queue_depth() "Requests queued for all groups.";
+    Gauge rsc_long_polls() "Heartbeats parked until their assignment changes.";
+    Counter rsc_actor_restart_total() "Group actors restarted after a crash.";
+    Counter rsc_txn_total(outcome)
+        "Batch transactions: `done`, `deleted`, `not_found`, `busy`, `conflict`, `unavailable`, \
+         `missing`, `corrupt`, `panicked`.";
+    Histogram rsc_txn_seconds() "Duration of a transaction, including the wait for the mutex.";
+    Histogram rsc_txn_batch_commands() "Commands per transaction.";
+    Counter rsc_txn_commit_total(outcome)
+        "Commit attempts: `applied`, `conflict`, `unknown`, `not_applied`.";
+    Counter rsc_index_refresh_total(outcome) "Reads of the group index: `done`, `failed`.";
+    Counter rsc_stream_read_total(query, outcome)
+        "Uncached monitoring queries (`offsets`, `consumption`, `messages`, `history`). Outcomes: \
+         `done`, `failed`, `overloaded`.";
+};
+
+const STORE: &[Metric] = define! {
+    Histogram rsc_store_command_seconds(command)
+        "Duration of a Redis call, including connecting. `lock_and_load` acquires the group mutex.";
+    Counter rsc_store_lock_total(outcome)
+        "Attempts to lock and load a group: `unchanged`, `changed`, `loaded`, `missing`, \
+         `wrong_type`, `busy` (held by another instance), `unavailable`, `rejected`, `unexpected`.";
+    Counter rsc_store_commit_total(operation, outcome)
+        "Metadata writes (`full`, `partial`, `lease_only`, `renew_leases`, `create`, `delete`). \
+         Outcomes: `applied`, `declined`, `conflict_*`, `unknown`, `not_applied`.";
+    Counter rsc_store_history_failed_total() "Commits whose history entry could not be written.";
+    Counter rsc_store_script_resent_total(command) "Scripts sent again after `NOSCRIPT`.";
+    Counter rsc_store_ttl_removed_total() "Commits that removed a TTL from the metadata key.";
+    Counter rsc_redis_connect_total(outcome) "Connection attempts: `connected`, `failed`.";
+};
+
+/// Emitted by the client library through the application's recorder; only documented here.
+#[cfg(test)]
+const CLIENT: &[Metric] = define! {
+    Gauge rsc_client_lease_remaining_seconds(member)
+        "Time the member may keep reading without another heartbeat response.";
+    Gauge rsc_client_heartbeat_age_seconds(member)
+        "Time since the last accepted heartbeat was sent.";
+    Gauge rsc_client_shards(member, state) "Shards by state: `owned`, `draining`.";
+    Counter rsc_client_heartbeat_failures_total(member) "Heartbeats that failed or were rejected.";
+    Counter rsc_client_messages_read_total() "New messages read.";
+    Counter rsc_client_read_failures_total() "Failed reads.";
+    Counter rsc_client_late_reads_total()
+        "Times messages were reclaimed after a former owner's late read or a lost reply.";
+    Counter rsc_client_messages_claimed_total(from)
+        "Pending messages claimed from `others` or `self`.";
+    Counter rsc_client_redeliveries_total() "Messages queued that had been delivered before.";
+    Counter rsc_client_messages_handled_total(outcome)
+        "Handler results: `done`, `failed`, `panicked`, `undecodable`, `cancelled`.";
+    Histogram rsc_client_handler_seconds() "Duration of a handler call.";
+    Counter rsc_client_acks_expired_total()
+        "Handled messages whose acknowledgement was skipped or confirmed late because the lease \
+         expired.";
+    Counter rsc_client_dead_letters_total() "Messages dead-lettered.";
+    Counter rsc_client_messages_deleted_total()
+        "Pending messages deleted from the stream before they were handled.";
+    Counter rsc_client_producer_published_total() "Messages accepted by Redis.";
+    Counter rsc_client_producer_failed_total(reason)
+        "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
+         `stream_full`, `out_of_memory`, `too_large`, `no_fields`, `rejected`, `unavailable`, \
+         `closed`, `unknown` (may have succeeded).";
+    Histogram rsc_client_producer_publish_seconds()
+        "Latency of a successful publish. Each message of a batch reports the batch's latency.";
+    Counter rsc_client_producer_refresh_total(outcome) "Routing requests: `done`, `failed`.";
+    Gauge rsc_client_producer_routing_age_seconds() "Time since the current routing was requested.";
+    Gauge rsc_client_producer_routing_valid_seconds()
+        "Time until the routing expires and publishing fails.";
+};
