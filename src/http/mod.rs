@@ -12,7 +12,8 @@
 
 mod error;
 mod extract;
-pub(crate) mod handlers;
+mod handlers;
+mod health;
 mod middleware;
 mod openapi;
 mod response;

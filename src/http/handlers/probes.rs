@@ -1,19 +1,15 @@
 //! Handlers for `/livez`, `/readyz` and `/metrics`.
 
-use std::time::Duration;
-
 use actix_web::HttpResponse;
 use actix_web::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use actix_web::web::Data;
-use rsc_protocol::ErrorCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
+use crate::http::health::{check_ready, is_degraded};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
-
-const READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The body of a successful probe.
 #[derive(Serialize, ToSchema)]
@@ -43,20 +39,9 @@ pub(crate) async fn readyz(state: Data<AppState>) -> Result<HttpResponse, ApiErr
     Ok(json_response(HttpResponse::Ok(), &UP))
 }
 
-/// Checks that the store is reachable and the server is not shutting down.
-pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
-    match tokio::time::timeout(READY_TIMEOUT, state.coordinator.ready()).await {
-        Ok(ready) => Ok(ready?),
-        Err(_) => Err(ApiError::new(
-            ErrorCode::RedisUnavailable,
-            format!("the store did not respond within {} s", READY_TIMEOUT.as_secs()),
-        )),
-    }
-}
-
 /// `GET /metrics`.
 pub(crate) async fn metrics(state: Data<AppState>) -> HttpResponse {
-    let degraded = state.group_metrics.update_degraded(super::monitoring::is_degraded(&state));
+    let degraded = state.group_metrics.update_degraded(is_degraded(&state));
     let (groups, ()) = tokio::join!(state.group_metrics.text(&state.coordinator), degraded);
     metrics::counter!("rsc_log_lines_lost_total").absolute(crate::telemetry::log_writer::lost());
     let mut text = state.metrics.render();

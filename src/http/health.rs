@@ -1,0 +1,125 @@
+//! Readiness and health checks, shared by the probe, metrics and monitoring handlers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::StoreError;
+
+use super::error::ApiError;
+use super::state::AppState;
+
+const READY_TIMEOUT: Duration = Duration::from_secs(2);
+const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
+const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Checks that the store is reachable and the server is not shutting down.
+pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
+    match tokio::time::timeout(READY_TIMEOUT, state.coordinator.ready()).await {
+        Ok(ready) => Ok(ready?),
+        Err(_) => Err(ApiError::new(
+            ErrorCode::RedisUnavailable,
+            format!("the store did not respond within {} s", READY_TIMEOUT.as_secs()),
+        )),
+    }
+}
+
+pub(crate) async fn is_degraded(state: &AppState) -> bool {
+    check_health(state).await.status == HealthStatus::Degraded
+}
+
+/// Checks the store, its permissions and all groups, and reports the most likely root cause.
+pub(crate) async fn check_health(state: &AppState) -> Health {
+    let coordinator = &state.coordinator;
+    let (groups, ready) =
+        tokio::join!(tokio::time::timeout(GROUPS_TIMEOUT, coordinator.groups()), check_ready(state));
+    let groups = match groups {
+        Ok(groups) => groups.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
+    };
+    let reachable = groups.is_ok() || ready.is_ok();
+    let known: BTreeSet<GroupKey> = groups
+        .iter()
+        .flat_map(|list| &list.groups)
+        .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
+        .collect();
+    let store_error =
+        tokio::time::timeout(STORE_ERROR_TIMEOUT, coordinator.store_error()).await.unwrap_or_default();
+    // Probe permissions only if Redis responds.
+    let can_probe = ready.is_ok() || matches!(store_error, Some(StoreError::Rejected(_)));
+    let access = if can_probe { coordinator.check_access(&known, groups.is_err()).await } else { None };
+    // The store's own error is more specific than the failed requests that it causes.
+    let explain =
+        |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
+
+    let (group_count, unhealthy_groups, missing, group_problem) = match groups {
+        Ok(list) => {
+            let count = list.groups.len();
+            let unhealthy: Vec<_> =
+                list.groups.into_iter().filter(|group| !group.healthy).map(unhealthy).collect();
+            let problem = match (unhealthy.len(), list.missing.len()) {
+                (0, 0) => None,
+                (unhealthy, missing) => {
+                    Some(format!("unhealthy groups: {unhealthy}; groups with missing metadata: {missing}"))
+                }
+            };
+            (Some(count), unhealthy, list.missing, problem)
+        }
+        Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
+    };
+    let unreplicated_groups = coordinator.unreplicated_groups();
+
+    // Causes come before symptoms. An access problem that could not be rechecked may be outdated.
+    let problems = [
+        access.as_ref().filter(|access| access.is_current).map(|access| access.message.clone()),
+        coordinator.recent_write_error(),
+        group_problem,
+        replication_problem(unreplicated_groups),
+        ready.err().map(|error| explain(error.message())),
+        access.map(|access| access.message),
+    ];
+    let (status, reason) = match problems.into_iter().flatten().next() {
+        _ if coordinator.is_terminating() => {
+            (HealthStatus::Terminating, Some("this instance is shutting down".to_owned()))
+        }
+        Some(problem) => (HealthStatus::Degraded, Some(problem)),
+        None => (HealthStatus::Up, None),
+    };
+    Health {
+        status,
+        reason,
+        instance_id: state.instance_id.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        store: StoreHealth {
+            kind: coordinator.store_kind().to_owned(),
+            reachable,
+            no_writes: coordinator.global_write_error(),
+        },
+        group_count,
+        unhealthy_groups,
+        missing,
+        unreplicated_groups,
+    }
+}
+
+fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
+    UnhealthyGroup {
+        stream_prefix: group.stream_prefix,
+        consumer_group: group.consumer_group,
+        error_code: group.error_code,
+        message: group.message,
+    }
+}
+
+fn replication_problem(unreplicated_groups: usize) -> Option<String> {
+    (unreplicated_groups > 0).then(|| {
+        format!(
+            "grants are withheld for {}: fewer than redis.wait-replicas replicas have \
+             acknowledged the latest commits; restore the replicas",
+            rsc_protocol::pluralize(unreplicated_groups as u64, "group")
+        )
+    })
+}
