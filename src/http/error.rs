@@ -19,7 +19,7 @@ pub(crate) struct ApiError {
     message: String,
     /// Set if the operation may have succeeded; tells the caller how to check. Also part of
     /// `message`.
-    in_doubt_hint: Option<String>,
+    pub(super) in_doubt_hint: Option<String>,
     allow: Option<String>,
     retry_after: Option<u64>,
 }

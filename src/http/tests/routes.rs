@@ -73,6 +73,19 @@ async fn internal_errors_reveal_only_request_id() {
 }
 
 #[actix_web::test]
+async fn internal_error_keeps_in_doubt_hint() {
+    let handler = async || {
+        let mut error = ApiError::internal("secret cause");
+        error.in_doubt_hint = Some("may have been deleted".to_owned());
+        Err::<String, _>(error)
+    };
+    let app = init_service(App::new().wrap(from_fn(observe)).default_service(web::to(handler))).await;
+    let body: ErrorBody = call_and_read_body_json(&app, TestRequest::default().to_request()).await;
+    assert!(body.in_doubt && body.message.contains("may have been deleted"), "{body:?}");
+    assert!(!body.message.contains("secret"), "{body:?}");
+}
+
+#[actix_web::test]
 async fn rejects_unsupported_methods() {
     let app = init_service(application(state(true))).await;
     let root = "/coord/v1";
