@@ -71,12 +71,12 @@ simulate:
 # Two coordinators, a master with replicas and sentinels, ten clients, and somebody who kills at random. Writes target/chaos-report.md.
 # At least CHAOS_KILLS processes killed (100) and CHAOS_FAILOVERS failovers (50), in at most CHAOS_SECONDS (2400).
 chaos: test-needs
-	$(CARGO) test --locked --test chaos -- --ignored --nocapture a_long_run
+	$(CARGO) test --locked --test chaos -- --ignored --nocapture long_run
 
 # Writes target/records-report.md. TEST_SEED makes the same choices again.
 RECORDS ?= 10000000
 records: test-needs
-	RECORDS=$(RECORDS) $(CARGO) test --locked --release --test client -- --ignored --nocapture records_crashes::a_long_run
+	RECORDS=$(RECORDS) $(CARGO) test --locked --release --test client -- --ignored --nocapture delivery::crashes::long_run
 
 # libFuzzer chooses FUZZ inputs for each of the fuzz tests by the branches they reach; corpus and failures in target/fuzz.
 FUZZ ?= 3400000

@@ -78,7 +78,6 @@ impl Drop for Subscription {
 impl Default for EventHub {
     fn default() -> Self {
         metrics::gauge!("rsc_sse_clients").set(0.0);
-        metrics::counter!("rsc_sse_clients_dropped_total").absolute(0);
         EventHub {
             sender: broadcast::Sender::new(CHANNEL_CAPACITY),
             subscribers: Arc::default(),
@@ -117,7 +116,7 @@ impl EventHub {
             let mut poller = None;
             while self.subscribers.load(Ordering::Relaxed) > 0 {
                 let delay = self.poll(&coordinator, &mut poller).await.unwrap_or_else(|error| {
-                    tracing::debug!(reason = error.message, "failed to poll group events");
+                    tracing::debug!(%error, "failed to poll group events");
                     ERROR_BACKOFF
                 });
                 tokio::time::sleep(delay).await;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
-use rsc_client::decision::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -15,7 +15,7 @@ use tokio::time::{Instant as Timer, sleep_until};
 
 use super::log::{Grant, Log, ReadInterval, Transition};
 use super::plan::{CLIENTS, HEARTBEAT, LEASE};
-use super::support::{LoadBalancer, encode, group_path, monotonic_us};
+use rsc_testkit::{LoadBalancer, encode, group_path, monotonic_us};
 
 /// Maximum simulated time to finish a shard's in-flight work.
 const MAX_DRAIN_MS: u64 = 300;
@@ -279,8 +279,8 @@ impl ClientTask {
                     self.drains.remove(&shard);
                 }
                 Action::Terminated(Termination::Left) => {}
-                Action::Terminated(refused) => {
-                    self.log.count_response(&format!("{refused:?} of {}", self.reader))
+                Action::Terminated(rejected) => {
+                    self.log.count_response(&format!("{rejected:?} of {}", self.reader))
                 }
             }
         }

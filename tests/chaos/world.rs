@@ -10,15 +10,14 @@ use tokio::task::spawn_blocking;
 use super::clients::Clients;
 use super::log::Log;
 use super::plan::{DOWN_AFTER, HEARTBEAT, LEASE, MUTEX_TTL, Plan, SHARDS};
-use super::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use super::support::{Api, Daemon, LoadBalancer, group_path, monitoring_path};
-use super::witness::WriteMonitor;
+use crate::write_monitor::WriteMonitor;
+use rsc_testkit::{Api, Daemon, LoadBalancer, RedisSentinel, SentinelSettings, group_path, monitoring_path};
 
 /// Number of coordinators.
 pub(crate) const DAEMONS: usize = 2;
 
 /// Log messages that fail the test.
-const FATAL_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "the group's actor crashed"];
+const FATAL_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "group actor crashed"];
 
 /// A coordinator that is replaced after it is killed.
 struct DaemonSlot {

@@ -16,15 +16,20 @@ struct Producing;
 
 mod clock;
 pub mod consumer;
-mod coordinator;
-#[cfg(feature = "https")]
-mod crypto;
-pub mod decision;
 mod error;
+#[doc(hidden)]
+pub mod http;
 pub mod producer;
-mod redis;
+#[doc(hidden)]
+pub mod state;
+mod transport;
 
+pub use error::{RequestError, StartError};
 #[cfg(feature = "https")]
-pub use crypto::install_crypto_provider;
-pub use error::StartError;
-pub use rsc_redis::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
+pub use http::install_crypto_provider;
+#[doc(inline)]
+pub use http::{TransportError, UrlError};
+pub use rsc_redis::{
+    ConnectionSettings, RedisClientError, RedisMode, ServerError, SettingNameStyle, SettingsError, TlsError,
+    TlsSettings,
+};

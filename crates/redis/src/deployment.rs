@@ -3,46 +3,19 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use ::redis::RedisConnectionInfo;
-use tokio::runtime::{Handle, Runtime};
+use redis::RedisConnectionInfo;
 
-use super::address::Address;
-use super::cluster::Cluster;
-use super::dial::{Dialer, Endpoint, ServerKind};
-use super::link::{Connection, Target};
-use super::sentinel::Sentinels;
-use super::servers::{Node, RedisClient, fixed};
-use super::settings::{ConnectionSettings, RedisMode, ResolvedSettings, SettingsError};
-use super::tls::Tls;
-
-/// The dedicated runtime that drives shared connections.
-///
-/// A connection driven by its first caller's runtime would stall while that caller is busy, and
-/// would close when that runtime stops, even with another thread's commit in flight.
-#[derive(Debug)]
-pub struct IoRuntime(Option<Runtime>);
-
-impl IoRuntime {
-    fn start() -> Result<(Self, Handle), SettingsError> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("rsc-redis")
-            .enable_all()
-            .build()
-            .map_err(|error| SettingsError::Thread(error.to_string()))?;
-        let handle = runtime.handle().clone();
-        Ok((IoRuntime(Some(runtime)), handle))
-    }
-}
-
-impl Drop for IoRuntime {
-    fn drop(&mut self) {
-        // A blocking shutdown would panic in an async context.
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
-    }
-}
+use crate::client::RedisClient;
+use crate::config::address::{Address, Endpoint};
+use crate::config::settings::{ConnectionSettings, RedisMode, ResolvedSettings};
+use crate::config::tls::Tls;
+use crate::connection::dial::{Dialer, ServerKind};
+use crate::connection::pool::Node;
+use crate::connection::reconnect::{Connection, Target};
+use crate::connection::runtime::IoRuntime;
+use crate::error::{InvalidValue, Setting, SettingsError};
+use crate::topology::cluster::Cluster;
+use crate::topology::sentinel::Sentinels;
 
 /// A Redis client together with the resources that it depends on.
 #[derive(Debug)]
@@ -83,7 +56,7 @@ impl Deployment {
                 fetch_client_id: settings.enable_unblock,
                 suppress_warnings: Arc::clone(&suppress_warnings),
                 name_style: settings.name_style,
-                probe_cache: std::sync::Mutex::default(),
+                probe_cache: parking_lot::Mutex::default(),
             })
         };
         let connections = settings.connections;
@@ -93,17 +66,19 @@ impl Deployment {
         let client = match &settings.mode {
             RedisMode::Standalone => {
                 let Some((endpoint, _)) = configured.into_iter().next() else {
-                    return Err(SettingsError::NoUrl);
+                    return Err(settings.invalid(Setting::Urls, InvalidValue::NoUrl));
                 };
-                RedisClient::Single(Arc::new(fixed(
+                RedisClient::Single(Arc::new(Node::new(
                     &dialer(login, ServerKind::Standalone, tls),
-                    endpoint,
+                    &Target::Server(endpoint),
                     connections,
                 )))
             }
             RedisMode::Cluster => {
-                let seeds =
-                    configured.into_iter().map(|(endpoint, _)| tcp(endpoint)).collect::<Result<_, _>>()?;
+                let seeds = configured
+                    .into_iter()
+                    .map(|(endpoint, _)| tcp(settings, endpoint))
+                    .collect::<Result<_, _>>()?;
                 let dialer = dialer(login, ServerKind::ClusterNode, tls);
                 RedisClient::Cluster(Arc::new(Cluster::new(dialer, seeds, mappings, connections)))
             }
@@ -111,7 +86,7 @@ impl Deployment {
                 let sentinel_connections = configured
                     .into_iter()
                     .map(|(endpoint, login)| {
-                        let target = Target::Server(Endpoint::Tcp(tcp(endpoint)?));
+                        let target = Target::Server(Endpoint::Tcp(tcp(settings, endpoint)?));
                         Ok(Arc::new(Connection::new(
                             dialer(login, ServerKind::Sentinel, tls.clone()),
                             target,
@@ -121,7 +96,7 @@ impl Deployment {
                 let query_timeout = settings.connect_timeout / 2;
                 let sentinels =
                     Arc::new(Sentinels::new(sentinel_connections, master.clone(), mappings, query_timeout));
-                let target = Target::Master(Arc::clone(&sentinels));
+                let target = Target::Master(sentinels.clone());
                 sentinel_set = Some(Arc::clone(&sentinels));
                 let node = Arc::new(Node::new(&dialer(login, ServerKind::Master, tls), &target, connections));
                 runtime.spawn(Sentinels::watch(Arc::downgrade(&sentinels), Arc::downgrade(&node)));
@@ -140,11 +115,11 @@ impl Deployment {
 }
 
 /// Rejects Unix sockets: cluster nodes and sentinels announce each other by TCP address.
-fn tcp(endpoint: Endpoint) -> Result<Address, SettingsError> {
+fn tcp(settings: &ConnectionSettings, endpoint: Endpoint) -> Result<Address, SettingsError> {
     match endpoint {
         Endpoint::Tcp(address) => Ok(address),
         Endpoint::Unix(path) => {
-            Err(SettingsError::Url(format!("{} is a socket of one server", path.display())))
+            Err(settings.invalid(Setting::Urls, InvalidValue::UnsupportedAddress(path.display().to_string())))
         }
     }
 }

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use rsc_store::{GroupStore, StoreError};
+use rsc_store::{GroupIndex, HealthCheck, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
-use super::look_up::{KeyState, lookup};
+use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{Output, RedisContext, one_line};
-use crate::cli::StoreArguments;
+use crate::cli::args::StoreArguments;
 use crate::config::LoadedConfig;
 
 /// Subcommands of `rsc repair`.

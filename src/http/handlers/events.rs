@@ -15,9 +15,9 @@ use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
 use crate::auth::Caller;
-use crate::http::AppState;
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter};
+use crate::http::state::AppState;
 use crate::services::events::{Event, Replay, Subscription};
 
 /// Query parameters.
@@ -165,7 +165,7 @@ impl Feed {
                 Ok(events) => self.backlog = events.into(),
                 // The client reconnects with its last event ID.
                 Err(error) => {
-                    tracing::debug!(reason = error.message, "event replay failed; disconnecting subscriber");
+                    tracing::debug!(%error, "event replay failed; disconnecting subscriber");
                     return None;
                 }
             }

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use crate::support::{
-    Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
-    wait_until,
-};
 use redis::Value;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_testkit::{
+    Api, Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, join_request, monitoring_path,
+    wait_until,
+};
 
 const HEALTH: &str = "/coord/v1/monitoring/health";
 
 /// Phrases that are wrong while heartbeats cannot be persisted.
-const MISLEADING: [&str; 4] = ["no heartbeat has come", "gone at", "is stable", "fenced if"];
+const MISLEADING: [&str; 4] = ["last heartbeat was", "will expire", "is stable", "will be fenced"];
 
 async fn stdout_of(cli: &Cli, arguments: &[&str]) -> String {
     cli.run(arguments).await.expect_success().stdout
@@ -93,7 +93,7 @@ async fn reports_redis_out_of_memory() {
     fail_heartbeats_for_one_lease(&api, &group).await;
     let health = api.get(HEALTH).await.success();
     let reason = health["reason"].as_str().unwrap();
-    assert!(reason.contains("maxmemory") && reason.contains("give it more"), "{health}");
+    assert!(reason.contains("maxmemory") && reason.contains("raise it"), "{health}");
     assert_eq!(health["store"]["noWrites"], reason, "{health}");
     expect_cause_reported(&cli, reason).await;
     let changes: [&[&str]; 6] = [
@@ -179,7 +179,7 @@ async fn reports_contended_mutex() {
             !api.group(&group).await.healthy
         })
         .await;
-        expect_cause_reported(&cli, "somebody else keeps the mutex of group orders:g").await;
+        expect_cause_reported(&cli, "timed out acquiring the mutex of group orders:g").await;
         let changes: [&[&str]; 2] = [
             &["evict", "orders", "g", "m1", "--reason", "r"],
             &["delete", "orders", "g", "--force", "--reason", "r"],

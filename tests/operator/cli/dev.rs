@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-use crate::support::wait_until_blocking;
+use rsc_testkit::wait_until_blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -173,6 +173,14 @@ fn consumers_stop_after_redis_exits() {
     redis.write_all(b"SHUTDOWN NOSAVE\r\n").unwrap();
     demo.until("redis-server exited");
     demo.until("consumer-a stopped reading: lease expired");
+}
+
+#[test]
+fn opens_with_console_url_and_no_logs() {
+    let arguments = ["dev", "--listen", "127.0.0.1:0", "--seconds", "0"];
+    let output = Command::new(env!("CARGO_BIN_EXE_rsc")).args(arguments).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "");
+    assert!(output.stdout.starts_with(b"console      http://127.0.0.1:"), "{output:?}");
 }
 
 #[test]

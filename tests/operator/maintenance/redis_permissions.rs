@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::support::{
+use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable, monitoring_path,
     wait_until,
 };
-use rsc_protocol::resharding::MigrationState;
 use serde_json::json;
 
 const PASSWORD: &str = "COORDINATOR_PASSWORD";
@@ -40,7 +40,7 @@ fn daemon(redis: &RedisServer) -> DaemonBuilder {
 }
 
 /// Returns the entries of `ACL LOG`.
-async fn refused(redis: &RedisServer) -> Vec<String> {
+async fn acl_log(redis: &RedisServer) -> Vec<String> {
     let rows: Vec<Vec<redis::Value>> = redis.command(&["ACL", "LOG"]).await;
     rows.iter().map(|row| format!("{row:?}")).collect()
 }
@@ -89,8 +89,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     let (group, members) = &mut memberships[0];
     members.remove(0).leave().await;
     let change = json!({"requestedBy": "test", "reason": "test", "force": true});
-    api.delete(&format!("{}/members/b", crate::support::group_path(group)), &change).await.success();
-    api.delete(&crate::support::group_path(group), &change).await.success();
+    api.delete(&format!("{}/members/b", rsc_testkit::group_path(group)), &change).await.success();
+    api.delete(&rsc_testkit::group_path(group), &change).await.success();
     let audit = api.get("/coord/v1/monitoring/audit").await.success();
     assert!(audit["entries"].as_array().unwrap().len() >= 6, "{audit}");
     assert_eq!(api.get("/coord/v1/monitoring/health").await.success()["status"], "UP");
@@ -102,9 +102,9 @@ async fn coordinator_needs_exactly_the_shipped_permissions() {
     let redis = server(&directory);
     let daemon = daemon(&redis).start();
     exercise_all_commands(&daemon.api(), &redis).await;
-    assert_eq!(refused(&redis).await, [""; 0]);
+    assert_eq!(acl_log(&redis).await, [""; 0]);
     assert_eq!(unused(&redis).await, [""; 0]);
-    assert!(!daemon.log().contains("rights are missing"), "{}", daemon.log());
+    assert!(!daemon.log().contains("permissions are missing"), "{}", daemon.log());
 }
 
 /// The runbooks end with a clean doctor run, so that must be possible for the recommended user.

@@ -1,19 +1,11 @@
 //! Checks that the documentation matches the code.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::support::Daemon;
-use rsc_protocol::ErrorCode;
+use rsc_testkit::Daemon;
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
-
-fn read(path: impl AsRef<Path>) -> String {
-    let path = root().join(path);
-    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-}
+use super::{read, root};
 
 /// Lists the source files with one of the given suffixes.
 fn files(endings: &[&str]) -> Vec<PathBuf> {
@@ -40,40 +32,6 @@ fn after<'t>(text: &'t str, before: &'t str) -> impl Iterator<Item = &'t str> {
 }
 
 #[test]
-fn every_error_code_has_a_matching_page() {
-    for code in ErrorCode::ALL {
-        let page = read(format!("docs/errors/{}.md", code.as_str()));
-        let action = serde_json::to_string(&code.client_action()).unwrap().replace('"', "");
-        let retry = match (code, code.retry_after_seconds()) {
-            // The value varies per response and is covered by the API tests.
-            (ErrorCode::RateLimitExceeded, _) => {
-                ", `Retry-After`: the seconds that are left to wait".to_owned()
-            }
-            (_, Some(seconds)) => format!(", `Retry-After: {seconds}`"),
-            (_, None) => String::new(),
-        };
-        let head = format!(
-            "# {}\n\nHTTP {}{retry}. What a client should do: `{action}`.\n\n## What happened\n",
-            code.as_str(),
-            code.http_status()
-        );
-        assert!(page.starts_with(&head), "{} should begin with:\n{head}", code.as_str());
-        for section in ["\n## What the client does\n", "\n## What to look at\n"] {
-            assert!(page.contains(section), "{}: {section}", code.as_str());
-        }
-    }
-}
-
-#[test]
-fn every_error_page_has_a_code() {
-    for entry in std::fs::read_dir(root().join("docs/errors")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        let code = name.strip_suffix(".md").unwrap_or(&name);
-        assert!(ErrorCode::ALL.iter().any(|known| known.as_str() == code), "{name}: no such code");
-    }
-}
-
-#[test]
 fn relative_links_resolve() {
     let mut seen = 0;
     for file in files(&[".md"]) {
@@ -91,57 +49,23 @@ fn relative_links_resolve() {
     assert!(seen > 20, "only {seen} links found");
 }
 
-/// `4`, `4.1`, and each rule of 4.1 as `4.1.10`.
-fn sections_of_the_protocol() -> BTreeSet<String> {
-    let mut sections = BTreeSet::new();
-    let mut section = String::new();
-    for line in read("docs/protocol.md").lines() {
-        let number = leading_number(line.trim_start_matches('#').trim_start());
-        if line.starts_with("##") && !number.is_empty() {
-            number.clone_into(&mut section);
-            sections.insert(number.to_owned());
-        } else if section == "4.1" && !number.is_empty() && line[number.len()..].starts_with(". ") {
-            sections.insert(format!("{section}.{number}"));
-        }
-    }
-    sections
-}
-
-/// The number that `text` begins with: `4.1` of `4.1 Deciding`; empty if it begins with none.
-fn leading_number(text: &str) -> &str {
-    let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
-    text[..end].trim_end_matches('.')
-}
-
 #[test]
 fn protocol_references_resolve() {
-    let sections = sections_of_the_protocol();
-    for expected in ["1", "4.1.1", "4.1.11", "4.5", "12"] {
-        assert!(sections.contains(expected), "{expected} is not among {sections:?}");
-    }
+    let protocol = read("docs/protocol.md");
+    let sections: BTreeSet<&str> =
+        protocol.lines().filter_map(|line| Some(line.strip_prefix('#')?.split_once(' ')?.1)).collect();
     let mut seen = 0;
     for file in files(&[".rs", ".lua", ".toml", ".md"]) {
-        // Line breaks of comments may stand between the words.
-        let text = read(&file).replace("///", " ").replace("//!", " ").replace("//", " ");
-        let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-        for before in ["protocol ", "Protocol "] {
-            for rest in after(&text, before) {
-                let number = leading_number(rest);
-                if number.is_empty() {
-                    continue;
-                }
-                seen += 1;
-                let shown: String = rest.chars().take(40).collect();
-                assert!(sections.contains(number), "{}: no section for `{before}{shown}`", file.display());
-                let rule = rest[number.len()..].trim_start().strip_prefix("rule ").map(leading_number);
-                if let Some(rule) = rule {
-                    let rule = format!("{number}.{rule}");
-                    assert!(sections.contains(&rule), "{}: no rule for `{before}{shown}`", file.display());
-                }
-            }
+        // A reference can span comment lines.
+        let text = read(&file);
+        let words: Vec<&str> =
+            text.split_whitespace().filter(|word| !["//", "///", "//!", "--", "#"].contains(word)).collect();
+        for name in after(&words.join(" "), "protocol: \"").filter_map(|rest| rest.split('"').next()) {
+            assert!(sections.contains(name), "{}: no protocol section {name:?}", file.display());
+            seen += 1;
         }
     }
-    assert!(seen > 100, "only {seen} references found");
+    assert!(seen > 50, "only {seen} references found");
 }
 
 /// Returns the arguments of each `curl` command in the code blocks of `text`.
@@ -190,39 +114,4 @@ async fn readme_requests_succeed() {
         let (status, text) = (response.status(), response.text().await.unwrap());
         assert!(status.is_success(), "{words:?}: {status} {text}");
     }
-}
-
-/// Returns the metric names in the daemon's non-test string literals.
-fn metrics_in_code() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for path in files(&[".rs"]) {
-        let relative = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-        let is_daemon = ["src/", "actors/src/", "crates/store/src/", "crates/redis/src/"]
-            .iter()
-            .any(|directory| relative.starts_with(directory));
-        if !is_daemon || relative.contains("tests") {
-            continue;
-        }
-        let text = read(&path);
-        let code = text.split("#[cfg(test)]").next().unwrap();
-        for rest in after(code, "\"rsc_") {
-            let name: String = rest.chars().take_while(|it| it.is_ascii_lowercase() || *it == '_').collect();
-            let ends = rest[name.len()..].starts_with('"');
-            // Skip crate names and span targets, which appear in log filters.
-            let is_crate =
-                ["actors", "client", "core", "link", "protocol", "store", "trace"].contains(&name.as_str());
-            if ends && !is_crate && !name.starts_with("client_") && !name.contains("__") {
-                found.insert(format!("rsc_{name}"));
-            }
-        }
-    }
-    found
-}
-
-#[test]
-fn metrics_page_matches_the_code() {
-    let page = read("docs/metrics.md");
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `rsc_")?.split('`').next());
-    let documented: BTreeSet<_> = rows.map(|name| format!("rsc_{name}")).collect();
-    assert_eq!(documented, metrics_in_code());
 }

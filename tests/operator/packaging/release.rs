@@ -1,14 +1,12 @@
 //! Release artifacts: the commit in the version string, manual pages and the systemd unit.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 use tempfile::TempDir;
 
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-}
+use super::{read, root};
 
 fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
@@ -107,11 +105,11 @@ fn every_command_has_a_manual_page() {
     let rsc = || Command::new(env!("CARGO_BIN_EXE_rsc"));
     run(rsc().arg("man-pages").arg(&pages));
     let help = run(rsc().arg("help"));
-    let commands = help.split("Commands:\n").nth(1).unwrap().split("\n\n").next().unwrap();
+    let commands = help.split_once("Options:").unwrap().0;
     let names = commands.lines().filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names: BTreeSet<&str> = names.filter_map(|line| line.split_whitespace().next()).collect();
     assert!(names.contains("serve") && names.len() > 15, "{names:?}");
-    for name in names.into_iter().filter(|name| *name != "help") {
+    for name in names {
         let page = std::fs::read_to_string(pages.join(format!("rsc-{name}.1"))).unwrap();
         assert!(page.contains(".SH SYNOPSIS"), "{page}");
     }
@@ -123,8 +121,8 @@ fn every_command_has_a_manual_page() {
 
 #[test]
 fn systemd_stop_timeout_covers_shutdown() {
-    let unit = std::fs::read_to_string(root().join("deploy/systemd/rsc.service")).unwrap();
-    let config = std::fs::read_to_string(root().join("config/rsc.toml")).unwrap();
+    let unit = read("deploy/systemd/rsc.service");
+    let config = read("config/rsc.toml");
     let seconds = |text: &str, key: &str| -> u64 {
         let line = text.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         line.trim_matches(|c: char| !c.is_ascii_digit()).parse().unwrap()

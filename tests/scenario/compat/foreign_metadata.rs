@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
-};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status, Timestamp};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
+};
 use serde_json::{Value, json};
 
 const EPOCH: i64 = 12;
@@ -133,8 +133,7 @@ async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
         redis.command(&["HMGET", &key, "revision", "schemaVersion", "layoutVersion"]).await;
     assert_eq!(version[0], snapshot["storeRevision"].to_string());
     assert_eq!(version[1..], ["1", "2"]);
-    let violations = api.get(&format!("{}/assignments", monitoring_path(group))).await.success();
-    assert_eq!(violations["invariantViolations"], json!([]));
+    api.checked_assignments(group).await;
 }
 
 #[tokio::test]

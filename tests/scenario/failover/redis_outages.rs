@@ -3,41 +3,31 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
-    group_path, heartbeat_until_stable, join_request, monitoring_path, monotonic_us, seed, settle,
-    wait_until,
-};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_testkit::{
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, Proxy, RawConnection, RedisServer, Replay,
+    group_path, heartbeat_until_stable, join_request, monitoring_path, monotonic_us, seed, settle,
+    wait_until,
+};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Waits until every consumer has been told `OK` some times more.
-async fn wait_for_heartbeats(consumers: &[Consumer]) {
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    wait_until("everybody is heard", async || {
-        consumers
-            .iter()
-            .zip(&ok_count)
-            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
-    })
-    .await;
-}
+use crate::support::wait_for_heartbeats;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_restarts_move_no_shard() {
     const SHARDS: usize = 24;
-    let mut redis = RedisServer::start_durable();
+    let redis = RedisServer::start_durable();
     let daemons = [(); 2].map(|()| {
         Daemon::redis(&redis).lease(6_000, 60_000).set("redis", "command-timeout", "600ms").start()
     });
     let apis = daemons.each_ref().map(Daemon::api);
     let [steady, churning] =
-        [apis[0].create_stream("still", 24).await, apis[0].create_stream("moving", 24).await];
+        [apis[0].create_stream("steady", 24).await, apis[0].create_stream("churning", 24).await];
     let balancer = LoadBalancer::seeded(&[&apis[0], &apis[1]], seed());
     let [mut factory, mut churn_factory] =
         [ConsumerFactory::new(&steady, &balancer), ConsumerFactory::new(&churning, &balancer)];
@@ -78,7 +68,7 @@ async fn repeated_restarts_move_no_shard() {
     let mut rejected = 0;
     for consumer in consumers.into_iter().chain(churn_consumers) {
         let stats = consumer.crash().await;
-        assert!(!stats.responses.contains_key("lease over"), "{stats:?}");
+        assert!(!stats.responses.contains_key("lease expired"), "{stats:?}");
         rejected += stats.responses.get("REDIS_UNAVAILABLE").copied().unwrap_or(0);
     }
     assert!(rejected > 10, "too few heartbeats hit an outage: {rejected}");
@@ -89,8 +79,8 @@ async fn repeated_restarts_move_no_shard() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn releases_mutex_that_survives_restart() {
-    let mut redis = RedisServer::start_durable();
-    let proxy = Proxy::start(redis.port()).await;
+    let redis = RedisServer::start_durable();
+    let proxy = Proxy::start(redis.port());
     // The mutex TTL is two minutes, so the test cannot pass by waiting for it.
     let start = |url: &str| {
         let builder = Daemon::builder(&["--redis-url", url]).lease(300_000, 300_000);
@@ -134,20 +124,11 @@ const MUTEX_TTL: Duration = Duration::from_secs(3);
 /// Concurrent requests, far more than the two HTTP workers.
 const BURST: usize = 128;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn responds_in_time_while_redis_hangs() {
-    expect_timely_responses(|redis, _| redis.pause(), |redis, _| redis.resume()).await;
-}
-
+/// A hung Redis server looks the same to the coordinator: open connections, but no replies.
 #[tokio::test(flavor = "multi_thread")]
 async fn responds_in_time_during_network_partition() {
-    expect_timely_responses(|_, proxy| proxy.set_partitioned(true), |_, proxy| proxy.set_partitioned(false))
-        .await;
-}
-
-async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl Fn(&RedisServer, &Proxy)) {
     let redis = RedisServer::start();
-    let proxy = Proxy::start(redis.port()).await;
+    let proxy = Proxy::start(redis.port());
     let url = proxy.redis_url();
     let daemon = tokio::task::block_in_place(|| {
         Daemon::builder(&["--redis-url", &url])
@@ -177,7 +158,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
         in_flight.spawn(read_messages(api.clone(), at));
     }
     commit.reached().await;
-    begin(&redis, &proxy);
+    proxy.set_partitioned(true);
     let (stop, stopped) = watch::channel(false);
     let alive = tokio::spawn(probe_liveness(daemon.address().to_owned(), stopped));
     let outage_start = Instant::now();
@@ -200,7 +181,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
     let probes = alive.await.unwrap();
     assert!(probes > 10, "{probes}");
 
-    end(&redis, &proxy);
+    proxy.set_partitioned(false);
     // The delayed commit must be rejected.
     commit.release();
     reading.release();
@@ -213,7 +194,7 @@ async fn expect_timely_responses(begin: impl Fn(&RedisServer, &Proxy), end: impl
                 return false;
             }
             let response = http.parse();
-            member.apply(&request, &response);
+            member.apply(&response);
             response.status == Status::Ok
         })
         .await;

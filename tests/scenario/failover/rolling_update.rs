@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use crate::support::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer,
-    heartbeat_until_stable, monitoring_path, seed, settle, wait_until,
-};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
+use rsc_testkit::{
+    Api, ConsumerFactory, Daemon, LoadBalancer, Member, Observer, Proxy, RedisServer, heartbeat_until_stable,
+    seed, settle, wait_until,
+};
 use tokio::task::JoinSet;
+
+use crate::support::wait_for_heartbeats;
 
 const TERMINATING: &str = "COORDINATOR_TERMINATING";
 
@@ -30,7 +32,7 @@ async fn heartbeat_through_update(
         if http.status == 200 {
             let response: HeartbeatResponse = http.parse();
             assert!(matches!(response.status, Status::Ok | Status::Retry), "{response:?}");
-            member.apply(&request, &response);
+            member.apply(&response);
         } else {
             assert_eq!((http.status.as_u16(), &http.json()["errorCode"]), (503, &TERMINATING.into()));
             assert!(!terminating, "the new coordinator is terminating");
@@ -94,24 +96,8 @@ async fn graceful_shutdown_drops_no_request_and_leaves_no_mutex() {
     }
 }
 
-/// Waits until this coordinator judges members: from now on it would expire whoever it takes for silent.
 async fn wait_for_expiry_enabled(api: &Api, group: &GroupKey) {
-    wait_until("it is in service", async || {
-        api.get(&format!("{}/actor", monitoring_path(group))).await.success()["inService"] == true
-    })
-    .await;
-}
-
-/// Waits until every consumer has been told `OK` some times more.
-async fn wait_for_heartbeats(consumers: &[Consumer]) {
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    wait_until("everybody is heard", async || {
-        consumers
-            .iter()
-            .zip(&ok_count)
-            .all(|(consumer, ok_count)| consumer.response_count("OK") > ok_count + 5)
-    })
-    .await;
+    wait_until("expiry is enabled", async || api.expiry_enabled(group).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -119,7 +105,7 @@ async fn rolling_update_moves_no_shard() {
     const SHARDS: usize = 24;
     let redis = RedisServer::start();
     let port = redis.port();
-    let proxies = [Proxy::start(port).await, Proxy::start(port).await, Proxy::start(port).await];
+    let proxies = [Proxy::start(port), Proxy::start(port), Proxy::start(port)];
     let start = |proxy: &Proxy| {
         let builder = Daemon::builder(&["--redis-url", &proxy.redis_url()]).lease(4_000, 40_000);
         tokio::task::block_in_place(|| builder.set("server", "shutdown-drain-delay", "500ms").start())

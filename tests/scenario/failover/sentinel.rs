@@ -1,7 +1,10 @@
 //! Sentinel failover under load, with and without lost writes.
 
-use crate::support::redis_topologies::{RedisSentinel, SentinelSettings};
-use crate::support::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, settle, wait_until};
+use rsc_testkit::{
+    ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisSentinel, SentinelSettings, settle, wait_until,
+};
+
+use crate::support::wait_for_heartbeats;
 
 const LEASE_MS: u64 = 6_000;
 
@@ -30,10 +33,7 @@ async fn lossless_failover_moves_no_shard() {
         (redis, second)
     });
     let (redis, _second) = failed_over.await.unwrap();
-    let ok_count: Vec<u64> = consumers.iter().map(|consumer| consumer.response_count("OK")).collect();
-    for (consumer, ok_count) in consumers.iter().zip(ok_count) {
-        wait_until("heartbeats succeed again", async || consumer.response_count("OK") > ok_count + 2).await;
-    }
+    wait_for_heartbeats(&consumers).await;
     settle(&one.api(), &group, &consumers, 6).await;
     let after = one.api().group(&group).await;
     // A forced failover can still lose a write, which may change the version.
@@ -74,7 +74,7 @@ async fn lossy_failover_starts_correction() {
     .unwrap();
 
     wait_until("the loss is detected", async || {
-        let view = one.api().get(&crate::support::monitoring_path(&group)).await;
+        let view = one.api().get(&rsc_testkit::monitoring_path(&group)).await;
         view.status.is_success() && view.json()["metadataSyncInProgress"] == true
     })
     .await;

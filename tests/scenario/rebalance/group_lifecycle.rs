@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, Response, group_path, heartbeat_until_stable, monitoring_path,
-    wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, Response, group_path, heartbeat_until_stable, monitoring_path,
+    wait_until,
+};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -142,7 +142,7 @@ async fn recreated_group_continues_version_counters() {
     assert_eq!(old.state, GroupState::Empty);
     // Delete and create through different coordinators, so that the tombstone must come from Redis.
     for (index, creator) in [(0, &apis[1]), (1, &apis[0])] {
-        let body = json!({"requestedBy": "test", "reason": "to begin again"});
+        let body = json!({"requestedBy": "test", "reason": "test"});
         let snapshot: GroupResponse = apis[index].delete(&group_path(&group), &body).await.parse();
         assert_eq!(snapshot.metadata_version, old.metadata_version);
         apis[index].get(&group_path(&group)).await.expect_error(ErrorCode::GroupNotFound);

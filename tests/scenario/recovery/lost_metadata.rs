@@ -3,14 +3,13 @@
 
 use std::time::Instant;
 
-use crate::support::{
-    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, monitoring_path,
-    wait_until,
-};
 use reqwest::StatusCode;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
+use rsc_testkit::{
+    Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, join_request, wait_until,
+};
 use serde_json::{Value, json};
 
 const GROUPS: &str = "/coord/v1/monitoring/groups";
@@ -88,7 +87,7 @@ async fn deleted_metadata_fails_closed_until_restored() {
     // No member expires after the grace period either.
     wait_until("expiry is enabled again", async || {
         expect_untouched(&api, &group, &mut members, &before).await;
-        api.get(&format!("{}/actor", monitoring_path(&group))).await.success()["inService"] == true
+        api.expiry_enabled(&group).await
     })
     .await;
     expect_untouched(&newcomer.api(), &group, &mut members, &before).await;
@@ -96,7 +95,7 @@ async fn deleted_metadata_fails_closed_until_restored() {
 
 #[tokio::test]
 async fn empty_redis_fails_closed_until_group_is_deleted() {
-    let mut redis = RedisServer::start();
+    let redis = RedisServer::start();
     // Use a short lease, because the recreated group waits for the old members' leases.
     let daemon = Daemon::redis(&redis).lease(3_000, 6_000).start();
     let api = daemon.api();
@@ -174,7 +173,7 @@ async fn rejects_invalid_json() {
         let half = &text[..text.len() / 2];
         write_fields(redis, key, &["aggregate", half]).await;
     };
-    expect_rejected_and_preserved(corrupt, "the aggregate cannot be read").await;
+    expect_rejected_and_preserved(corrupt, "field aggregate cannot be read").await;
 }
 
 #[tokio::test]

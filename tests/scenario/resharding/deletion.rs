@@ -1,13 +1,14 @@
-//! Messages that race with the retirement of a removed shard are either read or rejected (protocol:
+//! Messages that race with the retirement of a removed shard are still read (protocol:
 //! "Resharding").
 
 use std::collections::BTreeSet;
 
-use crate::support::{
-    AmbushProxy, Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, RedisServer,
-    ShardReader, StepFaults, Stream,
-};
+use crate::support::StepFaults;
 use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Proxy, RedisServer,
+    ShardReader, Stream,
+};
 use serde_json::json;
 
 fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
@@ -15,21 +16,21 @@ fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
 }
 
 /// Creates a stream with three shards and a coordinator behind a fault proxy.
-async fn fixture() -> (RedisServer, Daemon, StepFaults, Stream, MessageLedger, Vec<Consumer>) {
+async fn fixture() -> (RedisServer, (Daemon, Proxy), StepFaults, Stream, MessageLedger, Vec<Consumer>) {
     let redis = RedisServer::start();
     let mut creator = configure(Daemon::redis(&redis)).start();
     let mut stream = Stream::create(&creator.api(), "orders", 3, &["a", "b"]).await;
     creator.kill();
     let faults = StepFaults::new(&stream.groups);
-    let proxy = AmbushProxy::start(redis.port(), &faults);
-    let daemon = configure(Daemon::builder(&["--redis-url", &proxy.url()])).start();
+    let proxy = faults.proxy(&redis, Default::default());
+    let daemon = configure(Daemon::builder(&["--redis-url", &proxy.redis_url()])).start();
     stream.connect_to(&daemon.api());
     let ledger = MessageLedger::default();
     let reader = ShardReader::new(&redis, &ledger).await;
     let balancer = LoadBalancer::new(&[&daemon.api()]);
     let factories = stream.groups.iter().map(|group| ConsumerFactory::with_reader(group, &balancer, &reader));
     let consumers = factories.map(|factory| factory.start("m")).collect();
-    (redis, daemon, faults, stream, ledger, consumers)
+    (redis, (daemon, proxy), faults, stream, ledger, consumers)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,19 +61,4 @@ async fn reads_message_added_just_before_final_drain_check() {
     }
     assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0, 1, 2]));
     stream.expect_settled_at(1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejects_message_after_deletion() {
-    let (redis, _daemon, _faults, stream, ledger, _consumers) = fixture().await;
-    let id = stream.scale_with(1, &json!({"retire": "DELETE"})).await.resharding_id;
-    stream.wait_for(&id, MigrationState::Deprecated).await;
-    for key in ["orders:1", "orders:2"] {
-        let rejected: Option<String> = redis.command(&["XADD", key, "NOMKSTREAM", "*", "k", "v"]).await;
-        assert_eq!(rejected, None);
-    }
-    let taken: Option<String> = redis.command(&["XADD", "orders:0", "NOMKSTREAM", "*", "k", "v"]).await;
-    ledger.record_published(("orders:0".to_owned(), taken.unwrap()));
-    ledger.expect_all_read(&stream.groups).await;
-    assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0]));
 }

@@ -1,18 +1,8 @@
 //! Consumer options.
 
-use std::fmt::Display;
-use std::future::Future;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-
-use super::Consumer;
-use super::message::Message;
 use crate::clock::MAX_DURATION;
-
-/// A type-erased handler error.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The command used to acknowledge messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,106 +27,30 @@ pub enum FailureMode {
     Xnack,
 }
 
-/// A shard that a callback is told about.
-#[derive(Clone, Debug)]
-pub struct Shard {
-    pub(super) index: u32,
-    pub(super) stream_key: String,
-    pub(super) fencing_token: Option<u64>,
-    pub(super) member_id: String,
-    pub(super) consumer: Option<Consumer>,
-}
-
-impl Shard {
-    /// Its index.
-    #[must_use]
-    pub fn index(&self) -> u32 {
-        self.index
-    }
-
-    /// Its stream, e.g. `orders:3`.
-    #[must_use]
-    pub fn stream_key(&self) -> &str {
-        &self.stream_key
-    }
-
-    /// See [`Message::fencing_token`].
-    #[must_use]
-    pub fn fencing_token(&self) -> Option<u64> {
-        self.fencing_token
-    }
-
-    /// Which member of this consumer has it.
-    #[must_use]
-    pub fn member_id(&self) -> &str {
-        &self.member_id
-    }
-
-    /// The consumer itself; `None` when the application has dropped it.
-    #[must_use]
-    pub fn consumer(&self) -> Option<&Consumer> {
-        self.consumer.as_ref()
-    }
-}
-
-pub(super) type Handler = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
-pub(super) type Callback = Arc<dyn Fn(Shard) -> BoxFuture<'static, ()> + Send + Sync>;
-pub(super) type DeadLetterHook = Handler;
-
-/// What the application wants to know.
-#[derive(Clone, Default)]
-pub(super) struct Callbacks {
-    pub(super) assigned: Option<Callback>,
-    pub(super) revoked: Option<Callback>,
-    pub(super) lost: Option<Callback>,
-    pub(super) dead_letter: Option<DeadLetterHook>,
-}
-
-pub(super) fn boxed<F, R>(callback: F) -> Callback
-where
-    F: Fn(Shard) -> R + Send + Sync + 'static,
-    R: Future<Output = ()> + Send + 'static,
-{
-    Arc::new(move |shard| Box::pin(callback(shard)))
-}
-
-pub(super) fn handler<F, R, E>(handler: F) -> Handler
-where
-    F: Fn(Message) -> R + Send + Sync + 'static,
-    R: Future<Output = Result<(), E>> + Send + 'static,
-    E: Into<BoxError>,
-{
-    Arc::new(move |message| {
-        let future = handler(message);
-        Box::pin(async move { future.await.map_err(Into::into) })
-    })
-}
-
 /// Each field is documented on its [`ConsumerBuilder`](super::ConsumerBuilder) method.
 #[derive(Clone, Debug)]
-pub(super) struct Options {
-    pub(super) member_id: String,
-    pub(super) member_name: Option<String>,
-    pub(super) concurrency: u32,
-    pub(super) batch: usize,
-    pub(super) block: Duration,
-    pub(super) drain_timeout: Duration,
-    pub(super) redeliver_after: Duration,
-    pub(super) max_deliveries: Option<u64>,
-    pub(super) dead_letter_stream: Option<String>,
-    pub(super) ack_mode: AckMode,
-    pub(super) failure_mode: FailureMode,
-    pub(super) remove_idle_consumers_after: Duration,
-    pub(super) stalled_after: Duration,
-    pub(super) command_timeout: Duration,
-    pub(super) request_timeout: Duration,
-    pub(super) retry_backoff: Duration,
-    pub(super) max_wait: Duration,
+pub(crate) struct Options {
+    pub(crate) member_id: String,
+    pub(crate) member_name: Option<String>,
+    pub(crate) concurrency: u32,
+    pub(crate) batch: usize,
+    pub(crate) block: Duration,
+    pub(crate) drain_timeout: Duration,
+    pub(crate) redeliver_after: Duration,
+    pub(crate) max_deliveries: Option<u64>,
+    pub(crate) ack_mode: AckMode,
+    pub(crate) failure_mode: FailureMode,
+    pub(crate) remove_idle_consumers_after: Duration,
+    pub(crate) stalled_after: Duration,
+    pub(crate) command_timeout: Duration,
+    pub(crate) request_timeout: Duration,
+    pub(crate) retry_backoff: Duration,
+    pub(crate) max_wait: Duration,
 }
 
 impl Options {
     /// Caps values such as `Duration::MAX` to keep deadline arithmetic from overflowing.
-    pub(super) fn clamp_durations(&mut self) {
+    pub(crate) fn clamp_durations(&mut self) {
         for duration in [
             &mut self.block,
             &mut self.drain_timeout,
@@ -149,24 +63,5 @@ impl Options {
         ] {
             *duration = (*duration).min(MAX_DURATION);
         }
-    }
-}
-
-/// The text of an error with everything behind it.
-pub(super) fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(behind) = source {
-        append(&mut text, behind);
-        source = behind.source();
-    }
-    text
-}
-
-fn append(text: &mut String, behind: &dyn Display) {
-    let behind = behind.to_string();
-    if !text.contains(&behind) {
-        text.push_str(": ");
-        text.push_str(&behind);
     }
 }

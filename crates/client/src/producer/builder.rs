@@ -12,10 +12,10 @@ use super::command::{Trim, XaddOptions};
 use super::shared::Shared;
 use super::{Handle, Producer, refresh};
 use crate::clock::MAX_DURATION;
-use crate::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
-use crate::decision::ProducerSettings;
 use crate::error::StartError;
-use crate::redis::Redis;
+use crate::state::ProducerSettings;
+use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
+use crate::transport::redis::Redis;
 
 /// The default `proto-max-bulk-len` of Redis.
 const MAX_MESSAGE_SIZE: usize = 512 * 1024 * 1024;
@@ -211,7 +211,7 @@ impl ProducerBuilder {
         // Created first so that an early return drops it and stops the refresh thread.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
         match shared.first_response(Instant::now() + routing.request_timeout).await {
-            Some(rejected) => Err(StartError::Rejected(rejected.what)),
+            Some(rejected) => Err(StartError::Rejected(rejected)),
             None => Ok(producer),
         }
     }

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::redis_topologies::{Announced, ClusterSettings, RedisCluster};
 use crate::support::stores::settings;
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    Conflict, DrainStatus, GroupStore, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
-    ShardDeletion, StoreError, StreamReads, WriteOutcome,
+    Conflict, DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisMode,
+    RedisSettings, RedisStore, ShardDeletion, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
+use rsc_testkit::{Announced, ClusterSettings, RedisCluster};
 
 /// Cluster settings with generous timeouts.
 fn cluster_settings(urls: Vec<String>) -> RedisSettings {
@@ -50,7 +50,7 @@ async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u6
         let lock_token = token();
         let Ok(lock_result) = store.lock_and_load(group, &lock_token, None, None).await else { return false };
         let LockResult::Loaded { fields, .. } = lock_result else { return false };
-        let version = rsc_core::record::read_version(&fields).unwrap();
+        let version = rsc_core::read_version(&fields).unwrap();
         let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
         matches!(store.commit(group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
@@ -146,7 +146,7 @@ async fn follows_slot_migration() {
     moving.move_key(&key(&group));
     let rejected = hasty_store.lock_and_load(&group, &token(), None, None).await;
     assert!(
-        matches!(&rejected, Err(StoreError::Rejected(text)) if text.starts_with("TRYAGAIN") && text.contains("being moved")),
+        matches!(&rejected, Err(StoreError::Rejected(text)) if text.to_string().starts_with("TRYAGAIN") && text.to_string().contains("being moved")),
         "{rejected:?}"
     );
     moving.finish();
@@ -238,7 +238,7 @@ async fn hung_master_yields_unknown_outcome_without_resend() {
     .await;
     let (holder, lock_result) = lock_and_load(&store, &group, None).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    let version = rsc_core::record::read_version(&fields).unwrap();
+    let version = rsc_core::read_version(&fields).unwrap();
     let (slot, master) = (cluster.slot_of(&key(&group)), cluster.master_of(&key(&group)));
     cluster.node(master).write_replicated(&["SET", "{orders:billing}", "x"], 1);
     cluster.pause(master);
@@ -264,8 +264,8 @@ async fn maps_announced_addresses_or_reports_them() {
         settings.connection.connect_timeout = Duration::from_secs(2);
         let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
         let StoreError::Misconfigured(text) = &error else { panic!("{error:?}") };
-        assert!(text.contains("redis.node-mappings"), "{text}");
-        let named = cluster.mappings().into_keys().any(|address| text.contains(&address));
+        assert!(text.to_string().contains("redis.node-mappings"), "{text}");
+        let named = cluster.mappings().into_keys().any(|address| text.to_string().contains(&address));
         assert!(named, "{text} names none of {:?}", cluster.mappings());
 
         settings.connection.node_mappings = cluster.mappings();

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::server::RedisServer;
 use crate::support::stores::{settings, store};
 use crate::support::{
     create_group, eventually, expect_applied, full_write, group, lease_write, lock_and_load, token,
@@ -11,9 +10,10 @@ use crate::support::{
 use rsc_core::{ShardSet, StoreVersion, Tombstone};
 use rsc_protocol::GroupKey;
 use rsc_store::{
-    DrainStatus, GroupStore, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
-    StreamReads,
+    DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ProvisionError, RedisMode, RedisStore,
+    ShardDeletion, StoreError, StreamAdmin, StreamReads,
 };
+use rsc_testkit::RedisServer;
 
 #[tokio::test]
 async fn locked_transaction_takes_two_script_calls() {
@@ -41,7 +41,7 @@ fn received(server: &RedisServer) -> u64 {
 
 #[tokio::test]
 async fn sends_large_snapshot_once_after_restart() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let store = store(server.url());
     let group = group("orders");
     let big = "x".repeat(4_000_000);
@@ -203,7 +203,10 @@ async fn provisioning_reports_wrong_key_type() {
     let store = store(server.url());
     server.exec(&["RPUSH", "orders:301", "x"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap_err();
-    assert_eq!(error, ProvisionError::WrongType { key: "orders:301".into(), found: "list".into() });
+    assert!(
+        matches!(&error, ProvisionError::WrongType { key, found } if key == "orders:301" && found == "list"),
+        "{error:?}"
+    );
     assert!(error.to_string().contains("orders:301"), "{error}");
     server.exec(&["DEL", "orders:301"]);
     store.provision("orders", "billing", &ShardSet::from(0..600)).await.unwrap();
@@ -227,13 +230,13 @@ async fn provisioning_starts_at_first_message_and_keeps_cursor() {
 
 #[tokio::test]
 async fn provisioning_reports_redis_errors() {
-    let mut server = RedisServer::start();
+    let server = RedisServer::start();
     let store = store(server.url());
     store.ping().await.unwrap();
     server.exec(&["ACL", "SETUSER", "default", "-xgroup"]);
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();
     let ProvisionError::Store(StoreError::Rejected(text)) = &error else { panic!("{error:?}") };
-    assert!(text.starts_with("NOPERM") && text.contains("orders:0"), "{text}");
+    assert!(text.to_string().starts_with("NOPERM") && text.to_string().contains("orders:0"), "{text}");
     server.kill();
     let error = store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap_err();
     assert!(matches!(error, ProvisionError::Store(StoreError::Unavailable(_))), "{error:?}");

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use crate::redis_topologies::{RedisSentinel, SentinelSettings};
 use crate::support::stores::{METADATA, settings};
 use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
-use rsc_store::{GroupStore, LockResult, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome};
+use rsc_store::{
+    HealthCheck, LockResult, MetadataStore, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome,
+};
+use rsc_testkit::{RedisSentinel, SentinelSettings};
 
 /// Sentinel settings with generous timeouts.
 fn sentinel_settings(redis: &RedisSentinel) -> RedisSettings {
@@ -25,7 +27,7 @@ async fn commit_until_applied(store: &RedisStore, revision: u64) {
         else {
             return false;
         };
-        let version = rsc_core::record::read_version(&fields).unwrap();
+        let version = rsc_core::read_version(&fields).unwrap();
         let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
         matches!(store.commit(&group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
     })
@@ -45,22 +47,22 @@ async fn unreachable_master_suggests_node_mappings() {
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     let address = redis.server_urls()[0].trim_start_matches("redis://").to_owned();
     assert!(
-        matches!(&error, StoreError::Unavailable(text) if text.contains("redis.node-mappings")
-            && text.contains(&format!("the sentinels name {address} as master"))),
+        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("redis.node-mappings")
+            && text.to_string().contains(&format!("the sentinels name {address} as master"))),
         "{error:?}"
     );
     // The hint does not apply when no sentinel replies.
     redis.sentinels().for_each(|sentinel| redis.sentinel(sentinel).kill());
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     assert!(
-        matches!(&error, StoreError::Unavailable(text) if !text.contains("redis.node-mappings")),
+        matches!(&error, StoreError::Unavailable(text) if !text.to_string().contains("redis.node-mappings")),
         "{error:?}"
     );
 }
 
 #[tokio::test]
 async fn follows_failovers() {
-    let settings = SentinelSettings { password: Some("geheim".into()), ..Default::default() };
+    let settings = SentinelSettings { password: Some("s3cret".into()), ..Default::default() };
     let redis = RedisSentinel::start_with(settings);
     let mut settings = sentinel_settings(&redis);
     // Detect a hung master quickly.
@@ -117,7 +119,7 @@ async fn outvotes_stale_sentinel() {
 #[tokio::test]
 async fn distinguishes_misconfiguration_from_outage() {
     let redis =
-        RedisSentinel::start_with(SentinelSettings { password: Some("geheim".into()), ..Default::default() });
+        RedisSentinel::start_with(SentinelSettings { password: Some("s3cret".into()), ..Default::default() });
     let good = sentinel_settings(&redis);
     let check = async |change: &dyn Fn(&mut RedisSettings)| {
         let mut settings = good.clone();
@@ -126,8 +128,8 @@ async fn distinguishes_misconfiguration_from_outage() {
     };
     let assert_misconfigured = |result: Result<(), StoreError>, parts: &[&str]| match result {
         Err(StoreError::Misconfigured(text)) => {
-            assert!(parts.iter().all(|word| text.contains(word)), "{text}");
-            assert!(!text.contains("geheim") && !text.contains("falsch"), "{text}");
+            assert!(parts.iter().all(|word| text.to_string().contains(word)), "{text}");
+            assert!(!text.to_string().contains("s3cret") && !text.to_string().contains("bad-pass"), "{text}");
         }
         other => panic!("{parts:?}: {other:?}"),
     };
@@ -142,7 +144,7 @@ async fn distinguishes_misconfiguration_from_outage() {
         &["NOAUTH", "redis.password"],
     );
     assert_misconfigured(
-        check(&|settings| settings.connection.password = Some("falsch".into())).await,
+        check(&|settings| settings.connection.password = Some("bad-pass".into())).await,
         &["wrong user or password", "redis.password"],
     );
     let servers = redis.server_urls();
@@ -179,5 +181,5 @@ async fn detects_write_lost_in_failover() {
     eventually("the new master replies", || async { store.ping().await.is_ok() }).await;
     let (_, lock_result) = lock_and_load(&store, &group, Some(&lost)).await;
     let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-    assert_eq!(rsc_core::record::read_version(&fields).unwrap(), version);
+    assert_eq!(rsc_core::read_version(&fields).unwrap(), version);
 }

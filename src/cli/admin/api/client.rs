@@ -7,16 +7,17 @@ use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{ACCEPT, DATE};
 use reqwest::{Method, RequestBuilder, Response};
+use rsc_client::http::{TransportError, client_builder, parse_base_url};
 use rsc_protocol::{ErrorBody, Timestamp};
-use rsc_redis::Trust;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
 
-use super::failure::{CommandError, Exit, should_try_next};
 use super::session::{self, Session, address};
-use crate::cli::admin::arguments::ServerArguments;
-use crate::cli::admin::output::command::shell_quote;
+use crate::cli::admin::args::ServerArguments;
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, should_try_next};
+use crate::cli::admin::output::shell::shell_quote;
+use crate::cli::admin::prompt::read_password;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +51,7 @@ pub(crate) struct ResponseBody {
 }
 
 impl ResponseBody {
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> Result<T, CommandError> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self) -> CommandResult<T> {
         serde_json::from_str(&self.text).map_err(|error| {
             CommandError::failed(format!(
                 "failed to parse the response ({error}); check that the coordinator matches rsc {}",
@@ -70,7 +71,7 @@ enum Attempt {
 
 impl Client {
     /// Creates a client without connecting. May prompt for a password.
-    pub(crate) fn new(arguments: &ServerArguments) -> Result<Self, CommandError> {
+    pub(crate) fn new(arguments: &ServerArguments) -> CommandResult<Self> {
         let urls = parse_urls(&arguments.coordinator.coordinators)?;
         let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
         let explicit = explicit_credentials(arguments)?;
@@ -98,20 +99,12 @@ impl Client {
         })
     }
 
-    pub(crate) async fn get(
-        &self,
-        path: &[&str],
-        query: &[(&str, String)],
-    ) -> Result<ResponseBody, CommandError> {
-        self.read(path, query).await
-    }
-
     /// Sends a `GET` request and parses the response.
-    pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, CommandError> {
-        self.read(path, &[]).await?.parse()
+    pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> CommandResult<T> {
+        self.get(path, &[]).await?.parse()
     }
 
-    async fn read(&self, path: &[&str], query: &[(&str, String)]) -> Result<ResponseBody, CommandError> {
+    pub(crate) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> CommandResult<ResponseBody> {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
             let url = api_url(&coordinator.url, path, query)?;
@@ -126,7 +119,7 @@ impl Client {
             };
             match response.text().await {
                 Ok(text) => return Ok(ResponseBody { text }),
-                Err(error) => unavailable.push(transport_error(coordinator, &error)),
+                Err(error) => unavailable.push(transport_error(coordinator, error)),
             }
         }
         Err(all_unavailable(&unavailable))
@@ -138,7 +131,7 @@ impl Client {
         method: Method,
         path: &[&str],
         body: &Value,
-    ) -> Result<ResponseBody, CommandError> {
+    ) -> CommandResult<ResponseBody> {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
             let url = api_url(&coordinator.url, path, &[])?;
@@ -148,7 +141,7 @@ impl Client {
                     let text = response
                         .text()
                         .await
-                        .map_err(|error| outcome_unknown(&transport_error(coordinator, &error)))?;
+                        .map_err(|error| outcome_unknown(&transport_error(coordinator, error)))?;
                     return Ok(ResponseBody { text });
                 }
                 Attempt::Unavailable(reason) => unavailable.push(reason),
@@ -159,7 +152,7 @@ impl Client {
     }
 
     /// Requests a probe such as `readyz` from every coordinator. Returns the results by address.
-    pub(crate) async fn probe(&self, name: &str) -> Vec<(String, Result<(), CommandError>)> {
+    pub(crate) async fn probe(&self, name: &str) -> Vec<(String, CommandResult)> {
         let probe_one = async |coordinator: &Coordinator| {
             let at = address(&coordinator.url);
             let mut url = coordinator.url.clone();
@@ -194,7 +187,7 @@ impl Client {
         at: usize,
         query: &[(&str, String)],
         last: Option<&str>,
-    ) -> Result<Result<EventStream, String>, CommandError> {
+    ) -> CommandResult<Result<EventStream, String>> {
         let coordinator = &self.coordinators[at % self.coordinators.len()];
         let url = api_url(&coordinator.url, &["monitoring", "events"], query)?;
         let mut request = self.http.get(url).header(ACCEPT, "text/event-stream");
@@ -225,22 +218,22 @@ impl Client {
             Ok(response) => response,
             // Reads are idempotent, and a failed connect sent nothing.
             Err(error) if is_read || error.is_connect() => {
-                return Attempt::Unavailable(transport_error(coordinator, &error));
+                return Attempt::Unavailable(transport_error(coordinator, error));
             }
             Err(error) if error.is_builder() => {
                 return Attempt::Failed(CommandError::usage(format!(
                     "failed to build the request: {}",
-                    root_cause(&error)
+                    TransportError::from(error)
                 )));
             }
-            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, &error))),
+            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, error))),
         };
         let status = response.status().as_u16();
         let body: Option<ErrorBody> =
             response.text().await.ok().and_then(|text| serde_json::from_str(&text).ok());
         if should_try_next(status, body.as_ref()) {
-            let what = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
-            let unavailable = format!("{}: {what}", address(&coordinator.url));
+            let cause = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
+            let unavailable = format!("{}: {cause}", address(&coordinator.url));
             // A proxy that returns 502 or 504 may already have forwarded the request.
             return if is_read || status == 503 {
                 Attempt::Unavailable(unavailable)
@@ -261,48 +254,27 @@ pub(crate) struct EventStream {
     pub(crate) date: Option<Timestamp>,
 }
 
-pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> Result<reqwest::Client, CommandError> {
-    let needs_tls = urls.iter().any(|url| url.scheme() == "https");
-    let trust = match ca_file {
-        _ if !needs_tls => Trust::None,
-        None => Trust::System,
-        Some(path) => Trust::File(path),
-    };
-    let tls = rsc_redis::client_config(trust)
-        .map_err(|reason| CommandError::usage(format!("--coordinator-ca-file: {reason}")))?;
-    reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .no_proxy()
-        .redirect(reqwest::redirect::Policy::none())
+pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> CommandResult<reqwest::Client> {
+    client_builder(urls, ca_file)
+        .map_err(|error| CommandError::usage(format!("--coordinator-ca-file: {error}")))?
         .connect_timeout(CONNECT_TIMEOUT)
         // Never reuse connections: a stale one would make a mutation's outcome unknown.
         .pool_max_idle_per_host(0)
         .user_agent(concat!("rsc/", env!("CARGO_PKG_VERSION")))
         .build()
         .map_err(|error| {
-            CommandError::failed(format!("failed to create the HTTP client: {}", root_cause(&error)))
+            CommandError::failed(format!("failed to create the HTTP client: {}", TransportError::from(error)))
         })
 }
 
 /// Parses and validates the `--coordinator` values.
-pub(crate) fn parse_urls(texts: &[String]) -> Result<Vec<Url>, CommandError> {
-    let read = |text: &String| {
-        let invalid = |reason: &str| CommandError::usage(format!("--coordinator {text:?} {reason}"));
-        let url = Url::parse(text.trim())
-            .map_err(|error| invalid(&format!("is not a URL ({error}): expected http://host:8080")))?;
-        if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-            return Err(invalid("must start with http:// or https://"));
-        }
-        if url.path().contains("/coord/v1") {
-            return Err(invalid("must not include the /coord/v1 path"));
-        }
-        Ok(url)
-    };
-    texts.iter().map(read).collect()
+pub(crate) fn parse_urls(texts: &[String]) -> CommandResult<Vec<Url>> {
+    let urls: Result<_, _> = texts.iter().map(|text| parse_base_url(text)).collect();
+    urls.map_err(|error| CommandError::usage(format!("--coordinator: {error}")))
 }
 
 /// Builds a URL under `/coord/v1`, percent-encoding each path segment.
-pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> Result<Url, CommandError> {
+pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> CommandResult<Url> {
     let mut url = base.clone();
     if let Some(name) = path.iter().find(|name| matches!(**name, "." | ".." | "")) {
         return Err(CommandError::usage(format!("{name:?} is not a valid URL path segment")));
@@ -325,14 +297,14 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
         .then(|| Credentials::Basic { user, password: url.password().map(decoded).unwrap_or_default() })
 }
 
-fn explicit_credentials(arguments: &ServerArguments) -> Result<Option<Credentials>, CommandError> {
+fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Credentials>> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
     if let Some(user) = &arguments.user {
         // `--user` overrides a token that comes from the environment.
         if token.is_some() && std::env::var_os("RSC_TOKEN").is_none() {
             return Err(CommandError::usage("--user and --token cannot be used together"));
         }
-        let password = crate::cli::admin::commands::login::password(user)?;
+        let password = read_password(user)?;
         return Ok(Some(Credentials::Basic { user: user.clone(), password }));
     }
     let Some(token) = token else { return Ok(None) };
@@ -365,37 +337,26 @@ fn date(response: &Response) -> Option<Timestamp> {
     Some(Timestamp::from_millis(date.timestamp().as_millisecond()))
 }
 
-fn transport_error(coordinator: &Coordinator, error: &reqwest::Error) -> String {
-    let reason = if error.is_timeout() { "timed out".to_owned() } else { root_cause(error) };
-    let hint = match coordinator.url.scheme() {
-        "http" if reason.contains("HTTP") => ": if it speaks TLS there, write https://",
-        "https" if reason.contains("InvalidContentType") => ": it does not speak TLS there; write http://",
-        "https" if reason.contains("UnknownIssuer") => {
-            ": name the authority that signed its certificate, --coordinator-ca-file"
-        }
-        _ => "",
-    };
-    format!("{}: {reason}{hint}", address(&coordinator.url))
+fn transport_error(coordinator: &Coordinator, error: reqwest::Error) -> String {
+    format!("{}: {}", address(&coordinator.url), TransportError::from(error))
 }
 
-/// Returns the innermost error, which reqwest omits from its own message.
-pub(crate) fn root_cause(error: &reqwest::Error) -> String {
-    let mut innermost: &dyn std::error::Error = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
-}
-
-fn all_unavailable(unavailable: &[String]) -> CommandError {
+pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
     let message = format!("no coordinator is available: {}; check --coordinator", unavailable.join("; "));
     CommandError::new(Exit::Unreachable, message)
 }
 
-fn outcome_unknown(what: &str) -> CommandError {
+fn outcome_unknown(cause: &str) -> CommandError {
     let message =
-        format!("{what}; the change may have been applied: check rsc audit or rsc history before retrying");
+        format!("{cause}; the change may have been applied: check rsc audit or rsc history before retrying");
     CommandError::new(Exit::Unreachable, message)
+}
+
+/// `/monitoring/streams/{stream}/groups/{group}/…`
+pub(crate) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
+    let mut path = vec!["monitoring", "streams", stream, "groups", group];
+    path.extend(rest);
+    path
 }
 
 #[cfg(test)]

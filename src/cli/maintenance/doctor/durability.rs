@@ -2,8 +2,8 @@
 
 use rsc_store::NodeRole;
 
-use super::addresses;
-use super::facts::{Info, Queried, ServerInfo};
+use super::format::addresses;
+use super::query::{Info, Queried, ServerInfo};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
 
@@ -30,12 +30,13 @@ fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     let (limit, used) = (info.number("maxmemory").unwrap_or(0), info.number("used_memory").unwrap_or(0));
     let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
     if policy != "noeviction" {
-        let what = format!("maxmemory-policy is {policy}");
+        let problem = format!("maxmemory-policy is {policy}");
         if limit > 0 {
-            let message = format!("{what} and maxmemory is set: group metadata and messages may be evicted");
+            let message =
+                format!("{problem} and maxmemory is set: group metadata and messages may be evicted");
             report.error("eviction", address, message, hint);
         } else {
-            let message = format!("{what}: data may be evicted once maxmemory is set");
+            let message = format!("{problem}: data may be evicted once maxmemory is set");
             report.warning("eviction", address, message, hint);
         }
     }
@@ -75,7 +76,7 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
     const ID: &str = "persistence";
     let is_failing = |field: &str| info.get(field).is_some_and(|status| status != "ok");
     let mut failing = false;
-    for (field, what) in [
+    for (field, problem) in [
         ("rdb_last_bgsave_status", "the last snapshot (BGSAVE) failed; writes may be rejected (MISCONF)"),
         (
             "aof_last_write_status",
@@ -88,7 +89,7 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
             report.error(
                 ID,
                 address,
-                what,
+                problem,
                 "check the server's log, disk space and data directory permissions",
             );
         }
@@ -106,20 +107,24 @@ fn check_persistence(address: &str, info: &Info, save: &Queried<Option<&str>>, r
     }
     match save {
         Err(reason) => {
-            let reason = format!("the append-only file is disabled and the snapshot settings cannot be read: {reason}");
+            let reason = format!(
+                "the append-only file is disabled and the snapshot settings cannot be read: {reason}"
+            );
             report.unknown(ID, address, reason);
         }
         Ok(None | Some("")) => report.warning(
             ID,
             address,
-            "neither the append-only file nor snapshots are enabled: a restart loses all groups (GROUP_METADATA_MISSING)",
+            "neither the append-only file nor snapshots are enabled: a restart loses all groups \
+             (GROUP_METADATA_MISSING)",
             "CONFIG SET appendonly yes, and update redis.conf",
         ),
         Ok(Some(save)) => report.info(
             ID,
             address,
             format!(
-                "snapshots only (save {save}): a restart loses recent writes and triggers a metadata correction"
+                "snapshots only (save {save}): a restart loses recent writes and triggers a \
+                 metadata correction"
             ),
         ),
     }
@@ -144,7 +149,8 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 "replicas",
                 address,
                 format!(
-                    "redis.wait-replicas is {required}, but only {replicas} connected: no shards can be granted"
+                    "redis.wait-replicas is {required}, but only {replicas} connected: no shards \
+                     can be granted"
                 ),
                 "reconnect the replicas, or lower redis.wait-replicas",
             );
@@ -158,11 +164,16 @@ pub(super) fn replicas(redis: &RedisContext, servers: &[ServerInfo], report: &mu
                 "replicas",
                 address,
                 format!(
-                    "{replicas} connected, min-replicas-to-write is 0: an isolated master accepts writes that are later lost; set it to 1 to prevent this"
+                    "{replicas} connected, min-replicas-to-write is 0: an isolated master accepts \
+                     writes that are later lost; set it to 1 to prevent this"
                 ),
             ),
             Ok(Some(minimum)) => {
-                report.info("replicas", address, format!("{replicas} connected, min-replicas-to-write is {minimum}"));
+                report.info(
+                    "replicas",
+                    address,
+                    format!("{replicas} connected, min-replicas-to-write is {minimum}"),
+                );
             }
         }
     }

@@ -1,0 +1,272 @@
+//! Creates streams and groups (protocol: "Group lifecycle").
+//!
+//! Creation reserves each metadata key, provisions the shard streams and then activates the groups.
+//! It is rolled back on failure. All groups of a stream must have the same shard count, so it runs
+//! under the stream mutex.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rsc_core::Group;
+use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
+use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::MutexToken;
+
+use super::reserve::{self, Reservation};
+use super::task::run_detached;
+use super::validate::check_request;
+use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::metrics;
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+use crate::storage::index::{IndexEntry, resolve};
+use crate::storage::provision::provision;
+use crate::storage::stream_lock::MutexKeepAlive;
+use crate::storage::{index, stream_lock};
+
+/// Bounds the work of one request: each group is reserved and provisioned separately.
+const MAX_GROUPS_PER_REQUEST: usize = 100;
+
+fn check_shard_count(services: &Services, requested: Option<i64>) -> Result<Option<u32>> {
+    let Some(requested) = requested else { return Ok(None) };
+    let max = services.settings.max_shard_count;
+    match u32::try_from(requested) {
+        Ok(count) if (1..=max).contains(&count) => Ok(Some(count)),
+        _ => Err(CoordinatorError::invalid(format!(
+            "initialShardCount is {requested}: 1 to {max} are allowed"
+        ))),
+    }
+}
+
+/// A validated creation request.
+#[derive(Debug)]
+pub(crate) struct CreatePlan {
+    prefix: String,
+    groups: Vec<GroupKey>,
+    shard_count: Option<u32>,
+    /// The stream must not exist yet.
+    new_stream: bool,
+    requested_by: String,
+    reason: Option<String>,
+}
+
+impl CreatePlan {
+    /// Validates a request to create a stream and its initial groups.
+    pub(crate) fn stream(services: &Services, prefix: &str, request: CreateStreamRequest) -> Result<Self> {
+        check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
+        check_request(&request.requested_by, request.reason.as_deref())?;
+        let shard_count = check_shard_count(services, request.initial_shard_count)?;
+        let names = request.consumer_groups.unwrap_or_else(|| vec![prefix.to_owned()]);
+        if names.is_empty() {
+            let hint = "name at least one group, or omit the field to create one named after the stream";
+            return Err(CoordinatorError::invalid("consumerGroups is empty").with_hint(hint));
+        }
+        if names.len() > MAX_GROUPS_PER_REQUEST {
+            let requested = names.len();
+            return Err(CoordinatorError::invalid(format!(
+                "consumerGroups names {requested} groups: at most {MAX_GROUPS_PER_REQUEST} are allowed in one request"
+            )));
+        }
+        let mut seen = BTreeSet::new();
+        let mut groups = Vec::with_capacity(names.len());
+        for name in names {
+            let group = GroupKey::new(prefix, name.as_str()).map_err(CoordinatorError::from_validation)?;
+            if !seen.insert(name.clone()) {
+                return Err(CoordinatorError::invalid(format!("consumerGroups names {name} twice")));
+            }
+            groups.push(group);
+        }
+        Ok(CreatePlan {
+            prefix: prefix.to_owned(),
+            groups,
+            shard_count,
+            new_stream: true,
+            requested_by: request.requested_by,
+            reason: request.reason,
+        })
+    }
+
+    /// Validates a request to create one group.
+    pub(crate) fn group(services: &Services, group: &GroupKey, request: CreateGroupRequest) -> Result<Self> {
+        check_request(&request.requested_by, request.reason.as_deref())?;
+        let shard_count = check_shard_count(services, request.initial_shard_count)?;
+        Ok(CreatePlan {
+            prefix: group.stream_prefix().to_owned(),
+            groups: vec![group.clone()],
+            shard_count,
+            new_stream: false,
+            requested_by: request.requested_by,
+            reason: request.reason,
+        })
+    }
+}
+
+/// Executes `plan` in a task that continues if the caller disconnects.
+pub(crate) async fn create(services: &Arc<Services>, plan: CreatePlan) -> Result<Vec<Group>> {
+    let task_services = Arc::clone(services);
+    run_detached(services, InDoubt::creation(&plan.groups), async move {
+        let result = lock_and_create(&task_services, &plan).await;
+        let CreatePlan { prefix, requested_by, reason, .. } = &plan;
+        metrics::admin_operation("create", &result);
+        match &result {
+            Ok(groups) => {
+                let names: Vec<String> = groups.iter().map(|group| group.key.to_string()).collect();
+                let shards = groups.first().map_or(0, |group| group.shard_count);
+                tracing::info!(groups = ?names, shards, requested_by, reason, "created");
+            }
+            Err(error) => error.log_admin_failure("create", prefix, requested_by),
+        }
+        result
+    })
+    .await
+}
+
+pub(crate) fn stream_response(prefix: &str, groups: &[Group]) -> CreateStreamResponse {
+    CreateStreamResponse {
+        stream_prefix: prefix.to_owned(),
+        shard_count: groups.first().map_or(0, |group| group.shard_count),
+        metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or(0),
+        consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
+    }
+}
+
+pub(crate) fn group_response(groups: &[Group]) -> Result<GroupResponse> {
+    groups.first().map(Group::response).ok_or_else(CoordinatorError::internal)
+}
+
+async fn lock_and_create(services: &Arc<Services>, plan: &CreatePlan) -> Result<Vec<Group>> {
+    let token = stream_lock::lock(services, &plan.prefix).await?;
+    let result = create_locked(services, plan, &token).await;
+    stream_lock::unlock(services, &plan.prefix, token).await;
+    result
+}
+
+async fn create_locked(
+    services: &Arc<Services>,
+    plan: &CreatePlan,
+    stream_token: &MutexToken,
+) -> Result<Vec<Group>> {
+    let shard_count = resolve_shard_count(services, plan).await?;
+    let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
+    for group in &plan.groups {
+        // The shard count is valid only while the stream mutex is still held.
+        let result = match stream_lock::renew(services, &plan.prefix, stream_token).await {
+            Ok(()) => reserve::reserve(services, group, shard_count).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(reservation) => reservations.push(reservation),
+            Err(error) => return Err(reserve::roll_back(services, reservations, error).await),
+        }
+    }
+    let mutexes = MutexKeepAlive {
+        stream: (&plan.prefix, stream_token),
+        groups: reservations
+            .iter()
+            .map(|reservation| (reservation.group.key.clone(), reservation.token.clone()))
+            .collect(),
+    };
+    let provisioned = mutexes.run(services, provision_all(services, &reservations)).await;
+    if let Err(error) = provisioned {
+        return Err(reserve::roll_back(services, reservations, error).await);
+    }
+    let mut created = Vec::with_capacity(reservations.len());
+    let mut failed = None;
+    for reservation in reservations {
+        // No rollback from here on: the streams exist, so the group actor can finish the creation.
+        match reserve::activate(services, reservation).await {
+            Ok(group) => created.push(group),
+            Err(error) => failed = Some(error),
+        }
+    }
+    match failed {
+        None => Ok(created),
+        // Some of the other groups may have been created.
+        Some(error) if plan.groups.len() > 1 => Err(error.with_in_doubt(InDoubt::creation(&plan.groups))),
+        Some(error) => Err(error),
+    }
+}
+
+async fn provision_all(services: &Services, reservations: &[Reservation]) -> Result<()> {
+    for reservation in reservations {
+        provision(services, &reservation.group.key, &reservation.group.read_set().to_set()).await?;
+        report_progress();
+    }
+    Ok(())
+}
+
+/// Returns the shard count of the stream's existing groups, else the requested count, else the
+/// default.
+///
+/// Fails if an existing group prevents the creation.
+async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u32> {
+    let mut count = None;
+    let failed = |error| CoordinatorError::store_logged(&error, "read a stream's groups", &plan.prefix);
+    for candidates in index::candidates_for_stream(services, &plan.prefix).await.map_err(failed)? {
+        let is_requested = candidates.iter().any(|group| plan.groups.contains(group));
+        let entry = resolve(services, candidates).await.map_err(failed)?;
+        report_progress();
+        match entry {
+            IndexEntry::Group { group, .. } if group.stream_prefix() != plan.prefix => {}
+            IndexEntry::Group { group, loaded, .. } => {
+                let found = required_shard_count(plan, &group, &loaded.group)?;
+                if count.is_some_and(|count| count != found) {
+                    let message = format!(
+                        "the groups of stream {} have different shard counts and are being repaired",
+                        plan.prefix
+                    );
+                    return Err(
+                        CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
+                    );
+                }
+                count = Some(found);
+            }
+            IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
+            // Reserving the key reports the problem.
+            IndexEntry::Missing { .. } | IndexEntry::Corrupt { .. } if is_requested => {}
+            IndexEntry::Missing { candidates } => {
+                let other = candidates.into_iter().find(|group| group.stream_prefix() == plan.prefix);
+                return Err(
+                    other.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group))
+                );
+            }
+            IndexEntry::Corrupt { group, cause } => {
+                return Err(CoordinatorError::corrupt(&group, cause));
+            }
+        }
+    }
+    let default = services.settings.default_shard_count;
+    Ok(count.or(plan.shard_count).unwrap_or(default))
+}
+
+/// Returns the shard count of `existing`, or the reason why it conflicts with `plan`.
+fn required_shard_count(plan: &CreatePlan, group: &GroupKey, existing: &Group) -> Result<u32> {
+    if plan.new_stream {
+        let message = format!("stream {} already exists with group {group}", plan.prefix);
+        return Err(CoordinatorError::new(ErrorCode::StreamPrefixAlreadyExists, message));
+    }
+    if plan.groups.contains(group) {
+        return Err(CoordinatorError::already_exists(group));
+    }
+    if let Some(migration) = &existing.active_resharding_id {
+        let message = format!("migration {migration} of stream {} is running", plan.prefix);
+        return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
+            .with_hint("wait for it to finish"));
+    }
+    if existing.metadata_correction.is_some() {
+        return Err(CoordinatorError::in_correction(group));
+    }
+    if let Some(requested) = plan.shard_count
+        && requested != existing.shard_count
+    {
+        let message = format!(
+            "stream {} has {}, but initialShardCount is {requested}",
+            plan.prefix,
+            rsc_protocol::pluralize(existing.shard_count, "shard")
+        );
+        return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
+            .with_hint("omit initialShardCount to use the stream's count"));
+    }
+    Ok(existing.shard_count)
+}

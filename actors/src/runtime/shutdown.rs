@@ -1,0 +1,52 @@
+//! Graceful shutdown (protocol: "Shutdown").
+
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+/// Tracks work that must finish before the process exits; actix does not wait for arbiters.
+#[derive(Debug, Default)]
+pub(crate) struct Shutdown {
+    tasks: TaskTracker,
+    signal: CancellationToken,
+}
+
+impl Shutdown {
+    /// Starts the shutdown. Returns `false` if it had already started.
+    pub(crate) fn start(&self) -> bool {
+        let is_first = self.tasks.close();
+        self.signal.cancel();
+        is_first
+    }
+
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.tasks.is_closed()
+    }
+
+    /// Resolves when the shutdown starts.
+    pub(crate) fn terminating(&self) -> impl Future<Output = ()> + use<> {
+        self.signal.clone().cancelled_owned()
+    }
+
+    /// Delays the end of the shutdown until the returned guard is dropped.
+    pub(crate) fn guard(&self) -> TaskTrackerToken {
+        self.tasks.token()
+    }
+
+    /// Returns a guard for new work, or `None` if the shutdown has started.
+    pub(crate) fn try_guard(&self) -> Option<TaskTrackerToken> {
+        // Take the guard first, so that a shutdown starting after the check waits for it.
+        let guard = self.guard();
+        (!self.is_terminating()).then_some(guard)
+    }
+
+    /// Waits until all guards are dropped. On timeout, returns how many remain.
+    pub(crate) async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
+        match (tokio::time::timeout(timeout, self.tasks.wait()).await, self.tasks.len()) {
+            (Ok(()), _) | (_, 0) => Ok(()),
+            (Err(_), remaining) => Err(remaining),
+        }
+    }
+}

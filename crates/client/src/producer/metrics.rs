@@ -1,0 +1,47 @@
+//! Producer metrics, documented in `docs/metrics.md`.
+
+use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use rsc_protocol::GroupKey;
+
+use super::error::PublishError;
+
+/// Metric handles, cached to avoid a registry lookup per message.
+pub(super) struct Metrics {
+    labels: [(&'static str, String); 2],
+    pub(super) published: Counter,
+    pub(super) seconds: Histogram,
+    pub(super) age: Gauge,
+    pub(super) valid_for: Gauge,
+    refreshed: Counter,
+    refresh_failed: Counter,
+}
+
+impl Metrics {
+    pub(super) fn new(group: &GroupKey) -> Self {
+        let labels =
+            [("stream", group.stream_prefix().to_owned()), ("group", group.consumer_group().to_owned())];
+        let refresh = |outcome: &'static str| {
+            let [stream, group] = labels.clone();
+            counter!("rsc_client_producer_refresh_total", &[stream, group, ("outcome", outcome.to_owned())])
+        };
+        Metrics {
+            published: counter!("rsc_client_producer_published_total", &labels),
+            seconds: histogram!("rsc_client_producer_publish_seconds", &labels),
+            age: gauge!("rsc_client_producer_routing_age_seconds", &labels),
+            valid_for: gauge!("rsc_client_producer_routing_valid_seconds", &labels),
+            refreshed: refresh("done"),
+            refresh_failed: refresh("failed"),
+            labels,
+        }
+    }
+
+    pub(super) fn failed(&self, error: &PublishError) {
+        let [stream, group] = self.labels.clone();
+        let labels = [stream, group, ("reason", error.reason().to_owned())];
+        counter!("rsc_client_producer_failed_total", &labels).increment(1);
+    }
+
+    pub(super) fn refreshed(&self, succeeded: bool) {
+        if succeeded { &self.refreshed } else { &self.refresh_failed }.increment(1);
+    }
+}

@@ -1,0 +1,4 @@
+//! Connections to the coordinator and Redis.
+
+pub(crate) mod coordinator;
+pub(crate) mod redis;

@@ -1,0 +1,135 @@
+//! Redis commands with the client's timeouts and send deadlines.
+
+use std::time::Duration;
+
+use ::redis::{Cmd, Value};
+use rsc_redis::{
+    CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
+    RedisClientError, Reply,
+};
+use tokio::time::Instant;
+
+use crate::error::StartError;
+
+/// A Redis client that routes each command by its key.
+#[derive(Debug)]
+pub(crate) struct Redis {
+    client: RedisClient,
+    command_timeout: Duration,
+    connect_timeout: Duration,
+    _io_runtime: IoRuntime,
+}
+
+/// Support for optional commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Capabilities {
+    /// `XACKDEL`, Redis 8.2.
+    pub(crate) xackdel: bool,
+    /// `XNACK`, Redis 8.8.
+    pub(crate) xnack: bool,
+}
+
+impl Redis {
+    /// Creates a client without connecting.
+    pub(crate) fn new(settings: &ConnectionSettings, command_timeout: Duration) -> Result<Self, StartError> {
+        if command_timeout.is_zero() {
+            return Err(StartError::invalid_setting("command_timeout", "must be greater than zero"));
+        }
+        let connect_timeout = settings.connect_timeout;
+        let Deployment { client, io_runtime, .. } = Deployment::new(settings)?;
+        Ok(Redis { client, command_timeout, connect_timeout, _io_runtime: io_runtime })
+    }
+
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.command_timeout
+    }
+
+    /// Connects to every master.
+    pub(crate) async fn connect(&self) -> Result<(), RedisClientError> {
+        let result = self.client.connect(Instant::now() + self.connect_timeout + self.command_timeout).await;
+        self.client.reset_backoff();
+        result
+    }
+
+    pub(crate) async fn command(&self, key: &str, command: &Cmd) -> Result<Value, CommandError> {
+        self.client.command(ConnectionRole::Default, key, command, self.deadline()).await
+    }
+
+    pub(crate) async fn pipeline(&self, key: &str, commands: &[Cmd]) -> Result<Vec<Reply>, CommandError> {
+        self.client.pipeline(ConnectionRole::Default, key, commands, self.deadline()).await
+    }
+
+    /// Pipelines independent commands and returns one result each.
+    ///
+    /// `send_within` returns the time left for sending. Nothing is sent once it returns zero.
+    pub(crate) async fn send_independent(
+        &self,
+        key: &str,
+        commands: &[Cmd],
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> Vec<Result<Value, CommandError>> {
+        let deadlines = Deadlines::with_send_budget(send_within, self.deadline());
+        self.client.send_independent(ConnectionRole::Default, key, commands, deadlines).await
+    }
+
+    /// Like [`Self::send_independent`], on the key's dedicated connection. The first command may
+    /// block for up to `block`.
+    ///
+    /// Sending is also limited by the command timeout, so a redirection that arrives late in the
+    /// blocking period is returned instead of followed.
+    pub(crate) async fn blocking<const N: usize>(
+        &self,
+        key: &str,
+        commands: &[Cmd; N],
+        block: Duration,
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> [Result<Value, CommandError>; N] {
+        let started = Instant::now();
+        let send_within = || send_within().min(self.command_timeout.saturating_sub(started.elapsed()));
+        let deadlines = Deadlines::with_send_budget(&send_within, started + self.command_timeout * 2 + block);
+        let mut outcomes = self
+            .client
+            .send_independent(ConnectionRole::Blocking, key, commands, deadlines)
+            .await
+            .into_iter();
+        std::array::from_fn(|_| outcomes.next().unwrap_or_else(|| Err(CommandError::missing_reply())))
+    }
+
+    /// Interrupts the key's blocking read. Returns `false` if there is none.
+    pub(crate) async fn unblock(&self, key: &str) -> Result<bool, CommandError> {
+        self.client.unblock(key, self.deadline()).await
+    }
+
+    /// Closes the key's dedicated connection.
+    pub(crate) fn close_blocking(&self, key: &str) {
+        self.client.close_blocking(key);
+    }
+
+    /// Returns the commands that all masters support. Probes only `key` if the masters are unknown.
+    pub(crate) async fn capabilities(&self, key: &str) -> Result<Capabilities, CommandError> {
+        let mut command = ::redis::cmd("COMMAND");
+        command.arg("INFO").arg("XACKDEL").arg("XNACK");
+        let mut capabilities = Capabilities { xackdel: true, xnack: true };
+        let probes = (0..MAX_PROBES).map(|number| format!("probe:{number}"));
+        let mut keys = self.client.one_key_per_master(probes);
+        if keys.is_empty() {
+            keys.push(key.to_owned());
+        }
+        for key in keys {
+            let commands = match self.command(&key, &command).await?.into_sequence() {
+                Ok(commands) if commands.len() == 2 => commands,
+                _ => {
+                    let reason = "expected two entries from COMMAND INFO".to_owned();
+                    return Err(CommandError::Unknown(RedisClientError::Unexpected(reason)));
+                }
+            };
+            let has = |at: usize| !matches!(&commands[at], Value::Nil);
+            capabilities.xackdel &= has(0);
+            capabilities.xnack &= has(1);
+        }
+        Ok(capabilities)
+    }
+}
+
+/// The number of candidate keys tried to find one on each master.
+const MAX_PROBES: u32 = 1_000;

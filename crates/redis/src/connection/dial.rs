@@ -1,0 +1,368 @@
+//! Opens a connection: socket, TLS, authentication and a check of the server's mode.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redis::aio::MultiplexedConnection;
+use redis::{AsyncConnectionConfig, ErrorKind, RedisConnectionInfo, RedisError, RedisResult, Value};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
+
+use crate::config::address::{Address, Endpoint};
+use crate::config::tls::Tls;
+use crate::connection::probe;
+use crate::connection::probe::{CachedProbe, ProbeResult};
+use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
+use crate::values::text;
+
+/// Send queue capacity. The redis-rs default of 50 is too small when many groups share a
+/// connection.
+const MAX_QUEUED_REQUESTS: usize = 1024;
+
+/// The kind of server that a dialer accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerKind {
+    /// A data server outside a cluster.
+    Standalone,
+    /// A standalone server in the master role, as announced by sentinels.
+    Master,
+    /// A node of a cluster.
+    ClusterNode,
+    /// A sentinel.
+    Sentinel,
+    /// Any server.
+    Any,
+}
+
+/// Opens connections to one kind of server.
+#[derive(Debug)]
+pub struct Dialer {
+    /// User, password and database.
+    pub login: RedisConnectionInfo,
+    /// The name shown by `CLIENT LIST`.
+    pub client_name: String,
+    /// `None` for plaintext connections.
+    pub tls: Option<Tls>,
+    /// Time limit for one connection attempt.
+    pub connect_timeout: Duration,
+    /// The runtime that drives shared connections.
+    pub runtime: Handle,
+    /// Servers of any other kind are rejected.
+    pub kind: ServerKind,
+    /// Lua scripts to preload on data servers.
+    pub scripts: Vec<&'static str>,
+    /// Whether to fetch `CLIENT ID`, which `CLIENT UNBLOCK` needs.
+    pub fetch_client_id: bool,
+    /// Suppresses the warning for failed attempts while the caller reports them itself.
+    pub suppress_warnings: Arc<AtomicBool>,
+    /// How errors spell setting names.
+    pub name_style: SettingNameStyle,
+    /// Recent probe results. A successful connection clears the entry for its address.
+    pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
+}
+
+/// A newly opened connection.
+pub(crate) struct Established {
+    pub(crate) connection: MultiplexedConnection,
+    pub(crate) driver: Driver,
+    /// `None` if `CLIENT ID` was not requested or was denied.
+    pub(crate) client_id: Option<i64>,
+}
+
+/// The task that performs a connection's socket I/O. Aborted on drop.
+#[derive(Debug)]
+pub(crate) struct Driver(JoinHandle<()>);
+
+impl Driver {
+    pub(crate) fn is_finished(&self) -> bool {
+        self.0.is_finished()
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Dialer {
+    /// Opens a connection. The caller must apply a timeout.
+    pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        let opened = self.open(endpoint).await;
+        let Endpoint::Tcp(address) = endpoint else { return opened };
+        match &opened {
+            Ok(_) => _ = self.probe_cache.lock().remove(address),
+            // redis-rs sometimes reports a reply that it cannot parse as a closed connection.
+            Err(RedisClientError::Unavailable(detail) | RedisClientError::Misconfigured(detail))
+                if matches!(detail.cause, Cause::ClosedByPeer(_) | Cause::NotRedis { .. }) =>
+            {
+                self.diagnose_peer(address, endpoint).await?
+            }
+            Err(_) => {}
+        }
+        opened
+    }
+
+    /// Probes the peer after a failed attempt, and fails if it finds a more specific error.
+    async fn diagnose_peer(&self, address: &Address, endpoint: &Endpoint) -> Result<(), RedisClientError> {
+        let cached = self.probe_cache.lock().get(address).filter(|cached| cached.is_fresh()).cloned();
+        let result = match cached {
+            Some(cached) => cached.result,
+            None => {
+                // A quarter of the limit is reserved for connecting.
+                let time_limit = self.connect_timeout / 4;
+                let probed = timeout(time_limit, self.probe(address, time_limit * 3 / 4)).await;
+                let result = probed.unwrap_or(Ok(ProbeResult::Inconclusive))?;
+                self.probe_cache.lock().insert(address.clone(), CachedProbe::now(result.clone()));
+                result
+            }
+        };
+        Err(match result {
+            ProbeResult::Inconclusive => return Ok(()),
+            ProbeResult::Rejected(message) => match ServerError::parse(message, self.name_style) {
+                error if error.is_max_clients() => error.with_server(endpoint).into_error(),
+                error => ErrorDetail::at(endpoint, Cause::Reply(error)).misconfigured(),
+            },
+            ProbeResult::RequiresTls => {
+                self.misconfigured(endpoint, Cause::TlsRequired, Hint::UseScheme("rediss"))
+            }
+            ProbeResult::NotRedis(banner) => self.not_redis(endpoint, Some(banner)),
+        })
+    }
+
+    async fn probe(&self, address: &Address, time_limit: Duration) -> Result<ProbeResult, RedisClientError> {
+        let Ok(socket) = self.socket(address).await else { return Ok(ProbeResult::Inconclusive) };
+        let Some(tls) = &self.tls else {
+            return Ok(probe::probe(socket, time_limit).await.unwrap_or(ProbeResult::Inconclusive));
+        };
+        // A TLS 1.3 server rejects a client certificate after the handshake, and a failed write
+        // loses the alert. The probe reads first, so it receives the alert.
+        let stream = tls.wrap(address, socket).await?;
+        match probe::probe(stream, time_limit).await.map_err(RedisError::from) {
+            Ok(result) => Ok(result),
+            Err(error) => tls.late_alert(&error, address).map_or(Ok(ProbeResult::Inconclusive), Err),
+        }
+    }
+
+    async fn open(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
+        let opened = match (endpoint, &self.tls) {
+            (Endpoint::Tcp(address), None) => match self.socket(address).await {
+                Ok(socket) => self.log_in(socket).await,
+                Err(error) => Err(error),
+            },
+            (Endpoint::Tcp(address), Some(tls)) => {
+                let socket =
+                    self.socket(address).await.map_err(|error| self.connect_error(error, endpoint))?;
+                self.log_in(self.handshake(tls, address, socket, endpoint).await?).await
+            }
+            (Endpoint::Unix(path), _) => match UnixStream::connect(path).await {
+                Ok(socket) => self.log_in(socket).await,
+                Err(error) => Err(error.into()),
+            },
+        };
+        let (mut connection, driver) = opened.map_err(|error| self.connect_error(error, endpoint))?;
+        let client_id = self.initialize(&mut connection, endpoint).await?;
+        Ok(Established { connection, driver, client_id })
+    }
+
+    /// Performs the TLS handshake, probing for a plaintext server if it is slow.
+    ///
+    /// A plaintext Redis treats the `ClientHello` as an incomplete command and never replies.
+    async fn handshake(
+        &self,
+        tls: &Tls,
+        address: &Address,
+        socket: TcpStream,
+        endpoint: &Endpoint,
+    ) -> Result<TlsStream<TcpStream>, RedisClientError> {
+        let handshake = tls.wrap(address, socket);
+        tokio::pin!(handshake);
+        if let Ok(result) = timeout(self.connect_timeout / 2, &mut handshake).await {
+            return result;
+        }
+        let probe = async {
+            let Ok(socket) = self.socket(address).await else { return false };
+            probe::is_plaintext_redis(socket).await
+        };
+        let probe = timeout(self.connect_timeout / 4, probe);
+        tokio::select! {
+            biased;
+            result = &mut handshake => return result,
+            plaintext = probe => if plaintext.unwrap_or(false) {
+                return Err(self.misconfigured(endpoint, Cause::TlsUnsupported, Hint::UseScheme("redis")));
+            }
+        }
+        handshake.await
+    }
+
+    async fn socket(&self, address: &Address) -> RedisResult<TcpStream> {
+        let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
+        socket.set_nodelay(true)?;
+        Ok(socket)
+    }
+
+    async fn log_in<S>(&self, socket: S) -> RedisResult<(MultiplexedConnection, Driver)>
+    where
+        S: Unpin + AsyncRead + AsyncWrite + Send + 'static,
+    {
+        // This timeout covers connection setup only. Requests have their own deadlines.
+        let config = AsyncConnectionConfig::new()
+            .set_response_timeout(Some(self.connect_timeout))
+            .set_connection_timeout(None)
+            .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS);
+        let (connection, driver) =
+            MultiplexedConnection::new_with_config(&self.login, socket, config).await?;
+        Ok((connection, Driver(tokio::spawn(driver))))
+    }
+
+    /// Names the connection, preloads scripts and checks the server's mode. Returns the client ID.
+    ///
+    /// Most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
+    /// affected reports them with more context.
+    async fn initialize(
+        &self,
+        connection: &mut MultiplexedConnection,
+        endpoint: &Endpoint,
+    ) -> Result<Option<i64>, RedisClientError> {
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("CLIENT").arg("SETNAME").arg(&self.client_name);
+        if self.fetch_client_id {
+            pipeline.cmd("CLIENT").arg("ID");
+        }
+        pipeline.cmd("INFO").arg("server");
+        if self.kind == ServerKind::Master {
+            pipeline.cmd("ROLE");
+        }
+        if !matches!(self.kind, ServerKind::Sentinel | ServerKind::Any) {
+            for script in &self.scripts {
+                pipeline.cmd("SCRIPT").arg("LOAD").arg(*script);
+            }
+        }
+        let replies: Vec<RedisResult<Value>> = pipeline
+            .ignore_errors()
+            .query_async(connection)
+            .await
+            .map_err(|error| self.connect_error(error, endpoint))?;
+        // Protocols such as POP3 greet with `+OK` and reply `-ERR` to everything else.
+        let is_generic_error = |reply: &RedisResult<Value>| {
+            reply.as_ref().is_err_and(|error| {
+                error.code() == Some("ERR")
+                    && !ServerError::from_redis(error, self.name_style).is_max_clients()
+            })
+        };
+        if replies.len() > 1 && replies.iter().all(is_generic_error) {
+            return Err(self.not_redis(endpoint, None));
+        }
+        let mut replies = replies.into_iter();
+        if let Some(Ok(reply)) = replies.next()
+            && reply != Value::Okay
+        {
+            return Err(self.not_redis(endpoint, Some(reply_text(&reply))));
+        }
+        let client_id = match self.fetch_client_id.then(|| replies.next()) {
+            Some(Some(Ok(Value::Int(id)))) => Some(id),
+            _ => None,
+        };
+        match replies.next() {
+            Some(Ok(info)) => self.check_mode(&text(info).unwrap_or_default(), endpoint)?,
+            Some(Err(error)) if error.code() == Some("NOAUTH") => {
+                return Err(self.connect_error(error, endpoint));
+            }
+            Some(Err(_)) | None => {}
+        }
+        if self.kind == ServerKind::Master
+            && let Some(Ok(Value::Array(role))) = replies.next()
+            && let Some(role) = role.into_iter().next().and_then(|role| text(role).ok())
+            && role != "master"
+        {
+            return Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable());
+        }
+        Ok(client_id)
+    }
+
+    /// Rejects a server whose mode differs from the configured one.
+    fn check_mode(&self, info: &str, endpoint: &Endpoint) -> Result<(), RedisClientError> {
+        let (configured, expected) = match self.kind {
+            ServerKind::Any => return Ok(()),
+            ServerKind::Standalone => ("standalone", "standalone"),
+            ServerKind::ClusterNode => ("cluster", "cluster"),
+            ServerKind::Master => ("sentinel", "standalone"),
+            ServerKind::Sentinel => ("sentinel", "sentinel"),
+        };
+        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let reported = field("redis_mode:").or_else(|| field("server_mode:"));
+        let found = ["standalone", "cluster", "sentinel"].into_iter().find(|mode| Some(*mode) == reported);
+        let Some(found) = found.filter(|found| *found != expected) else { return Ok(()) };
+        let hint = match self.kind {
+            ServerKind::Master => Hint::Text("the master behind sentinels must be a standalone server"),
+            _ => Hint::ChangeMode { configured, found },
+        };
+        Err(self.misconfigured(endpoint, Cause::WrongMode { found }, hint))
+    }
+
+    /// Classifies a failed connection attempt.
+    fn connect_error(&self, error: RedisError, endpoint: &Endpoint) -> RedisClientError {
+        if ServerError::is_reply(&error) {
+            let reply = ServerError::from_redis(&error, self.name_style);
+            let is_transient =
+                matches!(reply.code.as_str(), "LOADING" | "BUSY" | "MASTERDOWN" | "TRYAGAIN" | "CLUSTERDOWN");
+            if is_transient || reply.is_max_clients() {
+                return reply.with_server(endpoint).into_error();
+            }
+            return self.login_error(endpoint, Some(reply));
+        }
+        if let Some(alert) = self.tls.as_ref().and_then(|tls| tls.late_alert(&error, endpoint)) {
+            return alert;
+        }
+        match error.kind() {
+            // redis-rs discards the server's reply in this case.
+            ErrorKind::AuthenticationFailed => self.login_error(endpoint, None),
+            ErrorKind::Parse => self.not_redis(endpoint, None),
+            _ if error.is_connection_dropped() && !error.is_connection_refusal() => {
+                let hint = match (endpoint, &self.tls) {
+                    (Endpoint::Tcp(_), None) => {
+                        Hint::Text("it may require TLS (rediss://) or have reached maxclients")
+                    }
+                    (Endpoint::Tcp(_), Some(_)) => Hint::ClientCertificate,
+                    (Endpoint::Unix(_), _) => Hint::Text("it may have reached maxclients"),
+                };
+                ErrorDetail::at(endpoint, Cause::ClosedByPeer(error))
+                    .hint(hint, self.name_style)
+                    .unavailable()
+            }
+            _ => ErrorDetail::at(endpoint, Cause::Connect(error)).unavailable(),
+        }
+    }
+
+    fn login_error(&self, endpoint: &Endpoint, reply: Option<ServerError>) -> RedisClientError {
+        let hint = match &reply {
+            _ if self.kind == ServerKind::Sentinel => Hint::SentinelCredentials,
+            Some(reply) if reply.message.contains("DB index") => Hint::Check(&[Setting::Database]),
+            _ => Hint::CREDENTIALS,
+        };
+        self.misconfigured(endpoint, Cause::Login(reply), hint)
+    }
+
+    fn not_redis(&self, endpoint: &Endpoint, banner: Option<String>) -> RedisClientError {
+        self.misconfigured(endpoint, Cause::NotRedis { banner }, Hint::Check(&[Setting::Urls]))
+    }
+
+    fn misconfigured(&self, endpoint: &Endpoint, cause: Cause, hint: Hint) -> RedisClientError {
+        ErrorDetail::at(endpoint, cause).hint(hint, self.name_style).misconfigured()
+    }
+}
+
+/// Flattens a reply to text for an error message.
+fn reply_text(reply: &Value) -> String {
+    match reply {
+        Value::Array(items) => items.iter().map(reply_text).collect::<Vec<_>>().join(" "),
+        other => text(other.clone()).unwrap_or_default(),
+    }
+}

@@ -1,0 +1,61 @@
+//! Statistics over many runs of the group world.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+
+use serde::{Deserialize, Serialize};
+
+use super::run::Outcome;
+
+/// Sums over the runs of one kind.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Summary {
+    /// Runs without a violation.
+    pub runs: u64,
+    /// Total simulated time.
+    pub simulated_ms: i64,
+    /// Number of engine decisions.
+    pub decisions: u64,
+    /// Number of times Redis lost writes.
+    pub losses: u64,
+    /// Number of overlaps that the specification allows.
+    pub excused: u64,
+    /// The longest time to converge.
+    pub longest_healing_ms: i64,
+}
+
+impl Summary {
+    /// Adds a run.
+    pub fn add(&mut self, outcome: &Outcome) {
+        self.runs += 1;
+        self.simulated_ms += outcome.simulated_ms;
+        self.decisions += outcome.decisions;
+        self.losses += u64::try_from(outcome.losses).unwrap_or(0);
+        self.excused += outcome.allowed_overlaps;
+        self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
+    }
+}
+
+/// Formats a Markdown table with one row per client mix and fault mix.
+#[must_use]
+pub fn table(summaries: &BTreeMap<String, Summary>) -> String {
+    let mut text = String::from(
+        "| clients | faults | runs | simulated hours | decisions | write losses | allowed overlaps | max convergence, s |\n\
+         | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
+    );
+    for (kind, sum) in summaries {
+        let (mix, faults) = kind.split_once('/').unwrap_or((kind, ""));
+        let _ = writeln!(
+            text,
+            "| {mix} | {faults} | {} | {} | {} | {} | {} | {}.{} |",
+            sum.runs,
+            sum.simulated_ms / 3_600_000,
+            sum.decisions,
+            sum.losses,
+            sum.excused,
+            sum.longest_healing_ms / 1_000,
+            sum.longest_healing_ms % 1_000 / 100,
+        );
+    }
+    text
+}

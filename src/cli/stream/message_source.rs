@@ -1,0 +1,196 @@
+//! Input for `rsc produce`.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::sync::Arc;
+
+use anyhow::Context;
+use parking_lot::{Condvar, Mutex};
+use thiserror::Error;
+use tokio::sync::mpsc;
+
+/// The maximum number of buffered lines.
+const READ_AHEAD: usize = 10_000;
+/// The maximum total size of buffered lines.
+const READ_AHEAD_BYTES: usize = 64 << 20;
+const MAX_LINE_BYTES: usize = READ_AHEAD_BYTES;
+/// A batch is complete once it reaches this size.
+const BATCH_BYTES: usize = 16 << 20;
+
+/// The key and payload of a message.
+pub(crate) struct Input {
+    pub(crate) key: Vec<u8>,
+    /// The name of the payload field.
+    pub(crate) name: &'static str,
+    pub(crate) value: Vec<u8>,
+}
+
+impl Input {
+    fn bytes(&self) -> usize {
+        self.key.len() + self.value.len()
+    }
+}
+
+/// A line that ends the input.
+#[derive(Debug, Error)]
+pub(crate) enum InputError {
+    #[error("{0}")]
+    Io(io::Error),
+    #[error("line {number}: longer than {} MiB", MAX_LINE_BYTES >> 20)]
+    TooLong { number: u64 },
+    #[error("line {number}: no tab between key and value in {excerpt:?} ({length} bytes)")]
+    NoTab { number: u64, excerpt: String, length: usize },
+}
+
+/// The result of [`MessageSource::next`].
+pub(crate) enum Next {
+    /// A non-empty batch.
+    Lines(Vec<Input>),
+    End,
+    /// The input is invalid or unreadable. No further messages follow.
+    Failed(InputError),
+}
+
+pub(crate) enum MessageSource {
+    Generated {
+        next: u64,
+        count: u64,
+        keys: u64,
+        value: Vec<u8>,
+    },
+    Stdin {
+        lines: mpsc::Receiver<Result<Input, InputError>>,
+        budget: Arc<ByteBudget>,
+        error: Option<InputError>,
+    },
+}
+
+impl MessageSource {
+    /// Generates `count` messages of `size` bytes, cycling through `keys` keys.
+    pub(crate) fn generated(count: u64, keys: u64, size: usize) -> Self {
+        MessageSource::Generated { next: 0, count, keys, value: vec![b'x'; size] }
+    }
+
+    /// Reads a tab-separated key and value from each line of standard input.
+    pub(crate) fn standard_input() -> anyhow::Result<Self> {
+        let (send, lines) = mpsc::channel(READ_AHEAD);
+        let budget = Arc::new(ByteBudget { available: Mutex::new(READ_AHEAD_BYTES), freed: Condvar::new() });
+        let reader_budget = Arc::clone(&budget);
+        // Reads block, so they run on a detached thread.
+        let read = move || {
+            let mut input = BufReader::new(io::stdin());
+            for number in 1_u64.. {
+                let item = match read_line(&mut input, number) {
+                    Ok(None) => return,
+                    Ok(Some(line)) => parse_line(&line, number),
+                    Err(reason) => Err(reason),
+                };
+                if let Ok(item) = &item {
+                    reader_budget.acquire(item.bytes());
+                }
+                let is_ok = item.is_ok();
+                if send.blocking_send(item).is_err() || !is_ok {
+                    return;
+                }
+            }
+        };
+        let thread = std::thread::Builder::new().name("rsc-stdin".to_owned());
+        thread.spawn(read).context("failed to spawn the input thread")?;
+        Ok(MessageSource::Stdin { lines, budget, error: None })
+    }
+
+    /// Returns whether no generated or buffered messages remain.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        match self {
+            MessageSource::Generated { next, count, .. } => next >= count,
+            MessageSource::Stdin { lines, error, .. } => error.is_none() && lines.is_empty(),
+        }
+    }
+
+    /// Waits for one message, then returns up to `max` that are ready. Cancel safe.
+    pub(crate) async fn next(&mut self, max: usize) -> Next {
+        match self {
+            MessageSource::Generated { next, count, keys, value } => {
+                let max = max.min((BATCH_BYTES / value.len().max(1)).max(1));
+                let numbers = *next..(*next).saturating_add(max as u64).min(*count);
+                *next = numbers.end;
+                let item = |number: u64| Input {
+                    key: format!("key-{}", number % *keys).into_bytes(),
+                    name: "data",
+                    value: value.clone(),
+                };
+                let lines: Vec<Input> = numbers.map(item).collect();
+                if lines.is_empty() { Next::End } else { Next::Lines(lines) }
+            }
+            MessageSource::Stdin { lines, budget, error } => {
+                if let Some(reason) = error.take() {
+                    return Next::Failed(reason);
+                }
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                let Some(first) = lines.recv().await else { return Next::End };
+                let mut next = Some(first);
+                while let Some(line) = next {
+                    match line {
+                        Ok(item) => {
+                            budget.release(item.bytes());
+                            bytes += item.bytes();
+                            batch.push(item);
+                        }
+                        Err(reason) if batch.is_empty() => return Next::Failed(reason),
+                        Err(reason) => *error = Some(reason),
+                    }
+                    let has_capacity = batch.len() < max && bytes < BATCH_BYTES;
+                    next = has_capacity.then(|| lines.try_recv().ok()).flatten();
+                }
+                Next::Lines(batch)
+            }
+        }
+    }
+}
+
+/// Limits the number of buffered bytes.
+pub(crate) struct ByteBudget {
+    available: Mutex<usize>,
+    freed: Condvar,
+}
+
+impl ByteBudget {
+    /// Blocks until `bytes`, capped at the whole budget, are available.
+    fn acquire(&self, bytes: usize) {
+        let bytes = bytes.min(READ_AHEAD_BYTES);
+        let mut available = self.available.lock();
+        self.freed.wait_while(&mut available, |available| *available < bytes);
+        *available -= bytes;
+    }
+
+    fn release(&self, bytes: usize) {
+        *self.available.lock() += bytes.min(READ_AHEAD_BYTES);
+        self.freed.notify_one();
+    }
+}
+
+/// Reads a line without its newline. Returns `None` at the end of the input.
+fn read_line(input: &mut impl BufRead, number: u64) -> Result<Option<Vec<u8>>, InputError> {
+    let mut line = Vec::new();
+    // Allow for the newline, plus one byte to detect an overlong line.
+    let read = input.take(MAX_LINE_BYTES as u64 + 2).read_until(b'\n', &mut line);
+    if read.map_err(InputError::Io)? == 0 {
+        return Ok(None);
+    }
+    line.pop_if(|last| *last == b'\n');
+    if line.len() > MAX_LINE_BYTES {
+        return Err(InputError::TooLong { number });
+    }
+    Ok(Some(line))
+}
+
+/// The length of an invalid line quoted in an error.
+const MAX_EXCERPT_BYTES: usize = 80;
+
+fn parse_line(line: &[u8], number: u64) -> Result<Input, InputError> {
+    let line = line.strip_suffix(b"\r").unwrap_or(line);
+    let Some(tab) = line.iter().position(|byte| *byte == b'\t') else {
+        let excerpt = String::from_utf8_lossy(&line[..line.len().min(MAX_EXCERPT_BYTES)]).into_owned();
+        return Err(InputError::NoTab { number, excerpt, length: line.len() });
+    };
+    Ok(Input { key: line[..tab].to_vec(), name: "value", value: line[tab + 1..].to_vec() })
+}

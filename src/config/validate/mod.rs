@@ -1,0 +1,243 @@
+//! Validates ranges and relations between keys (protocol: "Timing", "Configuration").
+
+mod redis;
+mod security;
+mod validator;
+
+use std::time::Duration;
+
+use humantime::format_duration;
+use rsc_protocol::keys::Keys;
+use tracing_subscriber::EnvFilter;
+
+use self::validator::{ValidationResult, Validator};
+use super::{Config, ConfigError};
+use crate::config::error::Origin;
+
+/// One year as `humantime` defines it (365.25 days). Longer values are assumed to be typos.
+const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
+/// The instance ID is part of every mutex token.
+const MAX_INSTANCE_ID_BYTES: usize = 128;
+
+/// Validates a merged configuration. `origin` returns the layer that set a key.
+pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> Origin) -> Result<(), ConfigError> {
+    let validator = Validator { config, origin };
+    validator.server()?;
+    validator.store()?;
+    redis::check(&validator)?;
+    validator.durations()?;
+    validator.timing()?;
+    validator.numbers()?;
+    security::check(&validator)?;
+    validator.telemetry()
+}
+
+impl Validator<'_> {
+    fn server(&self) -> ValidationResult {
+        let server = &self.config.server;
+        if self.config.insecure && !server.listen.ip().to_canonical().is_loopback() {
+            let address = server.listen;
+            return self.reject(
+                "server.listen",
+                format!(
+                    "{address} is not a loopback address, and --insecure serves loopback addresses \
+                     only; use 127.0.0.1:{}, or configure security.users and drop --insecure",
+                    address.port()
+                ),
+            );
+        }
+        if let Some(id) = &server.instance_id {
+            let key = "server.instance-id";
+            if id.trim().is_empty() {
+                return self.reject(key, "is blank; set a value or remove the key");
+            }
+            if id.len() > MAX_INSTANCE_ID_BYTES {
+                let bytes = id.len();
+                return self
+                    .reject(key, format!("has {bytes} bytes; at most {MAX_INSTANCE_ID_BYTES} are allowed"));
+            }
+            if id.contains(char::is_control) {
+                return self.reject(key, "contains a control character; remove it");
+            }
+        }
+        self.within("server.workers", server.workers.map_or(1, u64::from), 1, 512)?;
+        let (size, min, max) = (server.max_body, bytesize::KIB, 64 * bytesize::MIB);
+        if !(min..=max).contains(&size.as_u64()) {
+            let bytes = size.as_u64();
+            return self.reject(
+                "server.max-body",
+                format!("{bytes} bytes is out of range; 1KiB to 64MiB are allowed"),
+            );
+        }
+        Ok(())
+    }
+
+    fn store(&self) -> ValidationResult {
+        match Keys::new(self.config.store.key_prefix.as_str()) {
+            Ok(_) => Ok(()),
+            Err(error) => self.reject("store.key-prefix", error),
+        }
+    }
+
+    fn durations(&self) -> ValidationResult {
+        let Config { server, redis, coordination, producer, security, .. } = self.config;
+        if server.shutdown_drain_delay != Duration::ZERO {
+            self.duration("server.shutdown-drain-delay", server.shutdown_drain_delay)?;
+        }
+        self.duration("server.shutdown-timeout", server.shutdown_timeout)?;
+        self.duration("redis.connect-timeout", redis.connect_timeout)?;
+        self.duration("redis.command-timeout", redis.command_timeout)?;
+        self.duration("coordination.heartbeat-interval", coordination.heartbeat_interval)?;
+        self.duration("coordination.member-lease-ttl", coordination.member_lease_ttl)?;
+        self.duration("coordination.rebalance-timeout", coordination.rebalance_timeout)?;
+        self.duration("coordination.tick-interval", coordination.tick_interval)?;
+        self.duration("coordination.stale-member-retention", coordination.stale_member_retention)?;
+        self.duration("coordination.mutex-ttl", coordination.mutex_ttl)?;
+        self.duration("coordination.mutex-acquire-timeout", coordination.mutex_acquire_timeout)?;
+        self.duration("coordination.index-refresh-interval", coordination.index_refresh_interval)?;
+        self.duration("producer.routing-cache-ttl", producer.routing_cache_ttl)?;
+        self.duration("producer.publish-margin", producer.publish_margin)?;
+        self.duration("security.token-ttl", security.token_ttl)
+    }
+
+    fn duration(&self, key: &str, value: Duration) -> ValidationResult {
+        let shown = format_duration(value);
+        if value.is_zero() {
+            return self.reject(key, "0s is too short; at least 1ms is allowed");
+        }
+        if !value.subsec_nanos().is_multiple_of(1_000_000) {
+            return self
+                .reject(key, format!("{shown} is finer than a millisecond; write whole milliseconds"));
+        }
+        if value > MAX_DURATION {
+            return self.reject(key, format!("{shown} is longer than a year; at most 1year is allowed"));
+        }
+        Ok(())
+    }
+
+    /// Checks that no timeout can outlast the lease or mutex that protects the operation (protocol:
+    /// "Timing").
+    fn timing(&self) -> ValidationResult {
+        let Config { server, redis, coordination, .. } = self.config;
+        let heartbeat = ("coordination.heartbeat-interval", coordination.heartbeat_interval);
+        let lease = ("coordination.member-lease-ttl", coordination.member_lease_ttl);
+        let mutex = ("coordination.mutex-ttl", coordination.mutex_ttl);
+        let acquire = ("coordination.mutex-acquire-timeout", coordination.mutex_acquire_timeout);
+        let tick = ("coordination.tick-interval", coordination.tick_interval);
+        let retention = ("coordination.stale-member-retention", coordination.stale_member_retention);
+        let rebalance = ("coordination.rebalance-timeout", coordination.rebalance_timeout);
+        let command = ("redis.command-timeout", redis.command_timeout);
+        let connect = ("redis.connect-timeout", redis.connect_timeout);
+        let stop = ("server.shutdown-timeout", server.shutdown_timeout);
+        let drain = ("server.shutdown-drain-delay", server.shutdown_drain_delay);
+
+        self.at_least(lease, "two heartbeat intervals", heartbeat, heartbeat.1 * 2)?;
+        self.at_least(rebalance, "the lease", lease, lease.1)?;
+        self.at_least(retention, "two leases", lease, lease.1 * 2)?;
+        self.at_most(mutex, "half a lease", lease, lease.1 / 2)?;
+        self.at_most(acquire, "half a lease", lease, lease.1 / 2)?;
+        self.at_most(tick, "half a lease", lease, lease.1 / 2)?;
+        self.at_most(command, "a third of a lease", lease, lease.1 / 3)?;
+        self.at_most(connect, "a third of a lease", lease, lease.1 / 3)?;
+        self.below(command, "the mutex TTL", mutex)?;
+        self.below(drain, "the shutdown timeout", stop)
+    }
+
+    fn at_least(
+        &self,
+        this: (&str, Duration),
+        name: &str,
+        other: (&str, Duration),
+        bound: Duration,
+    ) -> ValidationResult {
+        if this.1 >= bound {
+            Ok(())
+        } else {
+            self.conflict(this, "shorter", name, other, &format!("at least {}", format_duration(bound)))
+        }
+    }
+
+    fn at_most(
+        &self,
+        this: (&str, Duration),
+        name: &str,
+        other: (&str, Duration),
+        bound: Duration,
+    ) -> ValidationResult {
+        if this.1 <= bound {
+            Ok(())
+        } else {
+            self.conflict(this, "longer", name, other, &format!("at most {}", format_duration(bound)))
+        }
+    }
+
+    fn below(&self, this: (&str, Duration), name: &str, other: (&str, Duration)) -> ValidationResult {
+        if this.1 < other.1 {
+            return Ok(());
+        }
+        self.conflict(this, "not shorter", name, other, &format!("less than {}", format_duration(other.1)))
+    }
+
+    fn conflict(
+        &self,
+        this: (&str, Duration),
+        relation: &str,
+        name: &str,
+        other: (&str, Duration),
+        allowed: &str,
+    ) -> ValidationResult {
+        let origin = (self.origin)(other.0);
+        let (value, bound) = (format_duration(this.1), format_duration(other.1));
+        self.reject(
+            this.0,
+            format!(
+                "{value} is {relation} than {name}, with {} = {bound} ({origin}); {allowed} is allowed",
+                other.0
+            ),
+        )
+    }
+
+    fn numbers(&self) -> ValidationResult {
+        let Config { coordination, streams, .. } = self.config;
+        self.within("coordination.max-members-per-group", coordination.max_members_per_group, 1, 100_000)?;
+        self.within("coordination.mailbox-capacity", coordination.mailbox_capacity, 1, 1_000_000)?;
+        self.within("streams.max-shard-count", streams.max_shard_count, 1, 100_000)?;
+        let (count, max) = (streams.default_shard_count, streams.max_shard_count);
+        if !(1..=max).contains(&count) {
+            let origin = (self.origin)("streams.max-shard-count");
+            return self.reject(
+                "streams.default-shard-count",
+                format!(
+                    "{count} is out of range; 1 to {max}, the streams.max-shard-count ({origin}), are allowed"
+                ),
+            );
+        }
+        Ok(())
+    }
+
+    fn telemetry(&self) -> ValidationResult {
+        let filter = &self.config.telemetry.log_filter;
+        let form =
+            "expected a level (error, warn, info, debug, trace, off) or comma-separated target=level pairs";
+        if filter.trim().is_empty() {
+            return self.reject("telemetry.log-filter", format!("is blank; {form}"));
+        }
+        if EnvFilter::try_new(filter).is_err() {
+            return self.reject("telemetry.log-filter", format!("{filter:?} is not a log filter; {form}"));
+        }
+        let Some(endpoint) = &self.config.telemetry.otlp_endpoint else { return Ok(()) };
+        let key = "telemetry.otlp-endpoint";
+        match url::Url::parse(endpoint) {
+            Ok(url) if !url.username().is_empty() || url.password().is_some() => {
+                self.reject(key, "contains credentials; pass them in OTEL_EXPORTER_OTLP_HEADERS")
+            }
+            Ok(url) if matches!(url.scheme(), "http" | "https") && url.has_host() => Ok(()),
+            _ => self.reject(
+                key,
+                format!(
+                    "{endpoint:?} is not an OTLP/HTTP URL; expected http://host:4318 (gRPC is not supported)"
+                ),
+            ),
+        }
+    }
+}

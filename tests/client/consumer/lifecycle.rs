@@ -1,0 +1,426 @@
+//! Consumer startup, callbacks, draining and health.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
+use rsc_client::{ConnectionSettings, RedisMode};
+use rsc_testkit::{RedisServer, wait_until};
+
+use crate::support::{
+    ConsumerEvent, EventLog, add_message, consumer_builder, gated_handler, ms, pending_entries,
+    recording_handler, setup, setup_with, wait_for_heartbeats,
+};
+
+async fn longest_read(consumer: &Consumer) -> Option<Duration> {
+    consumer.health().await.shards.iter().map(|shard| shard.since_read).max()
+}
+
+#[tokio::test]
+async fn reading_and_handoff_wait_for_callbacks() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    add_message(&redis, 0, 1).await;
+    add_message(&redis, 1, 2).await;
+    let (gate, open) = (Arc::new(tokio::sync::Semaphore::new(0)), log.clone());
+    let gated = Arc::clone(&gate);
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .on_assigned(move |shard: Shard| {
+            let (gate, log) = (Arc::clone(&gated), open.clone());
+            async move {
+                gate.acquire().await.unwrap().forget();
+                log.push(ConsumerEvent::Assigned { member: "a".into(), shard: shard.index(), fencing: 0 });
+            }
+        })
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("the shards are assigned", async || a.owned_shards() == [0, 1]).await;
+    // Allow time for a premature read.
+    wait_for_heartbeats(&a, 3).await;
+    assert_eq!(log.all(), []);
+    gate.add_permits(2);
+    log.wait_for_messages(2).await;
+    for (shard, number) in [(0, 1), (1, 2)] {
+        let at = |wanted: &ConsumerEvent| log.all().iter().position(|event| event == wanted).unwrap();
+        let given = log
+            .all()
+            .iter()
+            .position(|event| matches!(event, ConsumerEvent::Delivered { number: n, .. } if *n == number));
+        assert!(at(&ConsumerEvent::Assigned { member: "a".into(), shard, fencing: 0 }) < given.unwrap());
+    }
+    a.stop().await;
+    let revoke_gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let (gated, log) = (Arc::clone(&revoke_gate), EventLog::default());
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .on_revoked(move |_| {
+            let gate = Arc::clone(&gated);
+            async move { gate.acquire().await.unwrap().forget() }
+        })
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("a starts draining one", async || a.owned_shards().len() == 1).await;
+    wait_for_heartbeats(&a, 3).await;
+    wait_for_heartbeats(&b, 3).await;
+    assert_eq!(b.owned_shards(), [0_u32; 0], "the handoff must wait for on_revoked");
+    revoke_gate.add_permits(3);
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
+    a.stop().await;
+    b.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn callbacks_and_handlers_can_call_consumer_methods() {
+    let (redis, daemon, _stream, _log) = setup(2).await;
+    add_message(&redis, 0, 1).await;
+    let held: Arc<Mutex<Option<Consumer>>> = Arc::default();
+    for site in ["assigned", "handler", "revoked"] {
+        let log = EventLog::default();
+        let stopped = Arc::new(Mutex::new(Vec::new()));
+        let use_all = move |consumer: Option<Consumer>, stopped: Arc<Mutex<Vec<usize>>>| async move {
+            let consumer = consumer.unwrap();
+            let _ = (consumer.member_ids(), consumer.owned_shards(), consumer.health().await);
+            consumer.begin_stop();
+            let ends = consumer.stop().await;
+            stopped.lock().unwrap().push(ends.drained.len() + ends.abandoned.len());
+        };
+        let callback = |at: &'static str| {
+            let stopped = Arc::clone(&stopped);
+            move |shard: Shard| {
+                let stopped = Arc::clone(&stopped);
+                async move {
+                    if at == site {
+                        use_all(shard.consumer().cloned(), stopped).await;
+                    }
+                }
+            }
+        };
+        let (handled, holder) = (Arc::clone(&stopped), Arc::clone(&held));
+        let consumer = consumer_builder(&daemon, &redis, &log, site)
+            .redeliver_after(ms(100))
+            .on_assigned(callback("assigned"))
+            .on_revoked(callback("revoked"))
+            .start(move |_message: Message| {
+                let (stopped, holder) = (Arc::clone(&handled), Arc::clone(&holder));
+                async move {
+                    if site == "handler" {
+                        let consumer = holder.lock().unwrap().clone();
+                        use_all(consumer, stopped).await;
+                    }
+                    Ok::<(), BoxError>(())
+                }
+            })
+            .await
+            .unwrap();
+        *held.lock().unwrap() = Some(consumer.clone());
+        if site == "revoked" {
+            wait_until("the consumer has its shards", async || consumer.owned_shards() == [0, 1]).await;
+            let ends = consumer.stop().await;
+            assert_eq!(ends.drained, [0, 1]);
+        }
+        consumer.terminated().await.unwrap();
+        wait_until(&format!("stop() has returned inside of {site}"), async || {
+            !stopped.lock().unwrap().is_empty()
+        })
+        .await;
+        held.lock().unwrap().take();
+        if site == "assigned" {
+            // Give the next iteration's handler a message.
+            add_message(&redis, 0, 2).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn cancels_handler_after_drain_timeout() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    add_message(&redis, 0, 1).await;
+    let seen = log.clone();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .drain_timeout(ms(300))
+        .start(move |message: Message| {
+            seen.record_delivery(&message);
+            std::future::pending::<Result<(), BoxError>>()
+        })
+        .await
+        .unwrap();
+    log.wait_for_messages(1).await;
+    let stopped = consumer.stop().await;
+    assert_eq!((stopped.drained.as_slice(), stopped.abandoned.as_slice()), (&[1][..], &[0][..]));
+    let mut shards = log.shard_events();
+    shards.sort_unstable();
+    assert_eq!(shards, ["!0", "+0", "+1", "-1"]);
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
+    let api = daemon.api();
+    let left = api.get("/coord/v1/monitoring/streams/orders/groups/g/members").await.success();
+    assert_eq!(left["members"][0]["state"], "EXPIRED", "the member still leaves: {left}");
+    let seen = EventLog::default();
+    let next = consumer_builder(&daemon, &redis, &seen, "b").start(recording_handler(&seen)).await.unwrap();
+    seen.wait_for_messages(1).await;
+    assert!(matches!(seen.all().last(), Some(ConsumerEvent::Delivered { deliveries: 2, .. })));
+    next.stop().await;
+}
+
+#[tokio::test]
+async fn releases_prefetched_messages_without_counting_delivery() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    for number in 0..20 {
+        add_message(&redis, 0, number).await;
+    }
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let a = consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
+    log.wait_for_messages(1).await;
+    wait_until("messages are prefetched", async || pending_entries(&redis, 0).await.len() == 20).await;
+    a.begin_stop();
+    wait_until("the prefetched messages are released", async || {
+        pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count() == 19
+    })
+    .await;
+    gate.add_permits(1);
+    assert_eq!(a.stop().await.drained, [0]);
+    assert_eq!(log.numbers(), [0]);
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    log.wait_for_messages(20).await;
+    assert_eq!(log.numbers(), (0..20).collect::<Vec<_>>());
+    let again = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries > 1);
+    assert!(!log.all().iter().any(again), "{:?}", log.all());
+    b.stop().await;
+}
+
+#[tokio::test]
+async fn blocking_read_outlasts_command_timeout_but_not_handoff() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .block(Duration::from_secs(50))
+        .redeliver_after(Duration::MAX)
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
+    // Longer than the command timeout and the 500 ms default of redis-rs.
+    wait_until("a read has blocked for 2.6 s", async || {
+        longest_read(&a).await.is_some_and(|since| since > ms(2_600))
+    })
+    .await;
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    let stats: String = redis.command(&["INFO", "commandstats"]).await;
+    let reads = stats.lines().find(|line| line.starts_with("cmdstat_xreadgroup:")).unwrap();
+    let calls: u64 = reads.split(['=', ',']).nth(1).unwrap().parse().unwrap();
+    assert!(calls <= 4, "{reads}");
+    // `wait_until` would time out if the handoff had to wait for the read.
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
+    assert_eq!(a.stop().await.drained.len(), 1);
+    b.stop().await;
+}
+
+#[tokio::test]
+async fn hands_off_without_client_unblock_permission() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
+    let a = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
+        .block(ms(900))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
+    add_message(&redis, 0, 1).await;
+    add_message(&redis, 1, 2).await;
+    log.wait_for_messages(2).await;
+    a.stop().await;
+    b.stop().await;
+    assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
+}
+
+#[tokio::test]
+async fn dropped_consumer_loses_shards_and_stops_reading() {
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(2_500, 3_000)).await;
+    let a = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    // `on_lost` runs only if `on_assigned` did.
+    wait_until("on_assigned has run", async || log.shard_events() == ["+0"]).await;
+    drop(a);
+    wait_until("on_lost has run", async || log.shard_events() == ["+0", "!0"]).await;
+    add_message(&redis, 0, 1).await;
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    log.wait_for_messages(1).await;
+    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b-m0"));
+    b.stop().await;
+}
+
+#[tokio::test]
+async fn rejects_invalid_settings() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let start_error = async |builder: rsc_client::consumer::ConsumerBuilder| {
+        builder.start(recording_handler(&log)).await.unwrap_err().to_string()
+    };
+    let builder = || consumer_builder(&daemon, &redis, &log, "a");
+    for (builder, expected) in [
+        (
+            builder().ack_mode(AckMode::XackDel),
+            "the server does not support XACKDEL, which requires Redis 8.2",
+        ),
+        (
+            builder().failure_mode(FailureMode::Xnack),
+            "the server does not support XNACK, which requires Redis 8.8",
+        ),
+        (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
+        (builder().batch(0), "batch: must be between 1 and 10000"),
+        (builder().block(Duration::ZERO), "block: must be at least 1 ms"),
+        (builder().dead_letter_stream(0, "dead"), "dead_letters"),
+        (builder().stream(".."), "stream: must not be `.` or `..`"),
+        (builder().group("."), "group: must not be `.` or `..`"),
+        (builder().stream(""), "streamPrefix is blank"),
+        (builder().group("a{b}"), "consumerGroup"),
+        (builder().member_id("a\nb"), "memberId"),
+        (builder().coordinator("localhost:8080"), "must start with http:// or https://"),
+        (builder().redis("localhost"), "not a redis URL"),
+        (
+            builder().redis_settings(ConnectionSettings {
+                mode: RedisMode::Cluster,
+                ..ConnectionSettings::new(redis.url())
+            }),
+            "ConnectionSettings::mode is cluster, but",
+        ),
+    ] {
+        let error = start_error(builder).await;
+        assert!(error.contains(expected), "{expected}: {error}");
+    }
+    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-command"]).await;
+    let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());
+    let error = start_error(builder().redis(url("wrong"))).await;
+    assert!(error.contains("login failed") && !error.contains("wrong-"), "{error}");
+    let error = start_error(builder().redis(url("pw")).ack_mode(AckMode::XackDel)).await;
+    assert!(error.starts_with("failed to check whether the server supports XACKDEL: "), "{error}");
+    // `AckMode::Auto` works without capability detection.
+    let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
+    add_message(&redis, 0, 1).await;
+    wait_until("the message is acknowledged", async || {
+        log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
+    })
+    .await;
+    consumer.stop().await;
+}
+
+#[tokio::test]
+async fn health_reports_lag_and_stalls() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let blocked = Arc::new(AtomicBool::new(true));
+    let (seen, wait) = (log.clone(), Arc::clone(&blocked));
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .batch(2)
+        .stalled_after(ms(300))
+        .start(move |message: Message| {
+            let (seen, wait) = (seen.clone(), Arc::clone(&wait));
+            async move {
+                seen.record_delivery(&message);
+                while wait.load(Ordering::Relaxed) {
+                    tokio::time::sleep(ms(10)).await;
+                }
+                Ok::<(), BoxError>(())
+            }
+        })
+        .await
+        .unwrap();
+    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
+    let health = consumer.health().await;
+    assert!(health.is_ok() && health.to_string() == "ok", "{health}");
+    assert_eq!(health.shards[0].lag, Some(0));
+    for number in 0..10 {
+        add_message(&redis, 0, number).await;
+    }
+    wait_until("the consumer is stalled", async || consumer.health().await.shards[0].is_stalled).await;
+    let health = consumer.health().await;
+    assert!(!health.is_ok());
+    let waiting = health.shards[0].lag.unwrap();
+    assert!((6..=8).contains(&waiting), "{health}");
+    assert!(
+        health.to_string().starts_with(&format!("orders:0: {waiting} messages waiting, none read for ")),
+        "{health}"
+    );
+    blocked.store(false, Ordering::Relaxed);
+    wait_until("the consumer is healthy again", async || consumer.health().await.is_ok()).await;
+    consumer.stop().await;
+}
+
+#[tokio::test]
+async fn stops_promptly_if_never_joined() {
+    let redis = RedisServer::start();
+    let log = EventLog::default();
+    let consumer = Consumer::builder()
+        .coordinator(format!("http://127.0.0.1:{}", rsc_testkit::free_port()))
+        .redis(redis.url())
+        .stream("orders")
+        .group("g")
+        .drain_timeout(Duration::MAX)
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("a heartbeat fails", async || consumer.health().await.members[0].last_error.is_some()).await;
+    let stopped = tokio::time::timeout(rsc_testkit::DEADLINE, consumer.stop()).await.unwrap();
+    assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (0, 0));
+}
+
+#[tokio::test]
+async fn drain_times_out_without_xack_permission() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_message(&redis, 0, 1).await;
+    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-xack"]).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
+        .drain_timeout(ms(500))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    log.wait_for_messages(1).await;
+    let started = Instant::now();
+    let stopped = consumer.stop().await;
+    let elapsed = started.elapsed();
+    assert_eq!((stopped.drained.len(), stopped.abandoned.as_slice()), (0, &[0][..]));
+    assert!(elapsed < Duration::from_secs(8), "stopping took {elapsed:?}");
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1);
+    assert_eq!(log.numbers(), [1]);
+}
+
+#[tokio::test]
+async fn errors_omit_url_credentials() {
+    let (redis, log) = (RedisServer::start(), EventLog::default());
+    let secret = Consumer::builder()
+        .coordinator(format!("http://user:hunter2@127.0.0.1:{}/?token=hunter2", rsc_testkit::free_port()))
+        .redis(redis.url())
+        .stream("orders")
+        .group("g")
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    let last_error = || async { secret.health().await.members[0].last_error.clone() };
+    wait_until("a heartbeat fails", async || last_error().await.is_some()).await;
+    let reported = last_error().await.unwrap();
+    assert!(reported.contains("127.0.0.1") && !reported.contains("hunter2"), "{reported}");
+    secret.stop().await;
+}
+
+/// Both consumers have the same host name and process ID, as containers can.
+#[tokio::test]
+async fn default_member_ids_are_unique() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    let start = async || {
+        let builder =
+            Consumer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders").group("g");
+        builder.retry_backoff(ms(50)).start(recording_handler(&log)).await.unwrap()
+    };
+    let (a, b) = (start().await, start().await);
+    assert_ne!(a.member_ids(), b.member_ids());
+    wait_until("each owns one shard", async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1)
+        .await;
+    assert_eq!(a.stop().await.drained.len(), 1);
+    // `b` may already have taken over the shard that `a` released.
+    let stopped = b.stop().await;
+    assert!(!stopped.drained.is_empty() && stopped.abandoned.is_empty(), "{stopped:?}");
+}

@@ -1,0 +1,111 @@
+//! The consumer recovers from Redis failures without a restart or a busy loop.
+
+use std::collections::BTreeSet;
+
+use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+use rustix::process::Signal;
+
+use crate::support::{
+    EventLog, add_message, add_messages, consumer_builder, ms, pending_entries, recording_handler, setup_with,
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_redis_restart() {
+    let redis = RedisServer::start_durable();
+    let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
+    let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    let log = EventLog::default();
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .redeliver_after(ms(300))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    for round in 0..3 {
+        add_messages(&redis, 2, round * 100..round * 100 + 100).await;
+        let all = |log: &EventLog| log.numbers().into_iter().collect::<BTreeSet<_>>().len();
+        wait_until("all messages are handled", async || all(&log) as u64 == (round + 1) * 100).await;
+        redis.restart(Signal::KILL);
+    }
+    wait_until("everything is acknowledged", async || {
+        pending_entries(&redis, 0).await.is_empty() && pending_entries(&redis, 1).await.is_empty()
+    })
+    .await;
+    assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn survives_hung_redis() {
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(20_000, 20_000)).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .command_timeout(ms(300))
+        .block(ms(300))
+        .redeliver_after(ms(500))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    redis.pause();
+    wait_until("its commands time out", async || {
+        let health = consumer.health().await;
+        health.shards.iter().any(|shard| shard.last_error.is_some())
+    })
+    .await;
+    redis.resume();
+    add_messages(&redis, 1, 2..50).await;
+    wait_until("all messages are handled and acknowledged", async || {
+        log.numbers().into_iter().collect::<BTreeSet<_>>() == (1..50).collect()
+            && pending_entries(&redis, 0).await.is_empty()
+    })
+    .await;
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backs_off_while_redis_group_is_missing() {
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(20_000, 20_000)).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    wait_until("the message is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
+    redis.command::<i64>(&["XGROUP", "DESTROY", "orders:0", "g"]).await;
+    let before = redis.call_count("xreadgroup") + redis.call_count("xpending");
+    wait_until("nothing was read for two seconds", async || {
+        consumer.health().await.shards[0].since_read > ms(2_000)
+    })
+    .await;
+    let calls = redis.call_count("xreadgroup") + redis.call_count("xpending") - before;
+    assert!(calls <= 20, "{calls} commands in about 2 s");
+    redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$"]).await;
+    add_message(&redis, 0, 2).await;
+    log.wait_for_messages(2).await;
+    redis.command::<i64>(&["DEL", "orders:0"]).await;
+    redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
+    add_message(&redis, 0, 3).await;
+    log.wait_for_messages(3).await;
+    assert_eq!(log.numbers(), [1, 2, 3]);
+    consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn starts_before_redis() {
+    let port = rsc_testkit::free_port();
+    let log = EventLog::default();
+    let elsewhere = RedisServer::start();
+    let daemon = Daemon::redis(&elsewhere).lease(20_000, 20_000).start();
+    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let consumer = consumer_builder(&daemon, &elsewhere, &log, "a")
+        .redis(format!("redis://127.0.0.1:{port}"))
+        .start(recording_handler(&log))
+        .await
+        .unwrap();
+    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
+    let redis = RedisServer::try_start(port).unwrap();
+    redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
+    add_message(&redis, 0, 1).await;
+    log.wait_for_messages(1).await;
+    wait_until("the consumer falls back to XACK", async || pending_entries(&redis, 0).await.is_empty()).await;
+    assert_eq!(redis.call_count("xack"), 1);
+    consumer.stop().await;
+}

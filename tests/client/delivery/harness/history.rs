@@ -1,0 +1,191 @@
+//! Reconstructs the history of an `rsc consume` process from its `--log` output.
+
+use std::collections::{BTreeMap, HashSet};
+use std::io::{BufRead, BufReader, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use serde::Deserialize;
+
+/// A stream entry ID: milliseconds and sequence number.
+pub(crate) type Id = (u64, u64);
+
+pub(crate) fn id(text: &str) -> Id {
+    let (ms, number) = text.split_once('-').unwrap();
+    (ms.parse().unwrap(), number.parse().unwrap())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Event {
+    Assigned,
+    Delivered,
+    Handled,
+    Failed,
+    Revoked,
+    Lost,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Line<'a> {
+    at_us: u64,
+    event: Event,
+    member: &'a str,
+    shard: u32,
+    fencing_token: Option<u64>,
+    id: Option<&'a str>,
+    deliveries: Option<u64>,
+    sequence: Option<u64>,
+}
+
+/// The outcome of a handler call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// No outcome was logged, because the process was killed or lost the shard.
+    Open,
+    Handled,
+    Failed,
+}
+
+/// One handler call. Kept compact because a long run stores millions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HandlerCall {
+    ms: u64,
+    number: u32,
+    pub(crate) sequence: u32,
+    pub(crate) deliveries: u8,
+    pub(crate) outcome: Outcome,
+}
+
+impl HandlerCall {
+    pub(crate) fn id(&self) -> Id {
+        (self.ms, u64::from(self.number))
+    }
+}
+
+/// The event that ended a session. A killed process logs neither.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SessionEnd {
+    Revoked,
+    Lost,
+}
+
+/// A member's ownership of a shard, from `assigned` to `revoked` or `lost`.
+#[derive(Clone, Debug)]
+pub(crate) struct Session {
+    pub(crate) member: String,
+    pub(crate) shard: u32,
+    /// The first and last fencing token. They differ if the shard was regranted while draining.
+    pub(crate) tokens: (u64, u64),
+    pub(crate) assigned_us: u64,
+    /// The times of the last and second-to-last delivery.
+    pub(crate) delivered_us: (u64, u64),
+    pub(crate) end: Option<(SessionEnd, u64)>,
+    pub(crate) calls: Vec<HandlerCall>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum ProcessExit {
+    /// Killed by `at_us`, leaving `in_flight` pending in Redis.
+    Killed { at_us: u64, in_flight: HashSet<(u32, Id)> },
+    /// Exited successfully after SIGTERM.
+    Stopped,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct ProcessHistory {
+    pub(crate) name: String,
+    pub(crate) end: ProcessExit,
+    pub(crate) sessions: Vec<Session>,
+    /// Handled messages that the process reported as unacknowledged because of lease expiry.
+    pub(crate) unacknowledged: u64,
+    pub(crate) peak_rss_kb: u64,
+    /// Malformed or out-of-sequence log lines.
+    pub(crate) log_errors: Vec<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct ParsedLog {
+    pub(crate) sessions: Vec<Session>,
+    pub(crate) log_errors: Vec<String>,
+    /// Indexes of the open sessions, by member and shard.
+    open: BTreeMap<(String, u32), usize>,
+}
+
+/// Parses a log until EOF, incrementing `handled` along the way.
+pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> ParsedLog {
+    let mut parsed = ParsedLog::default();
+    let mut log = BufReader::new(log);
+    let mut text = Vec::new();
+    while log.read_until(b'\n', &mut text).is_ok_and(|read| read > 0) {
+        match serde_json::from_slice::<Line<'_>>(&text) {
+            Ok(line) => {
+                if line.event == Event::Handled {
+                    handled.fetch_add(1, Ordering::Relaxed);
+                }
+                if let Err(error) = parsed.apply(&line) {
+                    parsed.log_errors.push(format!("{error}: {}", String::from_utf8_lossy(&text).trim()));
+                }
+            }
+            Err(error) => {
+                parsed.log_errors.push(format!("{error}: {}", String::from_utf8_lossy(&text).trim()))
+            }
+        }
+        text.clear();
+    }
+    parsed
+}
+
+impl ParsedLog {
+    fn apply(&mut self, line: &Line<'_>) -> Result<(), &'static str> {
+        let token = line.fencing_token.ok_or("no fencing token")?;
+        let holder = (line.member.to_owned(), line.shard);
+        if line.event == Event::Assigned {
+            let session = Session {
+                member: holder.0.clone(),
+                shard: line.shard,
+                tokens: (token, token),
+                assigned_us: line.at_us,
+                delivered_us: (line.at_us, line.at_us),
+                end: None,
+                calls: Vec::new(),
+            };
+            self.sessions.push(session);
+            let before = self.open.insert(holder, self.sessions.len() - 1);
+            return if before.is_none() { Ok(()) } else { Err("assigned twice") };
+        }
+        let index = *self.open.get(&holder).ok_or("not assigned")?;
+        let session = &mut self.sessions[index];
+        if token < session.tokens.1 {
+            return Err("the fencing token decreased");
+        }
+        session.tokens.1 = token;
+        match line.event {
+            Event::Assigned => {}
+            Event::Revoked | Event::Lost => {
+                let end = if line.event == Event::Lost { SessionEnd::Lost } else { SessionEnd::Revoked };
+                session.end = Some((end, line.at_us));
+                self.open.remove(&holder);
+            }
+            Event::Delivered | Event::Handled | Event::Failed => {
+                let (ms, number) = id(line.id.ok_or("no id")?);
+                let number = u32::try_from(number).map_err(|_| "ID out of range")?;
+                let sequence = line.sequence.and_then(|it| u32::try_from(it).ok()).ok_or("no sequence")?;
+                if line.event == Event::Delivered {
+                    session.delivered_us = (line.at_us, session.delivered_us.0);
+                    let deliveries = u8::try_from(line.deliveries.unwrap_or(0)).unwrap_or(u8::MAX);
+                    let outcome = Outcome::Open;
+                    session.calls.push(HandlerCall { ms, number, sequence, deliveries, outcome });
+                    return Ok(());
+                }
+                let last = session.calls.last_mut().ok_or("handled and never delivered")?;
+                if last.sequence != sequence || last.outcome != Outcome::Open {
+                    return Err("outcome does not match the last delivery");
+                }
+                last.outcome = if line.event == Event::Failed { Outcome::Failed } else { Outcome::Handled };
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,37 @@
+// A consumer that sends heartbeats but neither confirms grants nor drains removed shards.
+
+import assert from "node:assert/strict";
+import { call, createStream, startHeartbeats, Member, settle } from "../lib/member.mjs";
+
+export default async function ({ page, url, ask, until }) {
+  await createStream(url, "orders", 4);
+  const lazy = new Member(url, "lazy");
+  const { beat } = lazy;
+  lazy.beat = async function () {
+    const response = await beat.call(this);
+    this.owned = [];
+    return response;
+  };
+  const idle = startHeartbeats([lazy], 200);
+  await page.goto(`${url}/console#/group/orders/billing`);
+  const reasonText = async (reason) => (await page.locator(`.reasons li[data-reason="${reason}"]`).allInnerTexts()).join(" ").replace(/\s+/g, " ");
+  await until("the duration and hint are shown", async () => /not confirmed .*lazy.*for \d+ s.*check it, or evict it/i.test(await reasonText("NOT_CONFIRMED")));
+  const row = (await page.locator(".members tr", { hasText: "lazy" }).innerText()).replace(/\s+/g, " ");
+  assert.match(row, /0 shards target 4 granted 0–3, not reading yet, for \d+ s/);
+  await idle.stop();
+
+  // The member now reports ownership but still reads nothing.
+  lazy.beat = beat;
+  await settle(url, [lazy]);
+  const heartbeats = startHeartbeats([lazy], 200);
+  await ask("XADD orders:2");
+  await ask("XADD orders:3");
+  await call(url, "POST", "streams/orders/scale", { targetShardCount: 2, requestedBy: "test", reason: "test" });
+  await until("the stall is shown", async () => /No progress on shards 2, 3 since .*check consumer lazy first/.test(await reasonText("STALLED")));
+  assert.equal(await page.locator('.reasons li[data-reason="STALLED"]').count(), 1, "once for both shards");
+  assert.match((await page.locator(".migration.active tbody tr").allInnerTexts()).join(" | ").replace(/\s+/g, " "), /^2, 3 [^|]*2 undelivered, 0 pending[^|]*$/);
+  assert.match((await page.locator(".migration.active").innerText()).replace(/\s+/g, " "), /No progress since .*check consumer lazy/);
+  await page.goto(`${url}/console#/`);
+  await until("the overview shows the stall", async () => /The migration has stalled/.test(await page.locator("main").innerText()));
+  await heartbeats.stop();
+}

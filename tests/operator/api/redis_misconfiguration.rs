@@ -1,0 +1,446 @@
+//! Behaviour with a misconfigured Redis: exit code 2 at startup, degraded health at runtime.
+
+use std::io::{Read, Write};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use reqwest::StatusCode;
+use rsc_protocol::ErrorCode;
+use rsc_testkit::{Api, Daemon, RedisServer, join_request, monitoring_path, wait_until};
+
+/// Asserts that `rsc serve` fails to start, and returns its error line.
+fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
+    let mut child = Command::new(env!("CARGO_BIN_EXE_rsc"))
+        .args(["serve", "--insecure", "--listen", "127.0.0.1:0"])
+        .args(arguments)
+        .env_remove("RSC_REDIS__PASSWORD")
+        .envs(variables.iter().copied())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    // Kill the server if it starts unexpectedly.
+    let deadline = Instant::now() + rsc_testkit::DEADLINE;
+    while child.try_wait().unwrap().is_none() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let _ended_already = child.kill();
+    let output = child.wait_with_output().unwrap();
+    let stderr = String::from_utf8(output.stderr).unwrap();
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    let errors: Vec<&str> = stderr.lines().filter(|line| line.starts_with("error: ")).collect();
+    assert_eq!(errors.len(), 1, "{stderr}");
+    assert!(
+        !stderr.contains("WARN") && !stderr.contains("ERROR"),
+        "the error should not also be logged: {stderr}"
+    );
+    assert!(!stderr.contains("hunter2"), "{stderr}");
+    errors[0].to_owned()
+}
+
+async fn command(redis: &RedisServer, args: &[&str]) {
+    redis.command::<redis::Value>(args).await;
+}
+
+#[tokio::test]
+async fn misconfiguration_fails_startup() {
+    let redis = RedisServer::start();
+    let url = redis.url();
+    for (arguments, variables, expected) in [
+        (vec!["--redis-mode", "cluster"], vec![], vec!["redis.mode is cluster", "standalone"]),
+        (
+            vec!["--redis-mode", "sentinel"],
+            vec![("RSC_REDIS__SENTINEL_MASTER", "m")],
+            vec!["redis.mode is sentinel", "redis.urls"],
+        ),
+        (
+            vec![],
+            vec![("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")],
+            vec!["redis.password"],
+        ),
+        (vec![], vec![("RSC_REDIS__DATABASE", "99")], vec!["redis.database"]),
+    ] {
+        let arguments = [arguments, vec!["--redis-url", &url]].concat();
+        let output = startup_error(&arguments, &variables);
+        assert!(expected.iter().all(|fragment| output.contains(fragment)), "{output}");
+    }
+    let tls = url.replace("redis://", "rediss://");
+    let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
+    assert!(output.contains("without TLS") && output.contains("use redis:// in redis.urls"), "{output}");
+    let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__TLS__CA_FILE", "/nowhere/ca.pem")]);
+    assert!(output.contains("redis.tls.ca-file") && output.contains("/nowhere/ca.pem"), "{output}");
+
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "+@all", "-hset", "-xadd"]).await;
+    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
+    let output = startup_error(&["--redis-url", &url], &login);
+    assert!(
+        output.contains("HSET") && output.contains("XADD") && output.contains("redis-stream:coord:*"),
+        "{output}"
+    );
+}
+
+#[tokio::test]
+async fn startup_reports_key_missing_from_acl() {
+    let redis = RedisServer::start();
+    let url = redis.url();
+    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
+    let audited = [login[0], login[1], ("RSC_AUDIT__SINK", "redis")];
+    for (keys, variables, named) in [
+        (&["~redis-stream:coord:{*"][..], &login[..], "redis-stream:coord:groups (ACL"),
+        (
+            &["~redis-stream:coord:{*", "~redis-stream:coord:groups"],
+            &audited,
+            "redis-stream:coord:audit (ACL",
+        ),
+        (&["~redis-stream:coord:{*}:[^h]*", "~redis-stream:coord:groups"], &login, ":history (ACL"),
+        (&["~redis-stream:coord:{*}:[^s]*", "~redis-stream:coord:groups"], &login, ":stream-mutex (ACL"),
+    ] {
+        let user = ["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "~orders:*", "+@all"];
+        command(&redis, &[&user, keys].concat()).await;
+        let output = startup_error(&["--redis-url", &url], variables);
+        assert!(output.contains(named) && output.contains("'~redis-stream:coord:*'"), "{output}");
+    }
+    // With the log sink, access to the audit key is not required.
+    let keys = ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~orders:*"];
+    command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "+@all"], &keys[..]].concat())
+        .await;
+    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
+    let daemon = daemon.fast().start();
+    daemon.api().create_stream("orders", 1).await;
+    let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
+    assert_eq!(health["status"], "UP", "{health}");
+}
+
+#[tokio::test]
+async fn reports_missing_redis_commands() {
+    for name in ["EVALSHA", "XINFO", "HSET"] {
+        let redis = RedisServer::start_with(&["--rename-command", name, ""]);
+        let output = startup_error(&["--redis-url", &redis.url()], &[]);
+        assert!(
+            output.contains(&format!("has no command {name};")) && output.contains("rename-command"),
+            "{output}"
+        );
+    }
+    // Without permission to run COMMAND.
+    let redis = RedisServer::start_with(&["--rename-command", "EVALSHA", ""]);
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "+@all", "-command"]).await;
+    let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
+    let output = startup_error(&["--redis-url", &redis.url()], &variables);
+    assert!(output.contains("has no command EVALSHA;"), "{output}");
+    // At runtime, after Redis restarts without the command.
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let api = daemon.api();
+    wait_until("the server is healthy", async || api.metric("rsc_degraded").await == 0.0).await;
+    redis.kill();
+    redis.start_again_with(&["--rename-command", "XACK", ""]);
+    wait_until("health reports the command", async || {
+        let health = api.get("/coord/v1/monitoring/health").await.json();
+        health["reason"].as_str().is_some_and(|reason| reason.contains("has no command XACK;"))
+    })
+    .await;
+    wait_until("the metric reports degraded health", async || api.metric("rsc_degraded").await == 1.0).await;
+}
+
+async fn expect_degraded(api: &Api, fragment: &str) {
+    let body = serde_json::json!({"initialShardCount": 1, "requestedBy": "test"});
+    let response = api.post("/coord/v1/streams/other", &body).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(!response.header("retry-after").is_empty());
+    let health = api.get("/coord/v1/monitoring/health").await.success();
+    assert_eq!(health["status"], "DEGRADED", "{health}");
+    assert!(health["reason"].as_str().unwrap().contains(fragment), "{health}");
+    api.get("/livez").await.success();
+}
+
+#[tokio::test]
+async fn degrades_and_recovers_from_runtime_errors() {
+    let redis = RedisServer::start();
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
+    let daemon = Daemon::redis(&redis)
+        .set("redis", "username", "u")
+        .set("redis", "password", "hunter2")
+        .long_lease()
+        .start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 2).await;
+    let join = join_request("m");
+    assert_eq!(api.heartbeat(&group, &join).await.status, rsc_protocol::Status::Ok);
+
+    // Change the password and drop existing connections.
+    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">changed"]).await;
+    command(&redis, &["CLIENT", "KILL", "USER", "u"]).await;
+    expect_degraded(&api, "wrong user or password: see redis.username").await;
+    assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
+    daemon.wait_for_log("wrong user or password").await;
+    assert!(!daemon.log().contains("hunter2"));
+    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">hunter2"]).await;
+    wait_until("heartbeats succeed", async || api.try_heartbeat(&group, &join).await.status.is_success())
+        .await;
+
+    // Revoke a permission.
+    command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
+    let response = api.try_heartbeat(&group, &join_request("n")).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    wait_until("the permission is logged", async || daemon.log().to_lowercase().contains("may not run hset"))
+        .await;
+    command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
+    assert_eq!(api.heartbeat(&group, &join_request("n")).await.status, rsc_protocol::Status::Ok);
+
+    // Redis runs out of memory.
+    command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
+    let response = api.try_heartbeat(&group, &join_request("o")).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    daemon.wait_for_log("maxmemory").await;
+    // The earlier authentication failure stays cached for 100 ms.
+    wait_until("health reports maxmemory", async || {
+        let health = api.get("/coord/v1/monitoring/health").await.success();
+        health["status"] == "DEGRADED" && health["reason"].as_str().unwrap().contains("maxmemory")
+    })
+    .await;
+    // The instance stays ready, because Redis is reachable and reads work.
+    wait_until("the server is ready", async || api.get("/readyz").await.status.is_success()).await;
+    let health = api.get("/coord/v1/monitoring/health").await.success();
+    assert_eq!(health["status"], "DEGRADED", "health should stay degraded while ready: {health}");
+    // Heartbeats cannot be persisted, so member ages must not advance.
+    let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
+    assert_eq!(members["readAt"], members["updatedAt"], "{members}");
+    command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
+    assert_eq!(api.heartbeat(&group, &join_request("o")).await.status, rsc_protocol::Status::Ok);
+    wait_until("health recovers", async || {
+        api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"
+    })
+    .await;
+
+    // Health detects the error and the recovery without any client writes.
+    command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
+    wait_until("health reports OOM", async || {
+        let health = api.get("/coord/v1/monitoring/health").await.success();
+        health["reason"].as_str().is_some_and(|reason| reason.contains("OOM") && reason.contains("raise it"))
+    })
+    .await;
+    command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
+    let forgotten = Instant::now();
+    wait_until("health recovers", async || {
+        api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"
+    })
+    .await;
+    assert!(forgotten.elapsed() < Duration::from_secs(5), "{:?}", forgotten.elapsed());
+
+    // The master is demoted to a replica, then promoted again.
+    command(&redis, &["REPLICAOF", "127.0.0.1", "1"]).await;
+    let response = api.try_heartbeat(&group, &join_request("p")).await;
+    response.expect_error(ErrorCode::RedisUnavailable);
+    daemon.wait_for_log("READONLY").await;
+    command(&redis, &["REPLICAOF", "NO", "ONE"]).await;
+    wait_until("heartbeats succeed", async || {
+        api.try_heartbeat(&group, &join_request("p")).await.status.is_success()
+    })
+    .await;
+    command(&redis, &["SCRIPT", "FLUSH"]).await;
+    assert_eq!(api.heartbeat(&group, &join_request("q")).await.status, rsc_protocol::Status::Ok);
+}
+
+/// The health check probes permissions itself, without waiting for a request to fail.
+#[tokio::test]
+async fn health_tracks_revoked_permissions() {
+    let redis = RedisServer::start();
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
+    let start = || {
+        let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
+        daemon.long_lease().start()
+    };
+    let daemon = start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 2).await;
+    let health = async || api.get("/coord/v1/monitoring/health").await.success();
+    let is_up = async || health().await["status"] == "UP";
+    assert!(is_up().await, "{}", health().await);
+    for (revoked, granted, parts) in [
+        (
+            &["-sadd"][..],
+            &["+sadd"][..],
+            vec!["may not run SADD on keys redis-stream:coord:*", "+sadd '~redis-stream:coord:*'"],
+        ),
+        (
+            &["-xgroup"],
+            &["+xgroup"],
+            vec!["may not run XGROUP|CREATE on key orders:0", "'+xgroup|create' '~orders:*'"],
+        ),
+        (
+            &["-xinfo", "-xack"],
+            &["+xinfo", "+xack"],
+            vec!["may not run XINFO|GROUPS, XINFO|STREAM, XACK on key orders:0", "ACL SETUSER"],
+        ),
+        (&["resetkeys", "~redis-stream:coord:*"], &["~*"], vec!["no access to key orders:0", "~orders:*"]),
+        // The readiness check needs TIME too.
+        (&["-time"], &["+time"], vec!["may not run TIME on keys redis-stream:coord:*", "ACL SETUSER"]),
+        // A pattern that covers every key except the index.
+        (
+            &["resetkeys", "~redis-stream:coord:{*", "~orders:*"],
+            &["~*"],
+            vec!["no access to key redis-stream:coord:groups (", "+smembers"],
+        ),
+        (
+            &["resetkeys", "~redis-stream:coord:groups", "~redis-stream:coord:{probe*", "~orders:*"],
+            &["~*"],
+            vec!["no access to key redis-stream:coord:{orders", "~redis-stream:coord:*"],
+        ),
+        (
+            &[
+                "resetkeys",
+                "%R~redis-stream:coord:{orders:orders}:tombstone",
+                "~redis-stream:coord:{*}:[^t]*",
+                "~redis-stream:coord:groups",
+                "~orders:*",
+            ],
+            &["~*"],
+            vec![
+                "may not run EVALSHA, HSET, PEXPIRE, DEL on key redis-stream:coord:{orders:orders}:tombstone",
+            ],
+        ),
+    ] {
+        command(&redis, &[&["ACL", "SETUSER", "u"], revoked].concat()).await;
+        wait_until("health is degraded", async || health().await["status"] == "DEGRADED").await;
+        let output = health().await;
+        let reason = output["reason"].as_str().unwrap();
+        assert!(parts.iter().all(|part| reason.contains(part)), "{parts:?}: {output}");
+        assert!(!reason.contains("log"), "{reason}");
+        if revoked != ["-time"] {
+            api.get("/readyz").await.success();
+        }
+        command(&redis, &[&["ACL", "SETUSER", "u"], granted].concat()).await;
+        wait_until("health recovers", is_up).await;
+    }
+    // Granting the permission clears a write error without another write.
+    command(&redis, &["ACL", "SETUSER", "u", "-hset"]).await;
+    api.try_heartbeat(&group, &join_request("m")).await.expect_error(ErrorCode::RedisUnavailable);
+    wait_until("health reports the permission", async || {
+        health().await["reason"].as_str().is_some_and(|reason| reason.contains("may not run HSET"))
+    })
+    .await;
+    command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
+    wait_until("health recovers", is_up).await;
+    // The probes leave no keys behind.
+    assert!(redis.command::<Vec<String>>(&["KEYS", "*rights*"]).await.is_empty());
+
+    // A missing permission on shards only causes a warning at startup.
+    command(&redis, &["ACL", "SETUSER", "u", "-xgroup"]).await;
+    let second = start();
+    wait_until("the warning is logged", async || {
+        second.log().contains("may not run XGROUP|CREATE on key orders:0")
+    })
+    .await;
+    assert!(!daemon.log().contains("Redis permissions are missing"));
+}
+
+#[tokio::test]
+async fn health_reports_wrong_server_on_redis_port() {
+    for output in [
+        "SSH-2.0-OpenSSH_9.2p1 Debian\r\n",
+        "-DENIED Redis is running in protected mode because protected mode is enabled\r\n",
+    ] {
+        let redis = RedisServer::start();
+        let daemon = Daemon::redis(&redis).long_lease().start();
+        let api = daemon.api();
+        api.create_stream("orders", 1).await;
+        redis.kill();
+        let listener = std::net::TcpListener::bind(("127.0.0.1", redis.port())).unwrap();
+        std::thread::spawn(move || {
+            for client in listener.incoming() {
+                let Ok(mut client) = client else { return };
+                let _ = client.write_all(output.as_bytes());
+            }
+        });
+        let expected = output.trim_end().trim_start_matches('-');
+        wait_until("health reports the server's greeting", async || {
+            let health = api.get("/coord/v1/monitoring/health").await.success();
+            health["reason"].as_str().is_some_and(|reason| reason.contains(&expected[..20]))
+        })
+        .await;
+    }
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let api = daemon.api();
+    api.create_stream("orders", 1).await;
+    redis.kill();
+    redis.start_again_with(&["--cluster-enabled", "yes"]);
+    wait_until("health reports the cluster node", async || {
+        let health = api.get("/coord/v1/monitoring/health").await.success();
+        health["reason"]
+            .as_str()
+            .is_some_and(|reason| reason.contains("a cluster server") && reason.contains("set redis.mode"))
+    })
+    .await;
+    api.get("/livez").await.success();
+}
+
+#[tokio::test]
+async fn non_redis_server_fails_startup() {
+    let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let address = listener.local_addr().unwrap();
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            let Ok(mut client) = client else { return };
+            let mut request = [0; 4096];
+            let _ = client.read(&mut request);
+            let body = "<html>Bad Request</html>";
+            let length = body.len();
+            let _ = write!(client, "HTTP/1.1 400 Bad Request\r\nContent-Length: {length}\r\n\r\n{body}");
+        }
+    });
+    let output = startup_error(&["--redis-url", &format!("redis://{address}")], &[]);
+    for part in [&address.to_string(), "does not speak the Redis protocol", "redis.urls"] {
+        assert!(output.contains(part), "{output}");
+    }
+    assert!(!output.contains("parse") && !output.contains("Parse"), "{output}");
+}
+
+#[tokio::test]
+async fn warns_about_writable_replica() {
+    let (master, replica) = (RedisServer::start(), RedisServer::start());
+    command(&replica, &["CONFIG", "SET", "replica-read-only", "no"]).await;
+    command(&replica, &["REPLICAOF", "127.0.0.1", &master.port().to_string()]).await;
+    wait_until("the replica is connected", async || {
+        replica.command::<String>(&["INFO", "replication"]).await.contains("master_link_status:up")
+    })
+    .await;
+    for (redis, is_replica) in [(&replica, true), (&master, false)] {
+        let daemon = Daemon::redis(redis).fast().start();
+        assert_eq!(daemon.log().contains("a writable replica"), is_replica, "{}", daemon.log());
+    }
+    let report = rsc_testkit::Tool::on(&replica).doctor().await;
+    report.expect("role", "error", "replica-read-only no");
+}
+
+#[tokio::test]
+async fn health_prefers_current_error_over_stale_permission_error() {
+    let redis = RedisServer::start();
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
+    command(&redis, &["CONFIG", "SET", "lua-time-limit", "50"]).await;
+    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
+    let daemon = daemon.long_lease().start();
+    let api = daemon.api();
+    api.create_stream("orders", 2).await;
+    let reason_contains = async |part: &str| {
+        let health = api.get("/coord/v1/monitoring/health").await.success();
+        health["reason"].as_str().is_some_and(|reason| reason.contains(part))
+    };
+    command(&redis, &["ACL", "SETUSER", "u", "-time", "-smembers"]).await;
+    wait_until("health reports the permission", async || reason_contains("may not run TIME").await).await;
+
+    // No health check runs between granting the permission and blocking Redis.
+    command(&redis, &["ACL", "SETUSER", "u", "+@all"]).await;
+    let mut connection = redis.connection().await;
+    let endless = tokio::spawn(async move {
+        let ended: redis::RedisResult<()> =
+            redis::cmd("EVAL").arg("while true do end").arg(0).query_async(&mut connection).await;
+        ended.unwrap_err()
+    });
+    wait_until("health reports the busy script", async || reason_contains("BUSY").await).await;
+    assert!(!reason_contains("may not run").await);
+    command(&redis, &["SCRIPT", "KILL"]).await;
+    assert!(endless.await.unwrap().to_string().contains("killed"));
+}

@@ -1,0 +1,160 @@
+//! Reports about stalled consumers and about groups served by another coordinator.
+
+use rsc_testkit::{
+    Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, monitoring_path, wait_until,
+};
+use serde_json::Value;
+
+async fn heartbeat_without_reading(lazy: &mut Member) {
+    lazy.heartbeat().await;
+    lazy.owned.clear();
+}
+
+#[tokio::test]
+async fn reports_unconfirmed_grant() {
+    let daemon = Daemon::memory().lease(8_000, 20_000).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 4, &["g"]).await;
+    let mut lazy = Member::new(&api, stream.group(), "lazy");
+    let granted = "member \"lazy\" has not confirmed shards 0-3, granted ";
+    let mut explained = String::new();
+    wait_until("the grant is overdue", async || {
+        heartbeat_without_reading(&mut lazy).await;
+        explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        explained.contains("has not started reading")
+    })
+    .await;
+    for part in [granted, "check it, or evict it", "  rsc evict orders g lazy --reason TEXT"] {
+        assert!(explained.contains(part), "{part} is missing in {explained}");
+    }
+    heartbeat_without_reading(&mut lazy).await;
+    let groups = cli.run(&["groups"]).await.expect_success().stdout;
+    assert!(
+        groups.contains("warning: orders/g: member \"lazy\" sends heartbeats but has not read"),
+        "{groups}"
+    );
+    let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
+    let row: Vec<&str> =
+        members.lines().find(|line| line.starts_with("lazy ")).unwrap().split_whitespace().collect();
+    assert_eq!(row[3], "-", "it reads nothing: {members}");
+    assert!(members.contains("member \"lazy\" has not started reading shards 0-3"), "{members}");
+    heartbeat_without_reading(&mut lazy).await;
+    let of_member = cli.run(&["explain", "orders", "g", "--member", "lazy"]).await.expect_success().stdout;
+    assert!(of_member.contains(granted), "{of_member}");
+    // Heartbeats must not add history entries.
+    let history = api.get(&format!("{}/history?limit=100", monitoring_path(stream.group()))).await.success();
+    let entries = history["entries"].as_array().unwrap();
+    assert!(entries.len() <= 5, "{history}");
+}
+
+#[tokio::test]
+async fn reports_stalled_drain() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(8_000, 20_000).short_routing_ttl().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 4, &["g"]).await;
+    let mut members = [Member::new(&api, stream.group(), "w1")];
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
+    for shard in [2, 3] {
+        redis.command::<String>(&["XADD", &stream.key(shard), "*", "a", "b"]).await;
+    }
+    stream.scale(2).await;
+    let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
+    assert!(!waited.stderr.contains("in the background"), "{waited:?}");
+    let mut explained = String::new();
+    wait_until("the stall is detected", async || {
+        members[0].heartbeat().await;
+        explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        explained.contains("no progress since")
+    })
+    .await;
+    members[0].heartbeat().await;
+    let waited = cli.run(&["scale", "orders", "2", "--reason", "r", "--wait", "--timeout", "0s"]).await;
+    assert!(waited.stderr.contains("draining has stalled: check the consumers"), "{waited:?}");
+    members[0].heartbeat().await;
+    let migrations = cli.run(&["migrations", "orders"]).await.expect_success().stdout;
+    for text in [&explained, &waited.stderr, &migrations] {
+        for part in [
+            "\"w1\" of consumer group \"g\" has made no progress on shards 2-3 (orders:2 to orders:3) since 20",
+            "Check the consumer first: evicting it during a slow message",
+            "  shards 2-3 (orders:2 to orders:3), read by \"w1\", are draining since 20",
+            " has 2 undelivered and 0 pending messages (UNDELIVERED); no progress since 20",
+            "  rsc evict orders g w1 --reason TEXT",
+        ] {
+            assert!(text.contains(part), "{part} is missing in {text}");
+        }
+    }
+    members[0].heartbeat().await;
+    let path = format!("{}/migrations", monitoring_path(stream.group()));
+    let reported = api.get(&path).await.success()["migrations"][0].clone();
+    assert_eq!(reported["waitsFor"], "shards 2-3 are not yet drained", "{reported}");
+    let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
+    assert_eq!(since(0), since(1), "progress is tracked per reader: {reported}");
+    // A consumer may read shards sequentially, so progress on one clears the stall on both.
+    let read = ["XREADGROUP", "GROUP", "g", "w1", "STREAMS", &stream.key(3), ">"];
+    redis.command::<redis::Value>(&read).await;
+    wait_until("the stall clears", async || {
+        members[0].heartbeat().await;
+        let shown = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
+        !shown.contains("no progress") && !shown.contains("rsc evict")
+    })
+    .await;
+}
+
+/// A standby knows the leases, but not whether the active instance is in a grace period.
+#[tokio::test]
+async fn standby_reports_accurate_expiry_time() {
+    const LEASE_MS: i64 = 6_000;
+    let redis = RedisServer::start();
+    let start = || Daemon::redis(&redis).lease(6_000, 60_000).start();
+    let (mut active, standby) = (start(), start());
+    let api = active.api();
+    let group = api.create_stream("orders", 2).await;
+    let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
+    heartbeat_until_stable(&api, &group, &mut members).await;
+    let assignments =
+        async || standby.api().get(&format!("{}/assignments", monitoring_path(&group))).await.success();
+    let [mut a, b] = members;
+    drop(b);
+    let mut seen = Value::Null;
+    wait_until("the standby reports b as silent", async || {
+        a.heartbeat().await;
+        seen = assignments().await;
+        seen["reasons"][0]["reason"] == "SILENT" && seen["servedElsewhere"] == true
+    })
+    .await;
+    assert_eq!(seen.get("expiresNobodyBefore"), None, "{seen}");
+    let instant = |value: &Value| serde_json::from_value::<rsc_protocol::Timestamp>(value.clone()).unwrap();
+    let until = instant(&seen["reasons"][0]["until"]);
+    assert_eq!(until.since(instant(&seen["reasons"][0]["silentSince"])), LEASE_MS, "{seen}");
+    let message = seen["reasons"][0]["message"].as_str().unwrap();
+    assert!(message.contains("another coordinator serves the group"), "{message}");
+
+    // The standby takes over and must not expire the member earlier than it announced.
+    active.kill();
+    wait_until("the standby reports a as silent", async || {
+        seen = assignments().await;
+        seen["reasons"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .any(|row| row["memberId"] == "a" && row["reason"] == "SILENT")
+    })
+    .await;
+    let reported =
+        seen["reasons"].as_array().unwrap().iter().find(|row| row["memberId"] == "a").unwrap().clone();
+    assert!(
+        reported["message"].as_str().unwrap().contains("at the latest (another coordinator served"),
+        "{reported}"
+    );
+    let mut terminated_at = Value::Null;
+    wait_until("a expires", async || {
+        let members = standby.api().get(&format!("{}/members", monitoring_path(&group))).await.success();
+        terminated_at = members["members"][0]["terminatedAt"].clone();
+        !terminated_at.is_null()
+    })
+    .await;
+    let (announced, terminated_at) = (instant(&reported["until"]), instant(&terminated_at));
+    // Allow for rounding of the announced time.
+    assert!(terminated_at.since(announced) > -200, "expired at {terminated_at}, announced {announced}");
+}
