@@ -83,7 +83,7 @@ FUZZ ?= 3400000
 fuzz:
 	scripts/fuzz $(FUZZ)
 
-# Release builds, loopback only; writes target/bench/report.md and report.json. What the figures mean: docs/performance.md.
+# Release builds, loopback only; writes target/bench/report.md and report.json. What the figures mean: docs/internals/performance.md.
 BENCH_SECONDS ?= 5
 bench: test-needs
 	$(CARGO) build --locked --release -p redis-stream-coordinator -p rsc-bench

@@ -45,7 +45,7 @@
 //! | `runtime` | Threads, timeouts and shutdown |
 //! | `message`, `metrics`, `error`, `config` | Common types |
 //!
-//! Metrics are listed in `docs/metrics.md`.
+//! Metrics are listed in `docs/reference/metrics.md`.
 
 mod admin;
 mod config;

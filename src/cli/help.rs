@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn reference_page_is_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/cli.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/cli.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, reference()).unwrap();
         }

@@ -86,7 +86,7 @@ async fn emitted_metrics_match_documentation() {
     for line in text.lines().filter(|line| line.starts_with("rsc_client_")) {
         assert!(line.contains("stream=\"orders\"") && line.contains("group=\"g\""), "{line}");
     }
-    let pages = [include_str!("../../docs/metrics.md")];
+    let pages = [include_str!("../../docs/reference/metrics.md")];
     let known = documented(&pages, "rsc_client_");
     let text = handle.render();
     let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());

@@ -1,4 +1,4 @@
-//! Runs the Python consumer from docs/other-languages.md. The Go version is not run.
+//! Runs the Python consumer from docs/guides/other-languages.md. The Go version is not run.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ impl Fixture {
     }
 
     fn consume(&self, member: &str) -> ChildGuard {
-        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/other-languages.md");
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides/other-languages.md");
         let page = fs::read_to_string(page).unwrap();
         let program = page.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
         let child = Command::new("python3")

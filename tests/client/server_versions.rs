@@ -206,7 +206,7 @@ async fn skips_deleted_pending_message() {
 async fn documented_permissions_are_sufficient() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
-        let mut permissions = documented(include_str!("../../docs/consuming.md"));
+        let mut permissions = documented(include_str!("../../docs/guides/consuming.md"));
         for (command, permission) in [("XACKDEL", " +xackdel"), ("XNACK", " +xnack")] {
             if redis.has_command(command).await {
                 permissions += permission;
@@ -252,7 +252,7 @@ async fn documented_permissions_are_sufficient() {
         consumer.stop().await;
         assert_eq!(fixture.denied().await, [""; 0]);
         // Repeat for the producer.
-        let permissions = documented(include_str!("../../docs/producing.md"));
+        let permissions = documented(include_str!("../../docs/guides/producing.md"));
         for (more, capacity) in [("", None), (" +eval +exists +xlen", Some(1_000))] {
             let url = fixture.user(&format!("reset on >pw {permissions}{more}")).await;
             let mut builder =
@@ -280,7 +280,7 @@ async fn permission_errors_link_to_client_guides() {
             .unwrap();
         wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
         let health = consumer.health().await.to_string();
-        assert!(health.contains("NOPERM") && health.contains("docs/consuming.md"), "{health}");
+        assert!(health.contains("NOPERM") && health.contains("docs/guides/consuming.md"), "{health}");
         consumer.stop().await;
         let builder =
             Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
@@ -288,7 +288,7 @@ async fn permission_errors_link_to_client_guides() {
         let error = producer.publish("key", [("number", "1")]).await.unwrap_err();
         assert!(!error.may_be_published() && !error.is_retryable());
         let error = error.to_string();
-        assert!(error.contains("NOPERM") && error.contains("docs/producing.md"), "{error}");
+        assert!(error.contains("NOPERM") && error.contains("docs/guides/producing.md"), "{error}");
         assert!(!error.contains("operations.md"), "{error}");
     }
 }

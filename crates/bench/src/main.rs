@@ -2,7 +2,7 @@
 //!
 //! One run sends the same load to the coordinator and to three baselines: HTTP-only, persist-only
 //! and a naive coordinator. Ratios to the baselines depend less on the machine than absolute
-//! numbers do. See `docs/performance.md`.
+//! numbers do. See `docs/internals/performance.md`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
 mod count;

@@ -7,11 +7,11 @@
 //! `transport`. Enable the `https` feature for `https://` coordinator URLs.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/consuming.md")]
+#[doc = include_str!("../../../docs/guides/consuming.md")]
 struct Consuming;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/producing.md")]
+#[doc = include_str!("../../../docs/guides/producing.md")]
 struct Producing;
 
 mod clock;

@@ -1,4 +1,4 @@
-//! Checks for the invariants in `docs/invariants.md`, used by tests and at runtime.
+//! Checks for the invariants in `docs/internals/invariants.md`, used by tests and at runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -14,7 +14,7 @@ use crate::model::migration::Migration;
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// The invariant's id in `docs/invariants.md`.
+    /// The invariant's id in `docs/internals/invariants.md`.
     pub invariant: &'static str,
     /// A description of the violation.
     pub detail: String,

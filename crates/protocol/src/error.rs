@@ -23,7 +23,7 @@ pub enum ClientAction {
 
 macro_rules! error_codes {
     ($($(#[doc = $doc:literal])* $variant:ident = ($code:literal, $http:literal, $action:ident)),+ $(,)?) => {
-        /// A machine-readable error code, documented in `docs/errors.md`.
+        /// A machine-readable error code, documented in `docs/reference/errors.md`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         pub enum ErrorCode {
             $($(#[doc = $doc])* #[serde(rename = $code)] $variant),+
@@ -51,7 +51,7 @@ macro_rules! error_codes {
                 match self { $(ErrorCode::$variant => ClientAction::$action),+ }
             }
 
-            /// Returns the lines of the variant's doc comment, the source of `docs/errors.md`.
+            /// Returns the lines of the variant's doc comment, the source of `docs/reference/errors.md`.
             #[cfg(test)]
             fn doc_lines(self) -> &'static [&'static str] {
                 match self { $(ErrorCode::$variant => &[$($doc),*]),+ }
@@ -347,11 +347,11 @@ Responses with status 429 or 503 have a `Retry-After` header.
             );
             page.extend(code.doc_lines().iter().flat_map(|line| [line.trim(), "\n"]));
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/errors.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/errors.md");
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }
         let current = std::fs::read_to_string(path).unwrap();
-        assert!(current == page, "docs/errors.md is stale; rerun with UPDATE_DOCS=1");
+        assert!(current == page, "docs/reference/errors.md is stale; rerun with UPDATE_DOCS=1");
     }
 }

@@ -16,7 +16,7 @@ impl PartialSchema for ErrorCode {
         ObjectBuilder::new()
             .schema_type(Type::String)
             .enum_values(Some(ErrorCode::ALL.iter().map(|code| code.as_str())))
-            .description(Some("A machine-readable error code, documented in docs/errors.md."))
+            .description(Some("A machine-readable error code, documented in docs/reference/errors.md."))
             .into()
     }
 }

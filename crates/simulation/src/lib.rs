@@ -2,7 +2,7 @@
 //!
 //! The production engine (`rsc-core`) and client state machines run against a simulated network,
 //! clock and Redis. A seed determines every delay and fault, so any failure can be replayed. See
-//! `docs/simulation.md`.
+//! `docs/internals/simulation.md`.
 //!
 //! There are two independent scenarios, called worlds. Both build on [`common`]:
 //!

@@ -24,7 +24,7 @@ const SEEDS: u64 = 20;
 const MAX_SEEDS: u64 = 100;
 
 fn replay_hint(plan: Plan) -> String {
-    format!("{plan:?}; see docs/simulation.md to replay it")
+    format!("{plan:?}; see docs/internals/simulation.md to replay it")
 }
 
 fn assert_no_violations(faults: FaultMix) {
@@ -111,7 +111,7 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
     })
 }
 
-/// Mutants that these tests do not catch; see `docs/simulation.md`.
+/// Mutants that these tests do not catch; see `docs/internals/simulation.md`.
 const SURVIVING_MUTANTS: [Mutant; 2] =
     [Core(CoreMutant::RevokedGrantKeepsVersion), Model(ModelMutant::OnlyOwnCommitsSeen)];
 

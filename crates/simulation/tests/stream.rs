@@ -13,7 +13,7 @@ const SEEDS: u64 = 40;
 const MAX_SEEDS: u64 = 800;
 
 fn replay_hint(plan: StreamPlan) -> String {
-    format!("{plan:?}; see docs/simulation.md to replay it")
+    format!("{plan:?}; see docs/internals/simulation.md to replay it")
 }
 
 fn assert_no_violations(faults: FaultMix) {

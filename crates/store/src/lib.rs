@@ -4,7 +4,7 @@
 //! [`MetadataStore::commit`]. Lease renewals take one: [`MetadataStore::try_renew_leases`].
 //!
 //! [`RedisStore`] implements [`GroupStore`] with the Lua scripts in `redis/lua/`. [`MemoryStore`]
-//! implements it for demos and tests. Both emit the `rsc_store_*` metrics in docs/metrics.md.
+//! implements it for demos and tests. Both emit the `rsc_store_*` metrics in docs/reference/metrics.md.
 
 mod api;
 mod fields;

@@ -24,7 +24,7 @@ spec:
           annotations:
             summary: Coordinator {{ $labels.instance }} does not answer
             description: The others carry its work; one fewer can fail now.
-            runbook_url: docs/runbooks/coordinator-unreachable.md#one-instance-of-several
+            runbook_url: docs/runbooks/coordinator-unreachable.md#one-instance-is-down
         - alert: RscDegraded
           expr: rsc_degraded == 1
           for: 2m
@@ -33,7 +33,7 @@ spec:
           annotations:
             summary: Coordinator {{ $labels.instance }} says DEGRADED
             description: GET /coord/v1/monitoring/health says why, and rsc doctor what to do.
-            runbook_url: docs/runbooks/other.md#health-says-degraded
+            runbook_url: docs/runbooks/other.md#health-is-degraded
         - alert: RscTerminatingForLong
           expr: rsc_terminating == 1
           for: 1m
@@ -42,7 +42,7 @@ spec:
           annotations:
             summary: Coordinator {{ $labels.instance }} has been shutting down for more than a minute
             description: It refuses heartbeats and mutations, and should have ended after server.shutdown-timeout (25 s).
-            runbook_url: docs/runbooks/rolling-update-stall.md#an-instance-does-not-end
+            runbook_url: docs/runbooks/rolling-update-stall.md#an-instance-does-not-exit
         - alert: RscHeartbeatsRefused
           expr: |
             (
@@ -58,7 +58,7 @@ spec:
           annotations:
             summary: '{{ $value | humanizePercentage }} of the heartbeats are refused'
             description: Members whose heartbeats are refused for a lease stop reading. rsc_http_requests_total has the error codes.
-            runbook_url: docs/runbooks/coordinator-unreachable.md#heartbeats-are-refused
+            runbook_url: docs/runbooks/coordinator-unreachable.md#heartbeats-are-rejected
         - alert: RscMembersToldToRejoin
           expr: sum(rate(rsc_heartbeat_total{status=~"FENCED_MEMBER_EPOCH|UNKNOWN_MEMBER_ID"}[5m])) > 0.05
           for: 5m
@@ -67,7 +67,7 @@ spec:
           annotations:
             summary: Members are told again and again that they are fenced or unknown
             description: Two processes with the same member id, or members that never report in time.
-            runbook_url: docs/runbooks/member-expiry.md#fenced-or-unknown-again-and-again
+            runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
         - alert: RscQueueGrows
           expr: rsc_group_queue_depth > 1000
           for: 1m
@@ -85,7 +85,7 @@ spec:
           annotations:
             summary: Coordinator {{ $labels.instance }} cannot read the index of groups
             description: It does not see groups that other instances create, and ticks nobody's leases of them.
-            runbook_url: docs/runbooks/redis-commands-refused.md
+            runbook_url: docs/runbooks/redis-commands-rejected.md
 
     - name: rsc-groups
       rules:
@@ -143,7 +143,7 @@ spec:
           annotations:
             summary: Members of {{ $labels.stream }}/{{ $labels.group }} report late
             description: Half of the time somebody has been silent for {{ $value | humanizeDuration }} or more, of a lease of 15 s. The next hiccup expires it.
-            runbook_url: docs/runbooks/member-expiry.md#members-report-late
+            runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
         - alert: RscLeaseNearlyOver
           expr: min without (instance) (min_over_time(rsc_group_lease_remaining_seconds[5m])) < 6
           for: 6m
@@ -152,7 +152,7 @@ spec:
           annotations:
             summary: In {{ $labels.stream }}/{{ $labels.group }} leases come as close to their end as {{ $value | humanizeDuration }}
             description: Members miss one heartbeat after the other and come back just in time.
-            runbook_url: docs/runbooks/member-expiry.md#members-report-late
+            runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
         - alert: RscShardsWithoutReader
           expr: max without (instance) (sum without (state) (rsc_group_shards{state=~"UNOWNED|HELD|PENDING"})) > 0
           for: 2m
@@ -161,7 +161,7 @@ spec:
           annotations:
             summary: Nobody reads {{ $value }} shards of {{ $labels.stream }}/{{ $labels.group }}
             description: No member is there, has room, or may take them yet. Silence this for groups that are idle on purpose.
-            runbook_url: docs/runbooks/member-expiry.md#nobody-reads-a-shard
+            runbook_url: docs/runbooks/member-expiry.md#a-shard-has-no-consumer
         - alert: RscMigrationStuck
           expr: max without (instance) (rsc_group_migration_age_seconds) > 1800
           labels:
@@ -169,7 +169,7 @@ spec:
           annotations:
             summary: The change of the shard count of {{ $labels.stream }}/{{ $labels.group }} has run for {{ $value | humanizeDuration }}
             description: A removed shard is not proven empty, or a member does not give one back. The route .../migrations says which.
-            runbook_url: docs/runbooks/other.md#a-migration-does-not-end
+            runbook_url: docs/runbooks/other.md#a-migration-is-stuck
         - alert: RscOwnershipViolation
           expr: |
             (increase(rsc_ownership_violation_total[10m]) > 0)
@@ -179,7 +179,7 @@ spec:
           annotations:
             summary: A member claimed shards that it could not have been given
             description: It was fenced. A client that does not keep the protocol, or two processes with one member id.
-            runbook_url: docs/runbooks/member-expiry.md#fenced-or-unknown-again-and-again
+            runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
 
     - name: rsc-loss
       rules:
@@ -221,7 +221,7 @@ spec:
           annotations:
             summary: The record of a group is gone, and nobody deleted it
             description: The group is out of service until the record is restored.
-            runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#the-record-is-gone
+            runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-missing
         - alert: RscMetadataSchemaError
           expr: |
             (increase(rsc_metadata_corrupt_total[10m]) > 0)
@@ -231,7 +231,7 @@ spec:
           annotations:
             summary: The record of a group cannot be read
             description: No JSON, another type, or a schema or layout that this version does not know. It is never overwritten.
-            runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#the-record-cannot-be-read
+            runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-corrupt
         - alert: RscMetadataTtl
           expr: |
             (increase(rsc_metadata_ttl_found_total[10m]) > 0)
@@ -241,7 +241,7 @@ spec:
           annotations:
             summary: The record of a group had a TTL
             description: The next commit removed it. Whoever set it will lose you the group one day.
-            runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#the-record-has-a-ttl
+            runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-has-a-ttl
         - alert: RscReplicaShortfall
           expr: rsc_unreplicated_groups > 0
           for: 1m
@@ -262,7 +262,7 @@ spec:
           annotations:
             summary: Redis does not answer coordinator {{ $labels.instance }}, or refuses to be read
             description: Nothing is recorded or granted; consumers stop when their leases end. Series of groups are missing meanwhile.
-            runbook_url: docs/runbooks/coordinator-unreachable.md#redis-does-not-answer
+            runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
         - alert: RscRedisConnectFails
           expr: rate(rsc_redis_connect_total{outcome="failed"}[1m]) > 0
           for: 1m
@@ -271,7 +271,7 @@ spec:
           annotations:
             summary: Coordinator {{ $labels.instance }} fails to connect to Redis
             description: A server, node or sentinel is away, or refuses the login. The log says which.
-            runbook_url: docs/runbooks/coordinator-unreachable.md#redis-does-not-answer
+            runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
         - alert: RscRedisRefusesCommands
           expr: |
             sum without (outcome, operation) (rate(rsc_store_commit_total{outcome="not_applied"}[1m])) > 0
@@ -282,7 +282,7 @@ spec:
           annotations:
             summary: Redis refuses commands of coordinator {{ $labels.instance }}
             description: Rights, memory, a replica, or a server that lacks the command. /monitoring/health and rsc doctor name it.
-            runbook_url: docs/runbooks/redis-commands-refused.md
+            runbook_url: docs/runbooks/redis-commands-rejected.md
         - alert: RscMutexSlow
           expr: histogram_quantile(0.99, sum by (le) (rate(rsc_store_command_seconds_bucket{command="lock_and_load"}[5m]))) > 0.25
           for: 10m
@@ -300,7 +300,7 @@ spec:
           annotations:
             summary: '{{ $value | humanizePercentage }} of the attempts to take a mutex found it taken'
             description: Instances stand in each other's way, or one hangs in the middle of a write.
-            runbook_url: docs/runbooks/other.md#instances-stand-in-each-others-way
+            runbook_url: docs/runbooks/other.md#lock-contention
         - alert: RscRevisionConflicts
           expr: sum(rate(rsc_txn_commit_total{outcome="conflict"}[5m])) / sum(rate(rsc_txn_commit_total[5m])) > 0.05
           for: 10m
@@ -309,7 +309,7 @@ spec:
           annotations:
             summary: '{{ $value | humanizePercentage }} of the commits found that somebody else had written'
             description: Mutexes end before the work is done, or something besides coordinators writes records.
-            runbook_url: docs/runbooks/other.md#instances-stand-in-each-others-way
+            runbook_url: docs/runbooks/other.md#lock-contention
         - alert: RscRedisTimeBehind
           expr: |
             (increase(rsc_redis_time_behind_total[10m]) > 0)
@@ -319,7 +319,7 @@ spec:
           annotations:
             summary: Redis' clock is behind what it has recorded
             description: Nothing expires until it has caught up. A clock was set back, or a failover went to a machine whose clock is late.
-            runbook_url: docs/runbooks/other.md#redis-clock-is-behind
+            runbook_url: docs/runbooks/other.md#the-redis-clock-is-behind
         - alert: RscHistoryNotWritten
           expr: |
             (increase(rsc_store_history_failed_total[10m]) > 0)
@@ -329,7 +329,7 @@ spec:
           annotations:
             summary: Entries of groups' histories could not be written
             description: Hand-over goes on; /history and /monitoring/events miss something. A history key may hold something else, or XADD is refused.
-            runbook_url: docs/runbooks/redis-commands-refused.md
+            runbook_url: docs/runbooks/redis-commands-rejected.md
 
     - name: rsc-faults
       rules:
@@ -342,7 +342,7 @@ spec:
           annotations:
             summary: Invariant {{ $labels.invariant }} did not hold after a decision of {{ $labels.instance }}
             description: A fault of ours. Save the group's record and the log before anything else.
-            runbook_url: docs/runbooks/other.md#a-fault-of-ours
+            runbook_url: docs/runbooks/other.md#internal-errors
         - alert: RscPanic
           expr: |
             (increase(rsc_decide_panic_total[10m]) > 0) or max_over_time((rsc_decide_panic_total unless rsc_decide_panic_total offset 1m)[10m:30s]) > 0
@@ -352,7 +352,7 @@ spec:
           annotations:
             summary: A panic in coordinator {{ $labels.instance }}
             description: A fault of ours. The request failed, the process goes on; the log has where.
-            runbook_url: docs/runbooks/other.md#a-fault-of-ours
+            runbook_url: docs/runbooks/other.md#internal-errors
         - alert: RscActorRestarted
           expr: |
             (increase(rsc_actor_restart_total[10m]) > 0)
@@ -362,7 +362,7 @@ spec:
           annotations:
             summary: An actor of coordinator {{ $labels.instance }} crashed and was replaced
             description: A fault of ours, without loss; the group goes on from its record.
-            runbook_url: docs/runbooks/other.md#a-fault-of-ours
+            runbook_url: docs/runbooks/other.md#internal-errors
         - alert: RscInternalErrors
           expr: sum without (route, method, status) (rate(rsc_http_requests_total{error_code="INTERNAL_ERROR"}[5m])) > 0
           for: 1m
@@ -371,7 +371,7 @@ spec:
           annotations:
             summary: Coordinator {{ $labels.instance }} answers INTERNAL_ERROR
             description: A fault of ours; the log has the request ids.
-            runbook_url: docs/runbooks/other.md#a-fault-of-ours
+            runbook_url: docs/runbooks/other.md#internal-errors
         - alert: RscAuditNotWritten
           expr: increase(rsc_audit_write_failures_total[10m]) > 0
           labels:
@@ -424,7 +424,7 @@ spec:
             severity: critical
           annotations:
             summary: Producer {{ $labels.instance }} fails to publish into {{ $labels.stream }}
-            description: The label reason of rsc_client_producer_failed_total says why; docs/producing.md what to do.
+            description: The label reason of rsc_client_producer_failed_total says why; docs/guides/producing.md what to do.
             runbook_url: docs/runbooks/producer-routing-expiry.md#publishing-fails-for-another-reason
         - alert: RscClientHeartbeatOld
           expr: rsc_client_heartbeat_age_seconds > 8
@@ -460,7 +460,7 @@ spec:
           annotations:
             summary: Consumer {{ $labels.instance }} ({{ $labels.stream }}, {{ $labels.group }}) cannot read from Redis
             description: Its log has what Redis said.
-            runbook_url: docs/runbooks/redis-commands-refused.md#the-clients-redis-user
+            runbook_url: docs/runbooks/redis-commands-rejected.md#client-permissions
         - alert: RscClientAcksRefused
           expr: |
             (increase(rsc_client_acks_expired_total[10m]) > 0)
@@ -470,4 +470,4 @@ spec:
           annotations:
             summary: Consumer {{ $labels.instance }} ({{ $labels.stream }}, {{ $labels.group }}) handled records and could not acknowledge them
             description: Its lease was over; somebody else handles them again.
-            runbook_url: docs/runbooks/member-expiry.md#records-were-handled-twice
+            runbook_url: docs/runbooks/member-expiry.md#messages-were-handled-twice

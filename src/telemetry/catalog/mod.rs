@@ -1,6 +1,6 @@
 //! The definition of every metric: name, type, labels and help text.
 //!
-//! `docs/metrics.md` is generated from this file. Tests check that the page is current and that
+//! `docs/reference/metrics.md` is generated from this file. Tests check that the page is current and that
 //! the workspace emits exactly these metrics.
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Keeps the catalog, the instrumented code and `docs/metrics.md` consistent.
+//! Keeps the catalog, the instrumented code and `docs/reference/metrics.md` consistent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -56,11 +56,11 @@ fn metrics_page_is_current() {
             page += &format!("| `{name}` | {kind:?} | {} | {help} |\n", labels.join(", "));
         }
     }
-    let path = Path::new(ROOT).join("docs/metrics.md");
+    let path = Path::new(ROOT).join("docs/reference/metrics.md");
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, &page).unwrap();
     }
-    assert!(fs::read_to_string(path).unwrap() == page, "docs/metrics.md is stale; rerun with UPDATE_DOCS=1");
+    assert!(fs::read_to_string(path).unwrap() == page, "docs/reference/metrics.md is stale; rerun with UPDATE_DOCS=1");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! `rsc health`: the health check of the container image (docs/command-line.md).
+//! `rsc health`: the health check of the container image (docs/operations/command-line.md).
 
 use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

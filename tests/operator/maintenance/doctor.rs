@@ -247,7 +247,7 @@ async fn reports_conflicting_timeouts() {
     assert!(finding.hint.unwrap().contains("1666ms"));
 }
 
-/// The required permissions listed in docs/operations.md.
+/// The required permissions listed in docs/operations/redis.md.
 const PERMISSIONS: &str = "+evalsha +eval +script|load +time +type +get +set +del +pttl +pexpire +persist +hgetall +hmget +hset \
     +hdel +xadd +xrevrange +smembers +sismember +sadd +srem +xgroup|create +xinfo|groups +xinfo|stream +xrange +xpending +xack \
     +unlink";

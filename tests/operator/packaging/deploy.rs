@@ -34,7 +34,7 @@ fn metrics(text: &str) -> BTreeSet<String> {
 
 /// Returns the metrics that the documentation mentions in backticks.
 fn documented() -> BTreeSet<String> {
-    read("docs/metrics.md").split('`').skip(1).step_by(2).flat_map(metrics).collect()
+    read("docs/reference/metrics.md").split('`').skip(1).step_by(2).flat_map(metrics).collect()
 }
 
 /// Collects the dashboard's panel and variable queries.

@@ -1,4 +1,4 @@
-//! Consumer metrics, documented in `docs/metrics.md`.
+//! Consumer metrics, documented in `docs/reference/metrics.md`.
 
 use std::time::Duration;
 

@@ -34,7 +34,7 @@
 //! # Metrics
 //!
 //! The consumer reports `rsc_client_*` metrics through the `metrics` facade.
-//! `docs/metrics.md` lists them. Install the recorder before starting the consumer.
+//! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
 
 // From the bottom up: `options`, `context`, `lease`, `message` and `metrics` are leaves; `shard`
 // does the Redis I/O; `runtime` runs the tasks; `health`, `handle` and `builder` are the API.

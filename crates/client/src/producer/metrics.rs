@@ -1,4 +1,4 @@
-//! Producer metrics, documented in `docs/metrics.md`.
+//! Producer metrics, documented in `docs/reference/metrics.md`.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use rsc_protocol::GroupKey;

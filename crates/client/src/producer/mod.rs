@@ -28,7 +28,7 @@
 //! # Metrics
 //!
 //! The producer reports `rsc_client_producer_*` metrics through the `metrics` facade.
-//! `docs/metrics.md` lists them. Install the recorder before starting the producer.
+//! `docs/reference/metrics.md` lists them. Install the recorder before starting the producer.
 
 mod builder;
 mod command;

@@ -11,7 +11,7 @@ use rsc_core::{
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::resharding::MigrationState;
 
-const DOCUMENT: &str = include_str!("../../../../docs/invariants.md");
+const DOCUMENT: &str = include_str!("../../../../docs/internals/invariants.md");
 
 /// Id and last column of each row of the document's table.
 fn rows() -> Vec<(&'static str, &'static str)> {

@@ -146,10 +146,10 @@ impl Hint {
                 )
             }
             Self::GrantPermission if style == SettingNameStyle::ConfigKeys => {
-                "grant the missing permission (see docs/operations.md, or run rsc doctor)".to_owned()
+                "grant the missing permission (see docs/operations/redis.md, or run rsc doctor)".to_owned()
             }
             Self::GrantPermission => {
-                "grant the missing permission (see docs/consuming.md and docs/producing.md)".to_owned()
+                "grant the missing permission (see docs/guides/consuming.md and docs/guides/producing.md)".to_owned()
             }
             Self::Text(text) => (*text).to_owned(),
         }

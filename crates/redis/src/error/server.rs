@@ -207,8 +207,8 @@ mod tests {
         assert_eq!(display("WRONGTYPE x", StructFields), "WRONGTYPE x");
         assert_eq!(display("NOAUTH x", CliFlags), "NOAUTH x; check --redis-username and --redis-password");
         assert!(display("READONLY x", StructFields).contains("ConnectionSettings::urls"));
-        assert!(display("NOPERM x", ConfigKeys).contains("docs/operations.md"));
+        assert!(display("NOPERM x", ConfigKeys).contains("docs/operations/redis.md"));
         let for_clients = display("NOPERM x", CliFlags);
-        assert!(for_clients.contains("docs/consuming.md") && !for_clients.contains("operations"));
+        assert!(for_clients.contains("docs/guides/consuming.md") && !for_clients.contains("operations"));
     }
 }

@@ -245,7 +245,7 @@ impl fmt::Display for MissingPermissions {
             .collect();
         write!(
             formatter,
-            "grant with ACL SETUSER <user> {} {}; see docs/operations.md)",
+            "grant with ACL SETUSER <user> {} {}; see docs/operations/redis.md)",
             grants.join(" "),
             rsc_protocol::shell_quote(&format!("~{pattern}"))
         )

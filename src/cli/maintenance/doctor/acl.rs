@@ -174,5 +174,5 @@ fn grant_hint(redis: &RedisContext, user: &str, commands: &[String]) -> String {
     let rules = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
     let rules: Vec<String> =
         rules.chain([format!("~{}:*", redis.keys.prefix())]).map(|rule| shell_quote(&rule)).collect();
-    format!("ACL SETUSER {} {}; see docs/operations.md", shell_quote(user), rules.join(" "))
+    format!("ACL SETUSER {} {}; see docs/operations/redis.md", shell_quote(user), rules.join(" "))
 }

@@ -204,7 +204,7 @@ async fn report_connection_error(redis: &RedisContext, error: &StoreError, repor
     }
     let hint = match error {
         StoreError::Rejected(error) => match error.code.as_str() {
-            "NOPERM" => "grant the permissions listed in docs/operations.md",
+            "NOPERM" => "grant the permissions listed in docs/operations/redis.md",
             "CLUSTERDOWN" => {
                 "point redis.urls to the right cluster, or assign slots with redis-cli --cluster \
                  create or --cluster fix"

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cli::maintenance::one_line;
 
-/// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/doctor.md.
+/// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
 const IDS: [&str; 50] = [
     "connection",
     "nodes",
@@ -203,7 +203,7 @@ impl Report {
         text
     }
 
-    /// Builds the JSON document described in docs/doctor.md.
+    /// Builds the JSON document described in docs/reference/doctor.md.
     pub(super) fn json(&self, mode: &str, key_prefix: &str) -> Value {
         let counts: serde_json::Map<String, Value> =
             Level::ALL.iter().map(|level| (level.label().to_owned(), self.count(*level).into())).collect();
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn every_id_is_documented() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/doctor.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference/doctor.md");
         let page = std::fs::read_to_string(page).unwrap();
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
         let rows: Vec<&str> = rows.filter(|id| *id != "invariant.*").collect();

@@ -187,10 +187,10 @@ mod tests {
 
     use super::*;
 
-    /// Compares with the permission table in docs/operations.md, ignoring subcommands.
+    /// Compares with the permission table in docs/operations/redis.md, ignoring subcommands.
     #[test]
     fn required_commands_match_documentation() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations/redis.md");
         let page = std::fs::read_to_string(page).unwrap();
         let table = page.split("What the Redis user must be allowed:").nth(1).unwrap();
         let table = table.split("\nThe prefix").next().unwrap();

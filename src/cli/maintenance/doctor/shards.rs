@@ -140,7 +140,7 @@ fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String
         prefix,
         format!("commands denied on its shards: {}", commands.join(", ")),
         format!(
-            "ACL SETUSER {} {} (omit the parentheses before Redis 7); see docs/operations.md",
+            "ACL SETUSER {} {} (omit the parentheses before Redis 7); see docs/operations/redis.md",
             shell_quote(redis.config.redis.user().unwrap_or("default")),
             shell_quote(&format!("({keys} {grants})"))
         ),
@@ -152,7 +152,7 @@ fn report_denied(prefix: &str, error: &StoreError, report: &mut Report) {
         "shard.rights",
         prefix,
         format!("access to its shards is denied: {error}"),
-        format!("grant ~{prefix}:* and the shard permissions listed in docs/operations.md"),
+        format!("grant ~{prefix}:* and the shard permissions listed in docs/operations/redis.md"),
     );
 }
 
