@@ -32,6 +32,7 @@ pub(super) fn group_by_task(root: Command) -> Command {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::path::Path;
 
     use clap::{Arg, CommandFactory};
 
@@ -51,6 +52,27 @@ mod tests {
             std::fs::write(path, reference()).unwrap();
         }
         assert!(std::fs::read_to_string(path).unwrap() == reference(), "rerun with UPDATE_DOCS=1");
+    }
+
+    #[test]
+    fn documented_commands_parse() {
+        let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
+        let mut pages = vec![docs.join("../README.md"), docs.join("getting-started.md")];
+        for folder in ["guides", "operations", "runbooks"] {
+            pages.extend(docs.join(folder).read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        }
+        let text: String = pages.iter().map(|page| std::fs::read_to_string(page).unwrap()).collect();
+        let commands: Vec<&str> = text.lines().filter(|line| line.starts_with("rsc ")).collect();
+        assert!(commands.len() > 50, "only {} commands found", commands.len());
+        for command in commands {
+            // Replace each quoted argument with one word, and drop comments and redirections.
+            let unquoted = command.split('"').step_by(2).collect::<Vec<_>>().join("text");
+            let words =
+                unquoted.split_whitespace().take_while(|word| !word.starts_with(['#', '|', '<', '>']));
+            if let Err(error) = Cli::command().try_get_matches_from(words) {
+                panic!("{command}: {error}");
+            }
+        }
     }
 
     fn reference() -> String {

@@ -289,6 +289,6 @@ async fn permission_errors_link_to_client_guides() {
         assert!(!error.may_be_published() && !error.is_retryable());
         let error = error.to_string();
         assert!(error.contains("NOPERM") && error.contains("docs/guides/producing.md"), "{error}");
-        assert!(!error.contains("operations.md"), "{error}");
+        assert!(!error.contains("operations/redis.md"), "{error}");
     }
 }

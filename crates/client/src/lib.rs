@@ -14,6 +14,10 @@ struct Consuming;
 #[doc = include_str!("../../../docs/guides/producing.md")]
 struct Producing;
 
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+struct Readme;
+
 mod clock;
 pub mod consumer;
 mod error;

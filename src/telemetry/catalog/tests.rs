@@ -14,7 +14,7 @@ const HEADER: &str = "\
 <!-- Generated from src/telemetry/catalog. To update: UPDATE_DOCS=1 cargo test --bin rsc catalog -->
 
 Each coordinator serves Prometheus metrics at `GET /metrics`. They describe that instance, unless a
-section says otherwise. Alerts and a Grafana dashboard are in [deploy/](../deploy/README.md).
+section says otherwise. Alerts and a Grafana dashboard are in [deploy/](../../deploy/README.md).
 ";
 
 /// The Markdown that introduces each table, and the table's metrics.
@@ -60,7 +60,10 @@ fn metrics_page_is_current() {
     if std::env::var_os("UPDATE_DOCS").is_some() {
         fs::write(&path, &page).unwrap();
     }
-    assert!(fs::read_to_string(path).unwrap() == page, "docs/reference/metrics.md is stale; rerun with UPDATE_DOCS=1");
+    assert!(
+        fs::read_to_string(path).unwrap() == page,
+        "docs/reference/metrics.md is stale; rerun with UPDATE_DOCS=1"
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::{read, root};
+use super::{anchors, read, root};
 
 const RULES: &str = "deploy/prometheus/rules.yml";
 const TESTS: &str = "deploy/prometheus/rules_test.yml";
@@ -63,19 +63,6 @@ fn alerts(rules: &str) -> Vec<&str> {
     values(rules, "alert: ").collect()
 }
 
-/// The anchor that GitHub gives a heading.
-fn anchor(heading: &str) -> String {
-    let kept = heading.trim_start_matches('#').trim().to_lowercase();
-    kept.chars()
-        .filter(|c| c.is_alphanumeric() || [' ', '-', '_'].contains(c))
-        .collect::<String>()
-        .replace(' ', "-")
-}
-
-fn anchors(page: &str) -> BTreeSet<String> {
-    page.lines().filter(|line| line.starts_with('#')).map(anchor).collect()
-}
-
 #[test]
 fn alerts_and_dashboard_use_documented_metrics() {
     let known = documented();
@@ -128,23 +115,6 @@ fn runbooks_mention_only_existing_alerts() {
             assert!(known.contains(word), "no alert {word}");
         }
     }
-}
-
-#[test]
-fn runbook_anchors_resolve() {
-    let mut seen = 0;
-    for entry in std::fs::read_dir(root().join("docs/runbooks")).unwrap() {
-        let path = entry.unwrap().path();
-        let text = std::fs::read_to_string(&path).unwrap();
-        for target in text.split("](").skip(1).filter_map(|rest| rest.split(')').next()) {
-            let Some((page, section)) = target.split_once('#') else { continue };
-            let page = if page.is_empty() { path.clone() } else { path.parent().unwrap().join(page) };
-            let page = std::fs::read_to_string(&page).unwrap_or_else(|error| panic!("{target}: {error}"));
-            seen += 1;
-            assert!(anchors(&page).contains(section), "{}: {target}: no such section", path.display());
-        }
-    }
-    assert!(seen > 20, "only {seen} links found");
 }
 
 #[test]

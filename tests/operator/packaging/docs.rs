@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use rsc_testkit::Daemon;
+use rsc_testkit::{Cli, Daemon, RedisServer};
 
-use super::{read, root};
+use super::{anchors, read, root};
 
 /// Lists the source files with one of the given suffixes.
 fn files(endings: &[&str]) -> Vec<PathBuf> {
@@ -37,13 +37,14 @@ fn relative_links_resolve() {
     for file in files(&[".md"]) {
         let text = read(&file);
         for target in after(&text, "](").filter_map(|rest| rest.split(')').next()) {
-            let path = target.split('#').next().unwrap_or_default();
-            if path.is_empty() || path.contains("://") {
+            let (path, section) = target.split_once('#').unwrap_or((target, ""));
+            if path.contains("://") {
                 continue;
             }
             seen += 1;
-            let directory = file.parent().unwrap();
-            assert!(directory.join(path).exists(), "{}: broken link {target}", file.display());
+            let page = if path.is_empty() { file.clone() } else { file.with_file_name(path) };
+            let resolves = page.exists() && (section.is_empty() || anchors(&read(&page)).contains(section));
+            assert!(resolves, "{}: broken link {target}", file.display());
         }
     }
     assert!(seen > 20, "only {seen} links found");
@@ -68,50 +69,23 @@ fn protocol_references_resolve() {
     assert!(seen > 50, "only {seen} references found");
 }
 
-/// Returns the arguments of each `curl` command in the code blocks of `text`.
-fn curl_commands(text: &str) -> Vec<Vec<String>> {
-    let blocks = text.split("```").skip(1).step_by(2).map(|block| block.replace("\\\n", " "));
-    blocks.filter(|block| block.trim_start().starts_with("curl ")).map(|block| shell_words(&block)).collect()
-}
-
-/// Splits a shell command into words. Supports only single quotes.
-fn shell_words(command: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    for (at, part) in command.split('\'').enumerate() {
-        if at % 2 == 1 {
-            words.push(part.to_owned());
-        } else {
-            words.extend(part.split_whitespace().map(str::to_owned));
-        }
-    }
-    words
-}
-
+/// Runs the tutorial up to the section that needs several terminals.
 #[tokio::test]
-async fn readme_requests_succeed() {
-    let daemon = Daemon::memory().start();
-    rsc_client::install_crypto_provider();
-    let http = reqwest::Client::new();
-    let commands = curl_commands(&read("README.md"));
-    assert_eq!(commands.len(), 5);
-    for words in commands {
-        let (mut url, mut body) = (None, None);
-        let mut rest = words[1..].iter();
-        while let Some(word) = rest.next() {
-            match word.as_str() {
-                "-s" => {}
-                "-H" => assert_eq!(rest.next().unwrap(), "content-type: application/json"),
-                "-d" => body = rest.next().cloned(),
-                word => url = word.strip_prefix("http://127.0.0.1:8080/"),
-            }
+async fn tutorial_commands_succeed() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let (cli, redis_url) = (Cli::for_daemon(&daemon), redis.url());
+    let page = read("docs/getting-started.md");
+    let (_, steps) = page.split_once("## Send and receive").unwrap();
+    let (steps, _) = steps.split_once("## Diagnose").unwrap();
+    let mut output = String::new();
+    for command in steps.lines().filter_map(|line| line.strip_prefix("rsc ")) {
+        let mut arguments: Vec<&str> = command.split_whitespace().collect();
+        if matches!(arguments[0], "produce" | "consume") {
+            arguments.extend(["--redis-url", &redis_url]);
         }
-        let url = format!("http://{}/{}", daemon.address(), url.unwrap());
-        let request = match body {
-            Some(body) => http.post(&url).header("content-type", "application/json").body(body),
-            None => http.get(&url),
-        };
-        let response = request.send().await.unwrap();
-        let (status, text) = (response.status(), response.text().await.unwrap());
-        assert!(status.is_success(), "{words:?}: {status} {text}");
+        output += &cli.run(&arguments).await.expect_success().stdout;
     }
+    assert_eq!(output.matches(r#""event":"handled""#).count(), 100, "{output}");
+    assert!(redis.exists("payments:7"), "{output}");
 }
