@@ -70,6 +70,19 @@ fn partial_write(before: &Group, now: &Group) -> Write {
     Write::new(kind, None, now.updated_at)
 }
 
+fn hold_shard_1(group: &mut Group, cause: HoldCause, until: rsc_protocol::Timestamp) {
+    group.holds.push(Hold {
+        shard_index: 1,
+        member_id: "x".to_owned(),
+        instance_id: None,
+        sequence: None,
+        cause,
+        until,
+        since: group.updated_at,
+        follows_lease: false,
+    });
+}
+
 type Break = fn(&mut Group);
 
 #[test]
@@ -115,27 +128,14 @@ fn detects_each_violation() {
         ("version-monotonic", |group| group.metadata_version -= 1),
         ("epoch-monotonic", |group| group.members.get_mut("p").unwrap().lease.member_epoch -= 1),
         ("lease-monotonic", |group| {
-            let live = &mut group.members.get_mut("p").unwrap().lease;
-            live.member_lease_expires_at = live.member_lease_expires_at.plus(-1);
+            let lease = &mut group.members.get_mut("p").unwrap().lease;
+            lease.member_lease_expires_at = lease.member_lease_expires_at.plus(-1);
         }),
         ("fencing-monotonic", |group| {
             group.fencing_tokens.remove(&0).unwrap();
         }),
         ("hold-blocks-grant", |group| {
-            let until = group.updated_at.plus(1);
-            let (member_id, cause) = ("x".to_owned(), HoldCause::Superseded);
-            let (since, follows_lease) = (group.updated_at, false);
-            let hold = Hold {
-                shard_index: 1,
-                member_id,
-                instance_id: None,
-                sequence: None,
-                cause,
-                until,
-                since,
-                follows_lease,
-            };
-            group.holds.push(hold);
+            hold_shard_1(group, HoldCause::Superseded, group.updated_at.plus(1));
             let grant = Grant { metadata_version: group.metadata_version, revoked: false };
             group.members.get_mut("m").unwrap().granted.insert(1, grant);
         }),
@@ -181,19 +181,7 @@ fn detects_each_violation() {
 fn hold_allows_existing_grant_but_not_regrant() {
     let mut before = healthy();
     let until = before.updated_at.plus(1_000);
-    let (member_id, cause) = ("x".to_owned(), HoldCause::OwnershipViolation);
-    let (since, follows_lease) = (before.updated_at, false);
-    let hold = Hold {
-        shard_index: 1,
-        member_id,
-        instance_id: None,
-        sequence: None,
-        cause,
-        until,
-        since,
-        follows_lease,
-    };
-    before.holds.push(hold);
+    hold_shard_1(&mut before, HoldCause::OwnershipViolation, until);
     let now = before.updated_at;
     assert_eq!(validate_transition(&before, &before, now), []);
     let mut after = before.clone();

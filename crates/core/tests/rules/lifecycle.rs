@@ -176,7 +176,7 @@ fn recreated_group_waits_for_old_leases() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
+    let lease_end = lease_end(&fixture, "p");
     let tombstone = delete(&fixture.group(), &store_version(&fixture), fixture.now, true).unwrap();
     assert_eq!(tombstone.reading_until, lease_end);
     let mut again = created_again(&fixture, &tombstone);

@@ -5,10 +5,6 @@ use crate::support::*;
 use rsc_core::Command;
 use rsc_protocol::{HeartbeatRequest, Status};
 
-fn evidence(fixture: &Fixture) -> u64 {
-    fixture.stats.last().unwrap().evidence_of_loss
-}
-
 fn with_token(mut request: HeartbeatRequest, token: &str) -> HeartbeatRequest {
     request.metadata_token = Some(token.to_owned());
     request
@@ -31,12 +27,12 @@ fn higher_version_starts_correction() {
         (response.status, evidence(&fixture), corrections_started(&fixture)),
         (Status::SyncMetadata, 1, 1)
     );
-    let round = correction(&fixture);
+    let active = correction(&fixture);
     assert_eq!(
-        (round.target_metadata_version, round.observed_metadata_version, round.requested_at),
+        (active.target_metadata_version, active.observed_metadata_version, active.requested_at),
         (before.0, ahead, fixture.now)
     );
-    assert_eq!(round.acknowledged_members, Vec::<String>::new());
+    assert_eq!(active.acknowledged_members, Vec::<String>::new());
     assert_eq!(numbers(&fixture), before, "the stored counters are unchanged");
     assert_eq!((response.metadata_version, response.metadata_token), (before.0, before.1));
 }
@@ -64,7 +60,7 @@ fn unissued_epoch_starts_correction() {
 #[test]
 fn mismatched_token_starts_correction() {
     let (mut fixture, mut p, _) = two_members();
-    let other = with_token(p.request(&mut fixture, true), "of-another-history");
+    let other = with_token(p.request(&mut fixture, true), "divergent-token");
     let response = fixture.send(other);
     assert_eq!((response.status, evidence(&fixture)), (Status::SyncMetadata, 1));
     assert!(is_correcting(&fixture));
@@ -74,7 +70,7 @@ fn mismatched_token_starts_correction() {
 fn ignores_older_version_and_matching_or_absent_token() {
     let (mut fixture, mut p, _) = two_members();
     let (version, token) = (p.version, p.token.clone());
-    for (version, token) in [(version, token.as_str()), (version, ""), (version - 1, "of-an-older-version")] {
+    for (version, token) in [(version, token.as_str()), (version, ""), (version - 1, "older-token")] {
         let request = with_token(p.request(&mut fixture, true).version(version), token);
         assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 0), "{version} {token}");
     }

@@ -278,9 +278,9 @@ fn restart_extends_holds_without_duplicates() {
         p.heartbeat_losing_response(&mut fixture);
         c.heartbeat_losing_response(&mut fixture);
     }
-    let of_p = fixture.group().holds.iter().filter(|hold| hold.member_id == "p").count();
-    let of_c = fixture.group().holds.iter().filter(|hold| hold.member_id == "c").count();
-    assert_eq!((of_p, of_c), (1, 1), "{:?}", fixture.group().holds);
+    let p_holds = fixture.group().holds.iter().filter(|hold| hold.member_id == "p").count();
+    let c_holds = fixture.group().holds.iter().filter(|hold| hold.member_id == "c").count();
+    assert_eq!((p_holds, c_holds), (1, 1), "{:?}", fixture.group().holds);
 }
 
 #[test]

@@ -7,19 +7,12 @@ use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{ErrorCode, Status};
 use serde_json::{Value, json};
 
-/// Edits the stored snapshot.
-fn rewrite(fixture: &mut Fixture, change: impl FnOnce(&mut Value)) {
-    let mut snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    change(&mut snapshot);
-    fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());
-}
-
 #[test]
 fn uses_shared_field_names() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    let round = snapshot["metadataCorrection"].as_object().unwrap();
+    let active = snapshot["metadataCorrection"].as_object().unwrap();
     for name in [
         "targetMetadataVersion",
         "observedMetadataVersion",
@@ -27,9 +20,9 @@ fn uses_shared_field_names() {
         "updatedAt",
         "acknowledgedMembers",
     ] {
-        assert!(round.contains_key(name), "{name}: {round:?}");
+        assert!(active.contains_key(name), "{name}: {active:?}");
     }
-    assert!(round["requestedAt"].is_string());
+    assert!(active["requestedAt"].is_string());
     assert_eq!(snapshot["correctionStarters"][0]["memberId"], "p", "stored outside metadataCorrection");
 }
 
@@ -75,7 +68,7 @@ fn current_version_synchronises_unless_token_differs() {
     let current = fixture.group().metadata_version;
     let epoch = i64::try_from(fixture.group().members["p"].lease.member_epoch).unwrap();
     let mut other = p.request(&mut fixture, true).version(current).epoch(epoch);
-    other.metadata_token = Some("of-another-history".to_owned());
+    other.metadata_token = Some("divergent-token".to_owned());
     assert_eq!(fixture.send(other).status, Status::SyncMetadata);
     assert!(!has_synchronised(&fixture, "p"));
     let mut without = p.request(&mut fixture, true).version(current).epoch(epoch);
@@ -104,7 +97,7 @@ fn version_of_last_response_synchronises() {
     Client::with_token("q", "q-1").heartbeat(&mut fixture);
     assert!(fixture.group().metadata_version > answered);
     let mut other = p.clone().request(&mut fixture, true);
-    other.metadata_token = Some("of-another-history".to_owned());
+    other.metadata_token = Some("divergent-token".to_owned());
     assert_eq!(fixture.send(other).status, Status::SyncMetadata, "the token must match");
     // That response carried the newer version, so the earlier one no longer counts.
     p.sequence += 1;
@@ -426,16 +419,6 @@ fn grace_period_suspends_expiry_and_fencing() {
 }
 
 #[test]
-fn grace_period_applies_to_other_instances() {
-    let (mut fixture, _, _) = in_correction();
-    // This instance is not in an expiry grace period of its own.
-    fixture.may_expire = true;
-    fixture.advance(LEASE - 1);
-    fixture.tick();
-    assert_eq!(fixture.group().live_members().count(), 2);
-}
-
-#[test]
 fn expiry_grace_period_suspends_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.may_expire = false;
@@ -486,7 +469,7 @@ fn continues_correction_of_other_implementation() {
     let (mut fixture, mut p, mut m) = two_members();
     let requested_at = fixture.now.plus(-5_000);
     let version = fixture.group().metadata_version;
-    rewrite(&mut fixture, |snapshot| {
+    edit_snapshot(&mut fixture, |snapshot| {
         snapshot["metadataCorrection"] = json!({
             "targetMetadataVersion": version,
             "observedMetadataVersion": version + 4,
@@ -495,8 +478,8 @@ fn continues_correction_of_other_implementation() {
             "acknowledgedMembers": ["p"],
         });
     });
-    let round = correction(&fixture);
-    assert_eq!((round.observed_metadata_version, round.requested_at), (version + 4, requested_at));
+    let active = correction(&fixture);
+    assert_eq!((active.observed_metadata_version, active.requested_at), (version + 4, requested_at));
     assert!(has_synchronised(&fixture, "p"), "listed in acknowledgedMembers");
     assert!(!has_synchronised(&fixture, "m"));
     let older = m.request(&mut fixture, true).version(version - 1);
@@ -512,7 +495,7 @@ fn continues_correction_of_other_implementation() {
 fn merges_acknowledgements_from_snapshot_and_leases() {
     let (mut fixture, mut p, _) = in_correction();
     p.heartbeat(&mut fixture);
-    rewrite(&mut fixture, |snapshot| {
+    edit_snapshot(&mut fixture, |snapshot| {
         snapshot["metadataCorrection"]["acknowledgedMembers"] = json!(["m", "gone"]);
     });
     assert!(has_synchronised(&fixture, "p") && has_synchronised(&fixture, "m"));
@@ -523,7 +506,7 @@ fn defaults_missing_correction_fields() {
     let (mut fixture, mut p, mut m) = two_members();
     fixture.may_expire = true;
     let unchanged = fixture.fields.clone();
-    rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = json!(null));
+    edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = json!(null));
     assert!(!is_correcting(&fixture));
     // A missing start time defaults to the last write.
     for odd in [
@@ -533,7 +516,7 @@ fn defaults_missing_correction_fields() {
         json!({"holdSetters": null, "reason": "of another implementation"}),
     ] {
         fixture.fields.clone_from(&unchanged);
-        rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd.clone());
+        edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd.clone());
         let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
         assert_eq!(json!(correction(&fixture).requested_at), snapshot["updatedAt"], "{odd}");
         fixture.tick();
@@ -548,7 +531,7 @@ fn defaults_missing_correction_fields() {
 fn rejects_malformed_correction() {
     let (mut fixture, _, _) = two_members();
     for odd in [json!("on"), json!([1]), json!(true), json!({"requestedAt": "yesterday"})] {
-        rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
+        edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
         let rejected = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap_err();
         assert!(matches!(rejected, rsc_core::LoadError::Json { .. }), "{rejected}");
     }

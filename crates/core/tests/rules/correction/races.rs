@@ -20,7 +20,7 @@ fn superseded_incarnation_is_never_synchronised() {
         assert_eq!(response.member_epoch, 0, "it must not learn its successor's epoch");
         assert_eq!(response.assignment_lease_ms, 0);
     }
-    assert_ne!(status_of(&mut living, &mut fixture), Status::FencedMemberEpoch);
+    assert_ne!(living.heartbeat(&mut fixture).status, Status::FencedMemberEpoch);
     m.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].instance_id.as_deref(), Some("p-2"));
 }
@@ -33,7 +33,7 @@ fn claim_on_own_target_does_not_block_correction() {
     assert_eq!(p.owned, [0, 1, 2, 3]);
     assert_eq!(fixture.group().holds, [], "a hold would keep the correction open forever");
     heartbeat_for(&mut fixture, LEASE, &mut [&mut p]);
-    assert_eq!(status_of(&mut p, &mut fixture), Status::Ok);
+    assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert_eq!(fixture.group().state, GroupState::Stable);
 }
 

@@ -540,12 +540,12 @@ fn does_not_adopt_target_shard_with_other_owner() {
     let response = p.heartbeat(&mut fixture);
     assert_eq!(view(&response), (Status::SyncMetadata, vec![], claimed.clone(), vec![]));
     assert!(claimed.iter().all(|shard| is_on_hold(&fixture, *shard)));
-    assert_eq!(status_of(&mut p, &mut fixture), Status::RevokePending);
+    assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     // m is asked again to release the shards.
     assert_eq!(view(&m.heartbeat(&mut fixture)).0, Status::SyncMetadata);
     m.heartbeat(&mut fixture);
     heartbeat_for(&mut fixture, LEASE + 3_000, &mut [&mut p, &mut m]);
-    assert_eq!((status_of(&mut p, &mut fixture), p.owned), (Status::Ok, claimed));
+    assert_eq!((p.heartbeat(&mut fixture).status, p.owned), (Status::Ok, claimed));
 }
 
 #[test]

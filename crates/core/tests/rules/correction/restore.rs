@@ -29,10 +29,10 @@ fn restores_backup_and_starts_correction() {
     assert_eq!(revision, before.store_revision + 1);
     let group = fixture.group();
     assert_eq!(group.updated_at, fixture.now);
-    let round = group.metadata_correction.clone().unwrap();
-    assert_eq!(round.requested_at, fixture.now);
+    let active = group.metadata_correction.clone().unwrap();
+    assert_eq!(active.requested_at, fixture.now);
     assert_eq!(
-        (round.target_metadata_version, round.observed_metadata_version),
+        (active.target_metadata_version, active.observed_metadata_version),
         (before.metadata_version, 77)
     );
     let mut as_before = group;

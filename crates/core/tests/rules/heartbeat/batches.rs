@@ -7,15 +7,6 @@ use rsc_core::{Command, Reply, Settings, Termination, WriteKind};
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, Status};
 
-fn two_settled() -> (Fixture, Client, Client) {
-    let mut fixture = Fixture::new(4);
-    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    settle(&mut fixture, &mut [&mut m, &mut p]);
-    fixture.advance(1_000);
-    (fixture, p, m)
-}
-
 fn batch(fixture: &mut Fixture, requests: Vec<HeartbeatRequest>) -> Vec<HeartbeatResponse> {
     let commands: Vec<Command> = requests.into_iter().map(heartbeat).collect();
     let replies = fixture.run(&commands);
@@ -95,11 +86,7 @@ fn responses_reflect_final_state() {
 
 #[test]
 fn grants_shard_released_in_same_batch() {
-    let mut fixture = Fixture::new(2);
-    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    m.heartbeat(&mut fixture);
-    p.heartbeat_draining(&mut fixture);
+    let (mut fixture, mut p, mut m) = mid_handoff();
     let before = fixture.group();
     // The waiting member's request comes first.
     let requests = vec![m.request(&mut fixture, true), p.request(&mut fixture, true)];
@@ -193,8 +180,8 @@ fn enforces_member_limit() {
     let commands: Vec<Command> =
         (0..5).map(|index| heartbeat(fixture.request(&format!("m{index}")))).collect();
     let replies = fixture.run(&commands);
-    let is_refused = |reply: &Reply| matches!(reply, Reply::Rejected(error) if error.code() == ErrorCode::GroupMaxSizeReached);
-    assert_eq!(replies.iter().map(is_refused).collect::<Vec<_>>(), [false, false, false, true, true]);
+    let is_rejected = |reply: &Reply| matches!(reply, Reply::Rejected(error) if error.code() == ErrorCode::GroupMaxSizeReached);
+    assert_eq!(replies.iter().map(is_rejected).collect::<Vec<_>>(), [false, false, false, true, true]);
     assert_eq!(fixture.group().live_members().count(), 3);
 }
 

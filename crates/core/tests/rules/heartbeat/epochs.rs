@@ -1,31 +1,8 @@
 //! Which member epochs are accepted, and when they change.
 
 use crate::support::*;
+use rsc_protocol::Status;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
-
-fn one_settled(shards: u32) -> (Fixture, Client) {
-    let mut fixture = Fixture::new(shards);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    fixture.advance(1_000);
-    (fixture, p)
-}
-
-fn two_settled() -> (Fixture, Client, Client) {
-    let (mut fixture, mut p) = one_settled(4);
-    let mut m = Client::new("m", "m-1");
-    settle(&mut fixture, &mut [&mut p, &mut m]);
-    (fixture, p, m)
-}
-
-fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
-    let before = fixture.fields.clone();
-    let response = fixture.send(request);
-    assert_eq!(fixture.last_write(), None, "{response:?}");
-    assert_eq!(fixture.fields, before);
-    response
-}
 
 /// Issues three epochs to p. It confirms the first, and the other two responses are lost.
 fn lost_epochs() -> (Fixture, Client, [i64; 3]) {
@@ -38,8 +15,8 @@ fn lost_epochs() -> (Fixture, Client, [i64; 3]) {
     }
     let epochs: [i64; 3] = epochs.try_into().unwrap();
     assert!(epochs[0] < epochs[1] && epochs[1] < epochs[2]);
-    let live = &fixture.group().members["p"].lease;
-    assert_eq!(i64::try_from(live.confirmed_member_epoch).unwrap(), epochs[0]);
+    let lease = &fixture.group().members["p"].lease;
+    assert_eq!(i64::try_from(lease.confirmed_member_epoch).unwrap(), epochs[0]);
     (fixture, p, epochs)
 }
 
@@ -84,8 +61,8 @@ fn member_epoch_changes_only_with_own_response() {
     let (mut fixture, mut p, m) = two_settled();
     let before = fixture.group();
     let epochs = |fixture: &Fixture, id: &str| {
-        let live = &fixture.group().members[id].lease;
-        (live.member_epoch, live.confirmed_member_epoch)
+        let lease = &fixture.group().members[id].lease;
+        (lease.member_epoch, lease.confirmed_member_epoch)
     };
     Client::new("c", "c-1").heartbeat(&mut fixture);
     let group = fixture.group();
@@ -106,6 +83,6 @@ fn member_epoch_changes_only_with_own_response() {
 }
 
 fn epochs_of(group: &rsc_core::Group, id: &str) -> (u64, u64) {
-    let live = &group.members[id].lease;
-    (live.member_epoch, live.confirmed_member_epoch)
+    let lease = &group.members[id].lease;
+    (lease.member_epoch, lease.confirmed_member_epoch)
 }

@@ -5,16 +5,6 @@ use rsc_core::{HoldCause, Revoking, Termination, WriteKind};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, RevokingState, ShardProgress, ShardRef, Status};
 
-fn two_settled() -> (Fixture, Client, Client) {
-    let mut fixture = Fixture::new(4);
-    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    settle(&mut fixture, &mut [&mut m, &mut p]);
-    assert_eq!((p.owned.as_slice(), m.owned.as_slice()), ([0, 1].as_slice(), [2, 3].as_slice()));
-    fixture.advance(1_000);
-    (fixture, p, m)
-}
-
 fn violations(fixture: &Fixture) -> u64 {
     fixture.stats.last().unwrap().ownership_violations
 }
@@ -215,11 +205,7 @@ fn stores_current_and_revoking_shards() {
 #[test]
 fn releases_revoked_or_omitted_shard() {
     for silent in [true, false] {
-        let mut fixture = Fixture::new(2);
-        let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-        settle(&mut fixture, &mut [&mut p]);
-        m.heartbeat(&mut fixture);
-        p.heartbeat_draining(&mut fixture);
+        let (mut fixture, mut p, mut m) = mid_handoff();
         let before = fixture.group();
         let mut release = p.request(&mut fixture, true);
         if silent {
@@ -263,12 +249,12 @@ fn report_updates_lease_state() {
     request.runtime_consumer_capacity.runtime_max_concurrency = 9;
     request.runtime_consumer_capacity.available_concurrency = 2;
     let response = fixture.send(request.clone());
-    let live = &fixture.group().members["p"].lease;
-    assert_eq!(live.last_heartbeat_at, fixture.now);
-    assert_eq!(live.member_lease_expires_at, fixture.now.plus(LEASE));
-    assert_eq!((response.assignment_lease_ms, live.member_lease_ttl_ms), (13_500, 15_000));
-    assert_eq!((live.runtime_max_concurrency, live.active_consumer_workers), (9, 7));
-    assert_eq!((live.sequence, live.metadata_version), (request.sequence, request.metadata_version));
+    let lease = &fixture.group().members["p"].lease;
+    assert_eq!(lease.last_heartbeat_at, fixture.now);
+    assert_eq!(lease.member_lease_expires_at, fixture.now.plus(LEASE));
+    assert_eq!((response.assignment_lease_ms, lease.member_lease_ttl_ms), (13_500, 15_000));
+    assert_eq!((lease.runtime_max_concurrency, lease.active_consumer_workers), (9, 7));
+    assert_eq!((lease.sequence, lease.metadata_version), (request.sequence, request.metadata_version));
 }
 
 #[test]

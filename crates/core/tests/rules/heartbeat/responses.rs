@@ -5,14 +5,6 @@ use rsc_core::{Command, Group, Reply, Settings, WriteKind, response_without_grou
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
 use serde_json::{Value, json};
 
-fn settled() -> (Fixture, Client) {
-    let mut fixture = Fixture::new(2);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    fixture.advance(1_000);
-    (fixture, p)
-}
-
 /// One request, response and resulting group for each status.
 fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
     type BuildRequest = fn(&mut Fixture, &mut Client) -> HeartbeatRequest;
@@ -39,7 +31,7 @@ fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
     cases
         .into_iter()
         .map(|(status, build)| {
-            let (mut fixture, mut p) = settled();
+            let (mut fixture, mut p) = one_settled(2);
             let request = build(&mut fixture, &mut p);
             let response = fixture.send(request.clone());
             assert_eq!(response.status, status, "{response:?}");
@@ -124,7 +116,7 @@ fn rejections_carry_current_version_and_epoch_zero() {
 
 #[test]
 fn retry_echoes_request_versions() {
-    let (mut fixture, mut p) = settled();
+    let (mut fixture, mut p) = one_settled(2);
     let late = p.sequence - 1;
     let mut request = p.request(&mut fixture, true).version(9_999).instance("p-1", late);
     request.metadata_token = Some("mine".to_owned());
@@ -136,13 +128,13 @@ fn retry_echoes_request_versions() {
 
 #[test]
 fn ok_includes_lease_version_and_fencing_tokens() {
-    let (mut fixture, mut p) = settled();
+    let (mut fixture, mut p) = one_settled(2);
     let response = p.heartbeat(&mut fixture);
     let group = fixture.group();
-    let live = &group.members["p"].lease;
+    let lease = &group.members["p"].lease;
     assert_eq!(response.assignment_lease_ms, 13_500);
     assert!(
-        live.member_lease_expires_at
+        lease.member_lease_expires_at
             >= fixture.now.plus(i64::try_from(response.assignment_lease_ms).unwrap())
     );
     assert_eq!(
@@ -201,7 +193,7 @@ fn membership_change_bumps_epochs_and_version() {
         }),
     ];
     for (what, change) in changes {
-        let (mut fixture, mut p) = settled();
+        let (mut fixture, mut p) = one_settled(2);
         let before = fixture.group();
         change(&mut fixture, &mut p);
         let after = fixture.group();
@@ -218,7 +210,7 @@ fn membership_change_bumps_epochs_and_version() {
 
 #[test]
 fn replies_follow_command_order() {
-    let (mut fixture, mut p) = settled();
+    let (mut fixture, mut p) = one_settled(2);
     let ids = [p.request(&mut fixture, true), fixture.request("q"), fixture.request("r").epoch(5)];
     let mut commands: Vec<Command> = ids.iter().cloned().map(heartbeat).collect();
     commands.insert(1, Command::Tick);

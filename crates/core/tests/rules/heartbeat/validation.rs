@@ -1,33 +1,14 @@
 //! Checks on a heartbeat's protocol version, sequence and sender.
 
+use crate::support::lost_writes::{evidence, is_correcting};
 use crate::support::*;
 use rsc_core::{Command, Group, Reply};
+use rsc_protocol::Status;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
-
-fn one_settled() -> (Fixture, Client) {
-    let mut fixture = Fixture::new(2);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    fixture.advance(1_000);
-    (fixture, p)
-}
-
-fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
-    let before = fixture.fields.clone();
-    let response = fixture.send(request);
-    assert_eq!(fixture.last_write(), None, "{response:?}");
-    assert_eq!(fixture.fields, before);
-    response
-}
-
-fn evidence(fixture: &Fixture) -> u64 {
-    fixture.stats.last().unwrap().evidence_of_loss
-}
 
 #[test]
 fn checks_protocol_version_first() {
-    let (mut fixture, _) = one_settled();
+    let (mut fixture, _) = one_settled(2);
     for version in [0, 2, -1] {
         let mut request = fixture.request("p").epoch(-7);
         request.protocol_version = version;
@@ -42,7 +23,7 @@ fn checks_protocol_version_first() {
 
 #[test]
 fn rejects_member_id_differing_from_path() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     for path in ["q", "P", "p "] {
         let request = p.request(&mut fixture, true);
         let command = Command::Heartbeat { path_member_id: path.to_owned(), request: request.into() };
@@ -55,7 +36,7 @@ fn rejects_member_id_differing_from_path() {
 
 #[test]
 fn rejects_epoch_below_minus_one() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     let request = fixture.request("p").epoch(-2).version(p.version).instance("p-1", 9_000);
     assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::InvalidRequest);
     let non_member = fixture.request("unknown").epoch(-2);
@@ -68,7 +49,7 @@ fn rejects_epoch_below_minus_one() {
 
 #[test]
 fn stale_sequence_gets_retry() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let sequence = p.sequence;
     p.heartbeat(&mut fixture);
     fixture.advance(1_000);
@@ -80,7 +61,7 @@ fn stale_sequence_gets_retry() {
 
 #[test]
 fn stale_join_does_not_revive_member() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     fixture.advance(2 * LEASE);
     fixture.tick();
     let late = fixture.request("p").instance("p-1", p.sequence - 1);
@@ -89,7 +70,7 @@ fn stale_join_does_not_revive_member() {
 
 #[test]
 fn duplicate_sequence_is_not_reapplied() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let request = p.request(&mut fixture, true);
     let response = fixture.send(request.clone());
     fixture.advance(1_000);
@@ -111,7 +92,7 @@ fn duplicate_sequence_is_not_reapplied() {
 
 #[test]
 fn duplicate_sequence_renews_lease() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let request = p.request(&mut fixture, true);
     fixture.send(request.clone());
     fixture.advance(5_000);
@@ -121,7 +102,7 @@ fn duplicate_sequence_renews_lease() {
 
 #[test]
 fn fences_duplicate_sequence_after_termination() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let request = p.request(&mut fixture, true);
     fixture.send(request.clone());
     fixture.advance(2 * LEASE);
@@ -149,19 +130,15 @@ fn ignores_sequence_without_instance() {
 
 #[test]
 fn sequences_are_per_incarnation() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     let join = fixture.request("p").instance("p-2", p.sequence - 50);
     assert_eq!(fixture.send(join).status, Status::Ok);
     assert_eq!(fixture.group().members["p"].lease.sequence, Some(p.sequence - 50));
 }
 
-fn is_correcting(fixture: &Fixture) -> bool {
-    fixture.group().metadata_correction.is_some()
-}
-
 #[test]
 fn divergent_report_is_not_applied() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let before = fixture.group();
     let stored = before.metadata_version;
     let request = p.request(&mut fixture, true).version(stored + 1).owned(&[]);
@@ -183,20 +160,8 @@ fn divergent_report_is_not_applied() {
 }
 
 #[test]
-fn unissued_epoch_is_evidence() {
-    let (mut fixture, mut p) = one_settled();
-    let request = p.request(&mut fixture, true).epoch(p.epoch + 1);
-    let response = fixture.send(request);
-    assert_eq!(
-        (response.status, response.member_epoch, evidence(&fixture)),
-        (Status::SyncMetadata, p.epoch, 1)
-    );
-    assert!(is_correcting(&fixture));
-}
-
-#[test]
 fn fences_unissued_epoch_if_correction_cannot_start() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let ahead = |fixture: &mut Fixture, p: &mut Client| {
         let request = p.request(fixture, true).epoch(p.epoch + 1);
         fixture.send(request)
@@ -218,25 +183,8 @@ fn fences_unissued_epoch_if_correction_cannot_start() {
 }
 
 #[test]
-fn mismatched_token_is_evidence() {
-    let with_token = |mut request: HeartbeatRequest, token: &str| {
-        request.metadata_token = Some(token.to_owned());
-        request
-    };
-    let (mut fixture, mut p) = one_settled();
-    let (version, token) = (p.version, fixture.group().metadata_token);
-    for (version, token) in [(version, token.as_str()), (version - 1, "of-an-older-version"), (version, "")] {
-        let request = with_token(p.request(&mut fixture, true).version(version), token);
-        assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 0), "{version} {token}");
-    }
-    let other = with_token(p.request(&mut fixture, true), "of-another-history");
-    assert_eq!((fixture.send(other).status, evidence(&fixture)), (Status::SyncMetadata, 1));
-    assert!(is_correcting(&fixture));
-}
-
-#[test]
 fn version_bump_within_batch_is_not_evidence() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let mut m = Client::new("m", "m-1");
     let commands = [m.request(&mut fixture, true), p.request(&mut fixture, true)].map(heartbeat);
     let replies = fixture.run(&commands);
@@ -253,7 +201,7 @@ fn version_bump_within_batch_is_not_evidence() {
 
 #[test]
 fn identity_determines_status_of_divergent_request() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let ahead = fixture.group().metadata_version + 100;
     let before = fixture.group();
     // Another incarnation.
@@ -285,7 +233,7 @@ fn untouched(before: &Group, after: &Group) {
 
 #[test]
 fn other_incarnation_cannot_modify_member() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     let before = fixture.group();
     for (epoch, owned) in [(p.epoch, vec![0, 1]), (p.epoch, vec![]), (-1, vec![]), (1, vec![0, 7])] {
         let other = fixture.request("p").epoch(epoch).version(p.version).owned(&owned);
@@ -332,7 +280,7 @@ fn adopts_first_instance_with_current_epoch() {
 
 #[test]
 fn does_not_adopt_superseded_instance() {
-    let (mut fixture, _) = one_settled();
+    let (mut fixture, _) = one_settled(2);
     let mut p = Client::without_instance("p");
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].superseded.len(), 1);

@@ -4,7 +4,7 @@ use rsc_core::{Command, Evicted, HoldCause, Reply, Termination};
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{ErrorCode, Status};
 
-use crate::support::{Client, Fixture, assigned, pending, settle};
+use crate::support::*;
 
 fn evict(fixture: &mut Fixture, id: &str) -> Result<Evicted, ErrorCode> {
     match fixture.run(&[Command::Evict { member_id: id.to_owned() }]).pop() {
@@ -22,7 +22,7 @@ fn fences_member_and_holds_its_shards() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
+    let lease_end = lease_end(&fixture, "p");
     let version = fixture.group().metadata_version;
     let evicted = evict(&mut fixture, "p").unwrap();
     assert_eq!((evicted.previous_state, evicted.state), (MemberState::Active, MemberState::Fenced));
@@ -84,7 +84,7 @@ fn rejected_during_correction() {
 #[test]
 fn returning_member_does_not_regain_disputed_shards() {
     for waiting in ["a", "z"] {
-        for beats_in_between in [0, 1, 3] {
+        for heartbeats_between in [0, 1, 3] {
             for returns_as in ["p-1", "p-2"] {
                 let mut fixture = Fixture::new(6);
                 let (mut p, mut m) = (Client::new("p", "p-1"), Client::new(waiting, "m-1"));
@@ -94,7 +94,7 @@ fn returning_member_does_not_regain_disputed_shards() {
                 assert_eq!(disputed.len(), 3);
                 p.heartbeat_draining(&mut fixture);
                 evict(&mut fixture, "p").unwrap();
-                for _ in 0..beats_in_between {
+                for _ in 0..heartbeats_between {
                     fixture.advance(3_000);
                     m.heartbeat(&mut fixture);
                 }
@@ -109,7 +109,7 @@ fn returning_member_does_not_regain_disputed_shards() {
                     fixture.advance(3_000);
                 }
                 settle(&mut fixture, &mut [&mut p, &mut m]);
-                let case = format!("{waiting}, {beats_in_between} beats, {returns_as}");
+                let case = format!("{waiting}, {heartbeats_between} beats, {returns_as}");
                 assert_eq!(m.owned, disputed, "{case}");
             }
         }

@@ -3,21 +3,13 @@
 use crate::support::*;
 use rsc_core::HoldCause;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatRequest, Status};
 
 fn settled(mut client: Client) -> (Fixture, Client) {
     let mut fixture = Fixture::new(2);
     settle(&mut fixture, &mut [&mut client]);
     fixture.advance(1_000);
     (fixture, client)
-}
-
-fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
-    let before = fixture.fields.clone();
-    let response = fixture.send(request);
-    assert_eq!(fixture.last_write(), None, "{response:?}");
-    assert_eq!(fixture.fields, before);
-    response
 }
 
 fn without_sequence(mut request: HeartbeatRequest) -> HeartbeatRequest {

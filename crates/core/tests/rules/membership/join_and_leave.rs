@@ -3,30 +3,7 @@
 use crate::support::*;
 use rsc_core::{Reply, Settings, Termination};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, Status};
-
-fn one_settled(shards: u32) -> (Fixture, Client) {
-    let mut fixture = Fixture::new(shards);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    fixture.advance(1_000);
-    (fixture, p)
-}
-
-fn two_settled() -> (Fixture, Client, Client) {
-    let (mut fixture, mut p) = one_settled(4);
-    let mut m = Client::new("m", "m-1");
-    settle(&mut fixture, &mut [&mut p, &mut m]);
-    (fixture, p, m)
-}
-
-fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
-    let before = fixture.fields.clone();
-    let response = fixture.send(request);
-    assert_eq!(fixture.last_write(), None, "{response:?}");
-    assert_eq!(fixture.fields, before);
-    response
-}
+use rsc_protocol::{ErrorCode, HeartbeatRequest, Status};
 
 fn state(fixture: &Fixture, id: &str) -> MemberState {
     fixture.group().members[id].state

@@ -6,15 +6,12 @@ use rsc_protocol::Status;
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;
 
-fn two_settled() -> (Fixture, Client, Client) {
+/// Like `two_settled`, but without advancing time afterwards.
+fn just_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
     (fixture, p, m)
-}
-
-fn lease_end(fixture: &Fixture, id: &str) -> Timestamp {
-    fixture.group().members[id].lease.member_lease_expires_at
 }
 
 /// Advances to `instant` while `awake` keeps heartbeating.
@@ -28,7 +25,7 @@ fn advance_until(fixture: &mut Fixture, instant: Timestamp, awake: &mut Client) 
 
 #[test]
 fn expiry_frees_shards_immediately() {
-    let (mut fixture, p, mut m) = two_settled();
+    let (mut fixture, p, mut m) = just_settled();
     let end = lease_end(&fixture, "p");
     advance_until(&mut fixture, end.plus(-1), &mut m);
     fixture.tick();
@@ -46,7 +43,7 @@ fn expiry_frees_shards_immediately() {
 
 #[test]
 fn expiry_runs_before_request() {
-    let (mut fixture, mut p, _) = two_settled();
+    let (mut fixture, mut p, _) = just_settled();
     let end = lease_end(&fixture, "p");
     fixture.now = end;
     let request = p.request(&mut fixture, true);
@@ -56,7 +53,7 @@ fn expiry_runs_before_request() {
 
 #[test]
 fn leaving_member_expires() {
-    let (mut fixture, p, mut m) = two_settled();
+    let (mut fixture, p, mut m) = just_settled();
     let leave = fixture.request("p").epoch(-1).version(p.version).draining(&p.owned).instance("p-1", 9_000);
     fixture.send(leave);
     assert_eq!(fixture.group().members["p"].state, MemberState::Leaving);
@@ -69,11 +66,7 @@ fn leaving_member_expires() {
 
 #[test]
 fn expiry_takes_precedence_over_rebalance_timeout() {
-    let mut fixture = Fixture::new(2);
-    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    m.heartbeat(&mut fixture);
-    p.heartbeat_draining(&mut fixture);
+    let (mut fixture, _, _) = mid_handoff();
     let end = fixture.group().members["p"].rebalance_deadline_at.unwrap();
     fixture.now = end;
     fixture.tick();
@@ -84,7 +77,7 @@ fn expiry_takes_precedence_over_rebalance_timeout() {
 
 #[test]
 fn prunes_terminated_member_and_lease_field() {
-    let (mut fixture, _, mut m) = two_settled();
+    let (mut fixture, _, mut m) = just_settled();
     let end = lease_end(&fixture, "p");
     advance_until(&mut fixture, end, &mut m);
     m.heartbeat(&mut fixture);
@@ -98,13 +91,13 @@ fn prunes_terminated_member_and_lease_field() {
     assert!(!fixture.group().members.contains_key("p"));
     assert!(!fixture.fields.contains_key("live:p"), "the lease field is deleted");
     assert_eq!(fixture.group().metadata_version, before.metadata_version, "not visible to clients");
-    let response = fixture.request("p").epoch(2).version(2).instance("p-1", 9_000);
-    assert_eq!(fixture.send(response).status, Status::UnknownMemberId);
+    let request = fixture.request("p").epoch(2).version(2).instance("p-1", 9_000);
+    assert_eq!(fixture.send(request).status, Status::UnknownMemberId);
 }
 
 #[test]
 fn prune_and_join_in_one_batch_keeps_lease_field() {
-    let (mut fixture, _, mut m) = two_settled();
+    let (mut fixture, _, mut m) = just_settled();
     let end = lease_end(&fixture, "p");
     advance_until(&mut fixture, end, &mut m);
     m.heartbeat(&mut fixture);
@@ -122,7 +115,7 @@ fn prune_and_join_in_one_batch_keeps_lease_field() {
 
 #[test]
 fn grace_period_suspends_expiry() {
-    let (mut fixture, p, mut m) = two_settled();
+    let (mut fixture, p, mut m) = just_settled();
     let leave = fixture.request("p").epoch(-1).version(p.version).draining(&p.owned).instance("p-1", 9_000);
     fixture.send(leave);
     fixture.may_expire = false;
@@ -140,11 +133,7 @@ fn grace_period_suspends_expiry() {
 
 #[test]
 fn grace_period_suspends_rebalance_timeout() {
-    let mut fixture = Fixture::new(2);
-    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    m.heartbeat(&mut fixture);
-    p.heartbeat_draining(&mut fixture);
+    let (mut fixture, mut p, mut m) = mid_handoff();
     let deadline = fixture.group().members["p"].rebalance_deadline_at.unwrap();
     while fixture.now < deadline {
         fixture.advance(3_000);
@@ -160,7 +149,7 @@ fn grace_period_suspends_rebalance_timeout() {
 
 #[test]
 fn grace_period_suspends_pruning() {
-    let (mut fixture, _, mut m) = two_settled();
+    let (mut fixture, _, mut m) = just_settled();
     fixture.advance(LEASE);
     fixture.tick();
     fixture.may_expire = false;
@@ -171,7 +160,7 @@ fn grace_period_suspends_pruning() {
 
 #[test]
 fn idle_tick_writes_nothing() {
-    let (mut fixture, _, _) = two_settled();
+    let (mut fixture, _, _) = just_settled();
     fixture.advance(1_000);
     fixture.tick();
     assert_eq!(fixture.last_write(), None);
@@ -179,7 +168,7 @@ fn idle_tick_writes_nothing() {
 
 #[test]
 fn clamps_backward_clock_jump() {
-    let (mut fixture, mut p, _) = two_settled();
+    let (mut fixture, mut p, _) = just_settled();
     fixture.advance(2_000);
     p.heartbeat(&mut fixture);
     let recorded = fixture.group().updated_at;
@@ -198,7 +187,7 @@ fn clamps_backward_clock_jump() {
 
 #[test]
 fn shorter_lease_setting_never_shortens_existing_lease() {
-    let (mut fixture, mut p, _) = two_settled();
+    let (mut fixture, mut p, _) = just_settled();
     let end = lease_end(&fixture, "p");
     fixture.settings = Settings { member_lease_ttl_ms: 6_000, ..Settings::default() };
     fixture.advance(1_000);
@@ -217,7 +206,7 @@ fn shorter_lease_setting_never_shortens_existing_lease() {
 /// A jump of 10% of the lease is not detected, but the advertised lease is 10% shorter.
 #[test]
 fn lease_margin_covers_small_clock_jump() {
-    let (mut fixture, mut p, mut m) = two_settled();
+    let (mut fixture, mut p, mut m) = just_settled();
     let advertised = i64::try_from(p.heartbeat(&mut fixture).assignment_lease_ms).unwrap();
     fixture.advance(LEASE / 10);
     let mut waited = 0;
@@ -293,7 +282,7 @@ fn clock_jump_suspends_regrants() {
 
 #[test]
 fn next_deadline_is_earliest_timer() {
-    let (mut fixture, mut p, mut m) = two_settled();
+    let (mut fixture, mut p, mut m) = just_settled();
     let next = |fixture: &Fixture| fixture.group().next_deadline(&fixture.settings);
     assert_eq!(next(&fixture), Some(lease_end(&fixture, "p")), "p's last heartbeat was before m's");
     // p keeps heartbeating, so its rebalance deadline comes before any lease expiry.
@@ -327,7 +316,7 @@ fn next_deadline_is_earliest_timer() {
 
 #[test]
 fn raises_routing_lease_immediately_and_lowers_it_in_two_steps() {
-    let (mut fixture, _, _) = two_settled();
+    let (mut fixture, _, _) = just_settled();
     assert_eq!(fixture.group().max_routing_cache_ttl_ms, 30_000);
     assert_eq!(fixture.group().routing(90_000).routing_cache_ttl_ms, 30_000, "limited by the stored cap");
     fixture.settings.routing_cache_ttl_ms = 90_000;
@@ -372,7 +361,7 @@ fn limits_retained_terminated_members() {
     // Use batches, since a thousand separate transactions would take a minute.
     for first in [0, 10] {
         let numbers = if first == 0 { 0..10 } else { 10..1_010 };
-        let ids: Vec<String> = numbers.map(|number| format!("passer-by-{number:04}")).collect();
+        let ids: Vec<String> = numbers.map(|number| format!("transient-{number:04}")).collect();
         let joins: Vec<Command> = ids.iter().map(|id| heartbeat(fixture.request(id))).collect();
         fixture.run(&joins);
         let version = fixture.group().metadata_version;
@@ -384,18 +373,14 @@ fn limits_retained_terminated_members() {
     fixture.tick();
     let group = fixture.group();
     assert_eq!(group.members.len(), 1_000);
-    assert!(!group.members.contains_key("passer-by-0009"), "the oldest go first");
-    assert!(group.members.contains_key("passer-by-1009"));
-    assert!(!fixture.fields.contains_key("live:passer-by-0009"));
+    assert!(!group.members.contains_key("transient-0009"), "the oldest go first");
+    assert!(group.members.contains_key("transient-1009"));
+    assert!(!fixture.fields.contains_key("live:transient-0009"));
 }
 
 #[test]
 fn future_updated_at_does_not_fence_members() {
-    let mut fixture = Fixture::new(2);
-    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    m.heartbeat(&mut fixture);
-    p.heartbeat_draining(&mut fixture);
+    let (mut fixture, mut p, mut m) = mid_handoff();
     assert!(fixture.group().members["p"].rebalance_deadline_at.is_some());
     // The last commit happened while the Redis clock was hours ahead.
     let ahead = fixture.now.plus(7 * 3_600_000);
@@ -410,7 +395,7 @@ fn future_updated_at_does_not_fence_members() {
 
 #[test]
 fn request_revealing_loss_suspends_expiry() {
-    let (mut fixture, mut p, mut m) = two_settled();
+    let (mut fixture, mut p, mut m) = just_settled();
     let checkpoint = fixture.checkpoint();
     // Redis loses two lease periods of heartbeats and a join.
     let mut x = Client::new("x", "x-1");

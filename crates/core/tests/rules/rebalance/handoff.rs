@@ -193,22 +193,13 @@ fn new_owner_gets_higher_fencing_token() {
 fn unresponsive_owner_blocks_handoff_until_expiry() {
     let (mut fixture, p, mut m) = one_waits();
     // p stops heartbeating.
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
+    let lease_end = lease_end(&fixture, "p");
     while fixture.now < lease_end {
         assert_eq!(pending(&m.heartbeat(&mut fixture)), [1]);
         fixture.advance(500);
     }
     assert_eq!(assigned(&m.heartbeat(&mut fixture)), [0, 1]);
     assert_eq!(p.owned, [0, 1]);
-}
-
-#[test]
-fn leaving_owner_blocks_handoff() {
-    let (mut fixture, mut p, mut m) = one_waits();
-    p.heartbeat_draining(&mut fixture);
-    let request = p.request(&mut fixture, false).epoch(-1);
-    fixture.send(request);
-    assert_eq!(pending(&m.heartbeat(&mut fixture)), [0, 1]);
 }
 
 #[test]
@@ -249,7 +240,7 @@ fn timeout_fences_member_and_holds_all_shards() {
     drain_until(&mut fixture, end.plus(-1), &mut [&mut p, &mut m]);
     fixture.tick();
     assert_eq!(fixture.group().members["p"].state, MemberState::Active);
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
+    let lease_end = lease_end(&fixture, "p");
     fixture.advance(1);
     fixture.tick();
     let group = fixture.group();

@@ -5,41 +5,6 @@ use rsc_core::HoldCause;
 use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
 
-fn two_settled() -> (Fixture, Client, Client) {
-    let mut fixture = Fixture::new(6);
-    let (mut p, mut m1) = (Client::new("p", "p-1"), Client::new("m1", "m1-1"));
-    settle(&mut fixture, &mut [&mut p, &mut m1]);
-    (fixture, p, m1)
-}
-
-#[test]
-fn fenced_member_keeps_shards_on_hold() {
-    let mut fixture = Fixture::new(3);
-    let (mut p, mut m1) = (Client::new("p", "p-1"), Client::new("m1", "m1-1"));
-    settle(&mut fixture, &mut [&mut p]);
-    assert_eq!(p.owned, [0, 1, 2]);
-    m1.heartbeat(&mut fixture);
-    // p keeps heartbeating but never releases shard 2.
-    let deadline = fixture.now.plus(REBALANCE);
-    while fixture.now < deadline {
-        let response = p.heartbeat_draining(&mut fixture);
-        assert_eq!(response.status, Status::Ok);
-        m1.heartbeat(&mut fixture);
-        fixture.advance(1_000);
-    }
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
-    let response = m1.heartbeat(&mut fixture);
-    assert_eq!(fixture.group().members["p"].state, MemberState::Fenced);
-    // Until p's lease ends it may be reading all three.
-    assert_eq!((assigned(&response), pending(&response)), (vec![], vec![0, 1, 2]));
-    while fixture.now < lease_end {
-        let response = m1.heartbeat(&mut fixture);
-        assert!(assigned(&response).is_empty(), "{} before {lease_end}", fixture.now);
-        fixture.advance(1_000);
-    }
-    assert_eq!(assigned(&m1.heartbeat(&mut fixture)), [0, 1, 2]);
-}
-
 #[test]
 fn new_target_keeps_rebalance_deadline() {
     let mut fixture = Fixture::new(4);
@@ -127,7 +92,7 @@ fn violator_shards_stay_on_hold_until_lease_end() {
     p.owned.push(m1.owned[0]);
     let response = p.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::FencedMemberEpoch);
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
+    let lease_end = lease_end(&fixture, "p");
     while fixture.now < lease_end {
         let response = m1.heartbeat(&mut fixture);
         assert_eq!((response.status, m1.owned.len()), (Status::Ok, 2), "m1 keeps its own and gets no more");
@@ -208,17 +173,6 @@ fn stale_leave_does_not_remove_successor() {
 }
 
 #[test]
-fn stale_leave_without_instance_does_not_remove_successor() {
-    let mut fixture = Fixture::new(2);
-    let mut old = Client::without_instance("p");
-    settle(&mut fixture, &mut [&mut old]);
-    let late_leave = fixture.request("p").epoch(-1).version(old.version).revoked(&[0, 1]);
-    Client::without_instance("p").heartbeat(&mut fixture);
-    assert_eq!(fixture.send(late_leave).status, Status::FencedMemberEpoch);
-    assert!(fixture.group().members["p"].is_live());
-}
-
-#[test]
 fn delayed_leave_does_not_reclaim_shards() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m1) = (Client::without_instance("p"), Client::without_instance("m1"));
@@ -295,7 +249,7 @@ fn expiry_grace_period_preserves_assignments() {
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert_eq!(fixture.group().live_members().count(), 2, "m1 is still live");
     assert_eq!(m1.heartbeat(&mut fixture).status, Status::Ok);
-    assert_eq!((p.owned.len(), m1.owned.len()), (3, 3));
+    assert_eq!((p.owned.len(), m1.owned.len()), (2, 2));
 }
 
 #[test]

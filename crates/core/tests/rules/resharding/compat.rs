@@ -180,10 +180,6 @@ fn treats_running_migration_as_newest() {
     stream.assert_converged(2);
 }
 
-fn stored(fixture: &Fixture) -> Value {
-    serde_json::from_slice(&fixture.fields["aggregate"]).unwrap()
-}
-
 #[test]
 fn preserves_unknown_fields_and_entries() {
     let garbage = json!({
@@ -202,7 +198,7 @@ fn preserves_unknown_fields_and_entries() {
     // Expire the member to force a full write.
     fixture.advance(20_000);
     fixture.tick();
-    let written = stored(&fixture);
+    let written = crate::support::snapshot(&fixture);
     for (id, value) in garbage.as_object().unwrap() {
         assert_eq!(written["migrations"][id], *value, "{id} is preserved");
     }
@@ -225,7 +221,7 @@ fn placeholder_preserves_undecodable_migration() {
         let mut fixture = running(2, 0..3, garbage.clone());
         fixture.advance(20_000);
         fixture.tick();
-        let written = stored(&fixture);
+        let written = crate::support::snapshot(&fixture);
         assert_eq!(written["migrations"]["m"]["recordedAs"], garbage);
         let before = fixture.group();
         fixture.tick();

@@ -9,8 +9,6 @@ use rsc_core::{Command, MigrationStep, Settings, ShardSet};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};
 
-const GROUPS: [&str; 2] = ["billing", "mail"];
-
 /// A scale-in from 3 to 1 with empty shards and expired routing leases.
 fn draining(retire: Retire) -> (Stream, String) {
     let mut stream = Stream::new(3, &GROUPS);
@@ -283,12 +281,11 @@ fn does_not_finish_before_deprecated_after() {
         }
         stream.advance(3_600_000 - ROUTING_WAIT - 1);
         assert!(!stream.drive().is_settled());
-        let before = stream.loaded();
+
         stream.roll_back(&id).unwrap();
         assert_eq!(stream.states(&id)[0], Some(MigrationState::RollingBack), "rollback is still allowed");
         stream.settle();
         stream.assert_settled(from);
-        drop(before);
     }
     let mut stream = Stream::new(3, &GROUPS);
     let mut spec = stream.spec(1);

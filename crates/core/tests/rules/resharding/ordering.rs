@@ -5,17 +5,6 @@ use crate::support::streams::*;
 use rsc_core::resharding::Action;
 use rsc_protocol::resharding::{MigrationState, Retire};
 
-const GROUPS: [&str; 2] = ["billing", "mail"];
-
-fn started(from: u32, to: u32, retire: Retire) -> (Stream, String) {
-    let mut stream = Stream::new(from, &GROUPS);
-    stream.traffic();
-    let mut spec = stream.spec(to);
-    spec.retire = retire;
-    stream.prepare(&spec).unwrap();
-    (stream, spec.resharding_id)
-}
-
 fn name(action: &Action) -> String {
     match action {
         Action::CheckDrained(_) => "prove".to_owned(),
@@ -44,7 +33,7 @@ fn all_actions(stream: &mut Stream) -> Vec<String> {
 
 #[test]
 fn scale_out_provisions_before_activating() {
-    let (mut stream, id) = started(2, 4, Retire::Keep);
+    let (mut stream, id) = prepared_stream(2, 4, Retire::Keep);
     assert_eq!(stream.states(&id), [Some(MigrationState::Preparing); 2]);
     assert_eq!((stream.counts(), stream.read_sets()), (vec![2; 2], vec![vec![0, 1]; 2]));
     let expected = [
@@ -64,7 +53,7 @@ fn scale_out_provisions_before_activating() {
 
 #[test]
 fn scale_in_drains_before_retiring() {
-    let (mut stream, id) = started(4, 1, Retire::Keep);
+    let (mut stream, id) = prepared_stream(4, 1, Retire::Keep);
     let actions = all_actions(&mut stream);
     let expected = [
         "provision billing",
@@ -90,7 +79,7 @@ fn scale_in_drains_before_retiring() {
 
 #[test]
 fn all_groups_store_begin_delete_before_deletion() {
-    let (mut stream, _) = started(3, 2, Retire::Delete);
+    let (mut stream, _) = prepared_stream(3, 2, Retire::Delete);
     let actions = all_actions(&mut stream);
     let at = |what: &str| actions.iter().position(|action| action == what).unwrap();
     assert!(at("begin-delete billing").max(at("begin-delete mail")) < at("delete"));
@@ -102,7 +91,7 @@ fn all_groups_store_begin_delete_before_deletion() {
 #[test]
 fn scales_to_zero_and_back() {
     for retire in [Retire::Keep, Retire::Delete] {
-        let (mut stream, _) = started(3, 0, retire);
+        let (mut stream, _) = prepared_stream(3, 0, retire);
         assert!(!run_with_traffic(&mut stream, &mut Driver::default(), 500));
         stream.assert_settled(0);
         assert_eq!(stream.shards.is_empty(), retire == Retire::Delete);
@@ -119,7 +108,7 @@ fn resumes_after_crash_at_any_step() {
         for retire in [Retire::Keep, Retire::Delete] {
             let mut actions = 0;
             loop {
-                let (mut stream, id) = started(from, to, retire);
+                let (mut stream, id) = prepared_stream(from, to, retire);
                 let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
                 // A new driver takes over.
                 run_with_traffic(&mut stream, &mut Driver::twice(), 500);
@@ -139,7 +128,7 @@ fn resumes_after_crash_at_any_step() {
 fn tolerates_concurrent_drivers() {
     for (from, to) in [(2, 4), (4, 1), (3, 0)] {
         for lead in 1..14 {
-            let (mut stream, id) = started(from, to, Retire::Keep);
+            let (mut stream, id) = prepared_stream(from, to, Retire::Keep);
             let (mut one, mut other) = (Driver::default(), Driver::default());
             run_with_traffic(&mut stream, &mut one, lead);
             // Alternate between the drivers, so that each acts on a stale plan.
@@ -179,7 +168,7 @@ fn settled_stream_needs_no_actions() {
 
 #[test]
 fn reports_wait_reason() {
-    let (mut stream, _) = started(3, 2, Retire::Keep);
+    let (mut stream, _) = prepared_stream(3, 2, Retire::Keep);
     let next = stream.drive();
     assert_eq!(next.wake_at, Some(stream.now.plus(ROUTING_WAIT)));
     assert!(next.waits_for.contains("former count"), "{}", next.waits_for);

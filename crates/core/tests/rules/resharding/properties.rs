@@ -13,7 +13,7 @@ use rsc_core::resharding::Action;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::Retire;
 
-const GROUPS: [&str; 3] = ["billing", "mail", "search"];
+const THREE_GROUPS: [&str; 3] = ["billing", "mail", "search"];
 const PRODUCERS: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -65,10 +65,10 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (0..2_usize).prop_map(|driver| Op::Crash { driver }),
         4 => prop_oneof![Just(500_i64), Just(5_000), Just(16_000), Just(36_000)]
             .prop_map(|millis| Op::Advance { millis }),
-        3 => (0..PRODUCERS, 0..GROUPS.len()).prop_map(|(producer, group)| Op::Fetch { producer, group }),
+        3 => (0..PRODUCERS, 0..THREE_GROUPS.len()).prop_map(|(producer, group)| Op::Fetch { producer, group }),
         6 => (0..PRODUCERS, any::<u32>()).prop_map(|(producer, hash)| Op::Publish { producer, hash }),
-        2 => (0..GROUPS.len(), 0..4_u32).prop_map(|(group, from)| Op::Deliver { group, from }),
-        2 => (0..GROUPS.len()).prop_map(|group| Op::Acknowledge { group }),
+        2 => (0..THREE_GROUPS.len(), 0..4_u32).prop_map(|(group, from)| Op::Deliver { group, from }),
+        2 => (0..THREE_GROUPS.len()).prop_map(|group| Op::Acknowledge { group }),
         3 => (0..6_u32, any::<bool>(), 1..6_usize)
             .prop_map(|(to, delete, recorded_in)| Op::Scale { to, delete, recorded_in }),
         1 => Just(Op::Rollback),
@@ -132,7 +132,7 @@ impl World {
                 }
                 let mut spec = stream.spec(*to);
                 spec.retire = if *delete { Retire::Delete } else { Retire::Keep };
-                if *recorded_in >= GROUPS.len() {
+                if *recorded_in >= THREE_GROUPS.len() {
                     stream.prepare(&spec).ok();
                     return;
                 }
@@ -194,10 +194,10 @@ proptest! {
     #[test]
     fn converges_without_losing_messages(
         count in 0..5_u32,
-        victim in proptest::option::weighted(0.7, 0..GROUPS.len()),
+        victim in proptest::option::weighted(0.7, 0..THREE_GROUPS.len()),
         ops in proptest::collection::vec(op(), 1..120),
     ) {
-        let stream = Stream::new(count, &GROUPS);
+        let stream = Stream::new(count, &THREE_GROUPS);
         let producers = [Cached { count: 0, until: stream.now }; PRODUCERS];
         let drivers = [Driver::default(), Driver::default()];
         let mut world = World { stream, drivers, producers, victim, late_deletion: false };

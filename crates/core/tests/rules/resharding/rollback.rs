@@ -9,17 +9,6 @@ use rsc_core::resharding::Action;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};
 
-const GROUPS: [&str; 2] = ["billing", "mail"];
-
-fn started(from: u32, to: u32, retire: Retire) -> (Stream, String) {
-    let mut stream = Stream::new(from, &GROUPS);
-    stream.traffic();
-    let mut spec = stream.spec(to);
-    spec.retire = retire;
-    stream.prepare(&spec).unwrap();
-    (stream, spec.resharding_id)
-}
-
 /// Runs until the named step has been applied in `group`.
 fn until(stream: &mut Stream, step: &str, group: &str) {
     let mut driver = Driver::default();
@@ -46,7 +35,7 @@ fn assert_rolled_back(stream: &mut Stream, id: &str, count: u32) {
 
 #[test]
 fn cancels_unprovisioned_migration_immediately() {
-    let (mut stream, id) = started(2, 4, Retire::Keep);
+    let (mut stream, id) = prepared_stream(2, 4, Retire::Keep);
     let versions = stream.versions();
     stream.roll_back(&id).unwrap();
     let next = stream.drive();
@@ -60,7 +49,7 @@ fn cancels_unprovisioned_migration_immediately() {
 #[test]
 fn waits_for_routing_leases_once_provisioned() {
     // Redis loses billing's activation after producers have cached the new count.
-    let (mut stream, id) = started(2, 4, Retire::Keep);
+    let (mut stream, id) = prepared_stream(2, 4, Retire::Keep);
     until(&mut stream, "activate", "billing");
     stream.traffic();
     stream.lose_writes(0, 1);
@@ -75,7 +64,7 @@ fn waits_for_routing_leases_once_provisioned() {
 #[test]
 fn drains_added_shards() {
     for (step, group) in [("activate", "billing"), ("activate", "mail")] {
-        let (mut stream, id) = started(2, 4, Retire::Keep);
+        let (mut stream, id) = prepared_stream(2, 4, Retire::Keep);
         until(&mut stream, step, group);
         stream.traffic();
         stream.roll_back(&id).unwrap();
@@ -94,7 +83,7 @@ fn rolls_back_scale_in_at_any_stage() {
         [("activate", "billing"), ("activate", "mail"), ("begin-drain", "billing"), ("begin-drain", "mail")];
     for (step, group) in stages.into_iter().chain([("retire", "billing"), ("retire", "mail")]) {
         for retire in [Retire::Keep, Retire::Delete] {
-            let (mut stream, id) = started(4, 1, retire);
+            let (mut stream, id) = prepared_stream(4, 1, retire);
             until(&mut stream, step, group);
             stream.roll_back(&id).unwrap();
             // All groups must read the shards again before any group routes to them.
@@ -115,7 +104,7 @@ fn rolls_back_scale_in_at_any_stage() {
 #[test]
 fn rejected_once_deletion_starts() {
     for group in GROUPS {
-        let (mut stream, id) = started(3, 1, Retire::Delete);
+        let (mut stream, id) = prepared_stream(3, 1, Retire::Delete);
         until(&mut stream, "begin-delete", group);
         let before = stream.loaded();
         assert_eq!(stream.roll_back(&id), Err(ErrorCode::RollbackNotAllowed));
@@ -135,7 +124,7 @@ fn rejected_once_deletion_starts() {
 #[test]
 fn rejected_once_finished() {
     for (from, to, group) in [(3, 1, "billing"), (3, 1, "mail"), (1, 3, "mail")] {
-        let (mut stream, id) = started(from, to, Retire::Keep);
+        let (mut stream, id) = prepared_stream(from, to, Retire::Keep);
         until(&mut stream, "finish", group);
         assert_eq!(stream.roll_back(&id), Err(ErrorCode::RollbackNotAllowed));
         let step = MigrationStep::Rollback {
@@ -152,7 +141,7 @@ fn rejected_once_finished() {
 
 #[test]
 fn scale_out_is_reversible_until_routing_leases_expire() {
-    let (mut stream, id) = started(1, 3, Retire::Keep);
+    let (mut stream, id) = prepared_stream(1, 3, Retire::Keep);
     stream.drive();
     stream.advance(ROUTING_WAIT - 1);
     assert!(!stream.drive().is_settled());
@@ -175,7 +164,7 @@ fn all_groups_follow_rollback() {
         ("finish", MigrationStep::Finish, "billing"),
     ];
     for (step, ahead, first) in late {
-        let (mut stream, id) = started(3, 1, Retire::Keep);
+        let (mut stream, id) = prepared_stream(3, 1, Retire::Keep);
         until(&mut stream, step, first);
         if step == "finish" {
             // Redis loses billing's finish step.
@@ -194,7 +183,7 @@ fn all_groups_follow_rollback() {
 
 #[test]
 fn is_idempotent_and_rejects_unknown_id() {
-    let (mut stream, id) = started(3, 1, Retire::Keep);
+    let (mut stream, id) = prepared_stream(3, 1, Retire::Keep);
     assert_eq!(stream.roll_back("reshard-unknown"), Err(ErrorCode::MigrationNotFound));
     stream.drive();
     stream.roll_back(&id).unwrap();
@@ -213,7 +202,7 @@ fn is_idempotent_and_rejects_unknown_id() {
 
 #[test]
 fn deletes_added_shards_if_requested() {
-    let (mut stream, id) = started(1, 3, Retire::Delete);
+    let (mut stream, id) = prepared_stream(1, 3, Retire::Delete);
     stream.drive();
     stream.traffic();
     stream.roll_back(&id).unwrap();

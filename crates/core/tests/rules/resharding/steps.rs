@@ -7,8 +7,6 @@ use rsc_core::{Command, MigrationSpec, MigrationStep, Transition, lifecycle};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::MigrationState;
 
-const GROUPS: [&str; 2] = ["billing", "mail"];
-
 fn prepare(spec: &MigrationSpec, compare: bool) -> MigrationStep {
     MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: compare }
 }
@@ -203,8 +201,8 @@ fn order_survives_backward_clock_jump() {
     assert_eq!(creation_time(&[], stream.now), stream.now);
     // A backdated migration is rejected.
     for created_at in [stream.now, newest] {
-        let careless = MigrationSpec { created_at, resharding_id: "reshard-0".to_owned(), ..spec.clone() };
-        assert_eq!(stream.prepare(&careless), Err(ErrorCode::StateVersionConflict));
+        let backdated = MigrationSpec { created_at, resharding_id: "reshard-0".to_owned(), ..spec.clone() };
+        assert_eq!(stream.prepare(&backdated), Err(ErrorCode::StateVersionConflict));
     }
     spec.reason = "time ran backwards".to_owned();
     let second = stream.start(&spec);

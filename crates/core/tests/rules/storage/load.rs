@@ -2,36 +2,14 @@
 
 use crate::support::*;
 use proptest::prelude::*;
-use rsc_core::{LoadError, RawFields, Settings, StoreVersion, load, read_version};
+use rsc_core::{LoadError, Settings, StoreVersion, load, read_version};
 use rsc_protocol::{GroupKey, Status, Timestamp};
 use serde_json::{Value, json};
 
-fn settled() -> (Fixture, Client) {
-    let mut fixture = Fixture::new(2);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    fixture.advance(1_000);
-    (fixture, p)
-}
-
-fn snapshot(fixture: &Fixture) -> Value {
-    serde_json::from_slice(&fixture.fields["aggregate"]).unwrap()
-}
-
-fn set(fields: &mut RawFields, field: &str, value: impl ToString) {
-    fields.insert(field.to_owned(), value.to_string().into_bytes());
-}
-
-fn edit(fixture: &mut Fixture, edit: impl FnOnce(&mut Value)) {
-    let mut value = snapshot(fixture);
-    edit(&mut value);
-    set(&mut fixture.fields, "aggregate", value);
-}
-
 fn edit_lease(fixture: &mut Fixture, id: &str, edit: impl FnOnce(&mut Value)) {
-    let mut live: Value = serde_json::from_slice(&fixture.fields[&format!("live:{id}")]).unwrap();
-    edit(&mut live);
-    set(&mut fixture.fields, &format!("live:{id}"), live);
+    let mut lease: Value = serde_json::from_slice(&fixture.fields[&format!("live:{id}")]).unwrap();
+    edit(&mut lease);
+    set_field(&mut fixture.fields, &format!("live:{id}"), lease);
 }
 
 fn load_error(fixture: &Fixture) -> LoadError {
@@ -48,48 +26,48 @@ fn loads(fixture: &Fixture) -> bool {
 #[test]
 fn rejects_unsupported_schema() {
     for found in ["0", "2", "1.0", "", "one"] {
-        let (mut fixture, _) = settled();
-        set(&mut fixture.fields, "schemaVersion", found);
+        let (mut fixture, _) = one_settled(2);
+        set_field(&mut fixture.fields, "schemaVersion", found);
         assert!(matches!(load_error(&fixture), LoadError::Schema { found: actual } if actual == found));
     }
-    let (mut fixture, _) = settled();
-    edit(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(2));
+    let (mut fixture, _) = one_settled(2);
+    edit_snapshot(&mut fixture, |snapshot| snapshot["schemaVersion"] = json!(2));
     assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "2"));
     // A newer schema is reported as such even if it does not parse.
-    edit(&mut fixture, |snapshot| snapshot["members"] = json!("elsewhere"));
+    edit_snapshot(&mut fixture, |snapshot| snapshot["members"] = json!("elsewhere"));
     assert!(matches!(load_error(&fixture), LoadError::Schema { found } if found == "2"));
 }
 
 #[test]
 fn rejects_unsupported_layout() {
     for layout in [None, Some("1"), Some("2")] {
-        let (mut fixture, _) = settled();
+        let (mut fixture, _) = one_settled(2);
         fixture.fields.remove("layoutVersion");
         if let Some(layout) = layout {
-            set(&mut fixture.fields, "layoutVersion", layout);
+            set_field(&mut fixture.fields, "layoutVersion", layout);
         }
         assert!(loads(&fixture), "{layout:?}");
     }
-    let (mut fixture, _) = settled();
-    set(&mut fixture.fields, "layoutVersion", 4);
+    let (mut fixture, _) = one_settled(2);
+    set_field(&mut fixture.fields, "layoutVersion", 4);
     assert!(matches!(load_error(&fixture), LoadError::Layout { found: 4 }));
-    set(&mut fixture.fields, "layoutVersion", "two");
+    set_field(&mut fixture.fields, "layoutVersion", "two");
     assert!(matches!(load_error(&fixture), LoadError::NotANumber("layoutVersion")));
 }
 
 #[test]
 fn rejects_revision_mismatch() {
-    let (mut fixture, _) = settled();
+    let (mut fixture, _) = one_settled(2);
     let store_revision = fixture.group().store_revision;
     for revision in [store_revision - 1, store_revision + 1] {
-        set(&mut fixture.fields, "revision", revision);
+        set_field(&mut fixture.fields, "revision", revision);
         assert!(
             matches!(load_error(&fixture), LoadError::RevisionMismatch { revision: field, store_revision: stored }
             if (field, stored) == (revision, store_revision))
         );
     }
     for broken in ["", "-1", "many"] {
-        set(&mut fixture.fields, "revision", broken);
+        set_field(&mut fixture.fields, "revision", broken);
         assert!(matches!(load_error(&fixture), LoadError::NotANumber("revision")), "{broken}");
     }
     fixture.fields.remove("revision");
@@ -98,14 +76,14 @@ fn rejects_revision_mismatch() {
 
 #[test]
 fn rejects_malformed_snapshot() {
-    let whole = settled().0.fields["aggregate"].clone();
+    let whole = one_settled(2).0.fields["aggregate"].clone();
     let broken: [&[u8]; 6] = [b"", b"{", b"null", b"[]", b"{}", &whole[..whole.len() / 2]];
     for bytes in broken {
-        let (mut fixture, _) = settled();
+        let (mut fixture, _) = one_settled(2);
         fixture.fields.insert("aggregate".to_owned(), bytes.to_vec());
         assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{bytes:?}");
     }
-    let (mut fixture, _) = settled();
+    let (mut fixture, _) = one_settled(2);
     fixture.fields.insert("aggregate".to_owned(), vec![0xff, 0xfe]);
     assert!(matches!(load_error(&fixture), LoadError::NotUtf8 { field: "aggregate", .. }));
     fixture.fields.remove("aggregate");
@@ -124,8 +102,8 @@ fn rejects_missing_or_mistyped_required_field() {
     ];
     for field in required.into_iter().chain(["shardCount", "schemaVersion"]) {
         for value in [None, Some(Value::Null), Some(json!({})), Some(json!(-1))] {
-            let (mut fixture, _) = settled();
-            edit(&mut fixture, |snapshot| match &value {
+            let (mut fixture, _) = one_settled(2);
+            edit_snapshot(&mut fixture, |snapshot| match &value {
                 Some(value) => snapshot[field] = value.clone(),
                 None => {
                     snapshot.as_object_mut().unwrap().remove(field).unwrap();
@@ -135,16 +113,16 @@ fn rejects_missing_or_mistyped_required_field() {
         }
     }
     for field in ["state", "memberEpoch"] {
-        let (mut fixture, _) = settled();
-        edit(&mut fixture, |snapshot| snapshot["members"]["p"][field] = json!("INVALID"));
+        let (mut fixture, _) = one_settled(2);
+        edit_snapshot(&mut fixture, |snapshot| snapshot["members"]["p"][field] = json!("INVALID"));
         assert!(matches!(load_error(&fixture), LoadError::Json { .. }), "{field}");
     }
 }
 
 #[test]
 fn rejects_mismatched_member_id() {
-    let (mut fixture, _) = settled();
-    edit(&mut fixture, |snapshot| snapshot["members"]["p"]["memberId"] = json!("q"));
+    let (mut fixture, _) = one_settled(2);
+    edit_snapshot(&mut fixture, |snapshot| snapshot["members"]["p"]["memberId"] = json!("q"));
     assert!(matches!(load_error(&fixture), LoadError::MemberIdMismatch { .. }));
 }
 
@@ -152,8 +130,8 @@ fn rejects_mismatched_member_id() {
 fn distinguishes_key_collision_from_foreign_group() {
     let settings = Settings::default();
     let pair = |prefix: &str, group: &str| {
-        let (mut fixture, _) = settled();
-        edit(&mut fixture, |snapshot| {
+        let (mut fixture, _) = one_settled(2);
+        edit_snapshot(&mut fixture, |snapshot| {
             snapshot["streamPrefix"] = json!(prefix);
             snapshot["consumerGroup"] = json!(group);
         });
@@ -176,31 +154,31 @@ fn distinguishes_key_collision_from_foreign_group() {
 
 #[test]
 fn defaults_missing_version_fields() {
-    let (mut fixture, _) = settled();
+    let (mut fixture, _) = one_settled(2);
     let revision = fixture.group().store_revision;
-    set(&mut fixture.fields, "writeId", "w-7");
-    set(&mut fixture.fields, "liveRevision", 41);
+    set_field(&mut fixture.fields, "writeId", "w-7");
+    set_field(&mut fixture.fields, "liveRevision", 41);
     let full = StoreVersion { revision, live_revision: 41, write_id: "w-7".to_owned() };
     assert_eq!(read_version(&fixture.fields).unwrap(), full);
     assert_eq!(load(&fixture.key, &fixture.fields, &fixture.settings).unwrap().store_version, full);
     fixture.fields.remove("writeId");
     fixture.fields.remove("liveRevision");
     assert_eq!(read_version(&fixture.fields).unwrap(), StoreVersion { revision, ..StoreVersion::default() });
-    set(&mut fixture.fields, "liveRevision", "x");
+    set_field(&mut fixture.fields, "liveRevision", "x");
     assert!(matches!(load_error(&fixture), LoadError::NotANumber("liveRevision")));
 }
 
 #[test]
 fn later_lease_expiry_wins() {
-    let (mut fixture, _) = settled();
+    let (mut fixture, _) = one_settled(2);
     let recorded = fixture.group().members["p"].lease.member_lease_expires_at;
     let later = recorded.plus(5_000);
     let find = |fixture: &Fixture| fixture.group().members["p"].lease.member_lease_expires_at;
     for (in_snapshot, in_lease_field) in [(recorded, later), (later, recorded)] {
-        edit(&mut fixture, |snapshot| {
+        edit_snapshot(&mut fixture, |snapshot| {
             snapshot["members"]["p"]["memberLeaseExpiresAt"] = json!(in_snapshot);
         });
-        edit_lease(&mut fixture, "p", |live| live["memberLeaseExpiresAt"] = json!(in_lease_field));
+        edit_lease(&mut fixture, "p", |lease| lease["memberLeaseExpiresAt"] = json!(in_lease_field));
         assert_eq!(find(&fixture), later);
     }
     fixture.fields.remove("live:p");
@@ -209,36 +187,36 @@ fn later_lease_expiry_wins() {
 
 #[test]
 fn higher_epochs_and_sequence_win() {
-    let (mut fixture, _) = settled();
-    let live = fixture.group().members["p"].lease.clone();
+    let (mut fixture, _) = one_settled(2);
+    let lease = fixture.group().members["p"].lease.clone();
     // The lease field is newer.
     edit_lease(&mut fixture, "p", |found| {
-        found["memberEpoch"] = json!(live.member_epoch + 3);
-        found["confirmedMemberEpoch"] = json!(live.member_epoch + 2);
+        found["memberEpoch"] = json!(lease.member_epoch + 3);
+        found["confirmedMemberEpoch"] = json!(lease.member_epoch + 2);
         found["sequence"] = json!(9_000);
         found["activeConsumerWorkers"] = json!(2);
-        found["lastHeartbeatAt"] = json!(live.last_heartbeat_at.plus(1));
+        found["lastHeartbeatAt"] = json!(lease.last_heartbeat_at.plus(1));
     });
     let merged = fixture.group().members["p"].lease.clone();
-    assert_eq!(merged.member_epoch, live.member_epoch + 3);
-    assert_eq!(merged.confirmed_member_epoch, live.member_epoch + 2);
+    assert_eq!(merged.member_epoch, lease.member_epoch + 3);
+    assert_eq!(merged.confirmed_member_epoch, lease.member_epoch + 2);
     assert_eq!((merged.sequence, merged.active_consumer_workers), (Some(9_000), 2));
     // The snapshot is newer.
-    edit(&mut fixture, |snapshot| {
-        snapshot["members"]["p"]["memberEpoch"] = json!(live.member_epoch + 7);
+    edit_snapshot(&mut fixture, |snapshot| {
+        snapshot["members"]["p"]["memberEpoch"] = json!(lease.member_epoch + 7);
         snapshot["members"]["p"]["sequence"] = json!(9_500);
     });
     let merged = fixture.group().members["p"].lease.clone();
-    assert_eq!((merged.member_epoch, merged.sequence), (live.member_epoch + 7, Some(9_500)));
-    assert_eq!(merged.confirmed_member_epoch, live.member_epoch + 2);
+    assert_eq!((merged.member_epoch, merged.sequence), (lease.member_epoch + 7, Some(9_500)));
+    assert_eq!(merged.confirmed_member_epoch, lease.member_epoch + 2);
 }
 
 #[test]
 fn older_lease_field_does_not_override_snapshot() {
-    let (mut fixture, _) = settled();
-    let live = fixture.group().members["p"].lease.clone();
-    edit(&mut fixture, |snapshot| {
-        snapshot["members"]["p"]["lastHeartbeatAt"] = json!(live.last_heartbeat_at.plus(1_000));
+    let (mut fixture, _) = one_settled(2);
+    let lease = fixture.group().members["p"].lease.clone();
+    edit_snapshot(&mut fixture, |snapshot| {
+        snapshot["members"]["p"]["lastHeartbeatAt"] = json!(lease.last_heartbeat_at.plus(1_000));
         snapshot["members"]["p"]["activeConsumerWorkers"] = json!(3);
     });
     assert_eq!(fixture.group().members["p"].lease.active_consumer_workers, 3);
@@ -246,7 +224,7 @@ fn older_lease_field_does_not_override_snapshot() {
 
 #[test]
 fn lease_field_of_earlier_incarnation_only_extends_expiry() {
-    let (mut fixture, p) = settled();
+    let (mut fixture, p) = one_settled(2);
     let old = fixture.fields["live:p"].clone();
     let mut new = Client::new("p", "p-2");
     new.heartbeat(&mut fixture);
@@ -254,9 +232,9 @@ fn lease_field_of_earlier_incarnation_only_extends_expiry() {
     assert!(joined.sequence < Some(p.sequence), "the new incarnation has its own sequence");
     fixture.fields.insert("live:p".to_owned(), old);
     let later = joined.member_lease_expires_at.plus(60_000);
-    edit_lease(&mut fixture, "p", |live| {
-        live["memberLeaseExpiresAt"] = json!(later);
-        live["lastHeartbeatAt"] = json!(later);
+    edit_lease(&mut fixture, "p", |lease| {
+        lease["memberLeaseExpiresAt"] = json!(later);
+        lease["lastHeartbeatAt"] = json!(later);
     });
     let mut expected = joined;
     expected.member_lease_expires_at = later;
@@ -265,11 +243,11 @@ fn lease_field_of_earlier_incarnation_only_extends_expiry() {
 
 #[test]
 fn metadata_change_removes_orphaned_lease_fields() {
-    let (mut fixture, mut p) = settled();
+    let (mut fixture, mut p) = one_settled(2);
     let before = fixture.group();
     let stray = fixture.fields["live:p"].clone();
     fixture.fields.insert("live:orphan".to_owned(), stray);
-    set(&mut fixture.fields, "live:", "{}");
+    set_field(&mut fixture.fields, "live:", "{}");
     assert_eq!(fixture.group(), before);
     p.heartbeat(&mut fixture);
     assert!(fixture.is_lease_only());
@@ -282,22 +260,22 @@ fn metadata_change_removes_orphaned_lease_fields() {
 
 #[test]
 fn join_overwrites_orphaned_lease_field() {
-    let (mut fixture, p) = settled();
-    set(&mut fixture.fields, "live:q", r#"{"memberEpoch": 77, "sequence": 5}"#);
+    let (mut fixture, p) = one_settled(2);
+    set_field(&mut fixture.fields, "live:q", r#"{"memberEpoch": 77, "sequence": 5}"#);
     let join = fixture.request("q").version(p.version);
     assert_eq!(fixture.send(join).status, Status::Ok);
-    let live: Value = serde_json::from_slice(&fixture.fields["live:q"]).unwrap();
-    assert_eq!(live["memberEpoch"], json!(fixture.group().assignment_epoch));
-    assert_eq!(live.get("sequence"), None);
+    let lease: Value = serde_json::from_slice(&fixture.fields["live:q"]).unwrap();
+    assert_eq!(lease["memberEpoch"], json!(fixture.group().assignment_epoch));
+    assert_eq!(lease.get("sequence"), None);
 }
 
 #[test]
 fn invalid_lease_field_falls_back_to_snapshot() {
     for broken in ["", "{", "null", r#"{"memberEpoch": "x"}"#] {
-        let (mut fixture, mut p) = settled();
+        let (mut fixture, mut p) = one_settled(2);
         let join = fixture.request("q");
         fixture.send(join);
-        set(&mut fixture.fields, "live:p", broken);
+        set_field(&mut fixture.fields, "live:p", broken);
         let loaded = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
         assert_eq!(loaded.orphaned_leases, ["p"], "{broken}");
         assert!(loaded.group.members["p"].is_live());
@@ -308,26 +286,26 @@ fn invalid_lease_field_falls_back_to_snapshot() {
 
 #[test]
 fn clamps_time_to_updated_at_field() {
-    let (mut fixture, mut p) = settled();
+    let (mut fixture, mut p) = one_settled(2);
     // A lease-only write happened while the Redis clock was ahead.
     let ahead = fixture.now.plus(3_000);
-    set(&mut fixture.fields, "updatedAt", ahead);
+    set_field(&mut fixture.fields, "updatedAt", ahead);
     assert_eq!(fixture.group().updated_at, ahead);
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.member_lease_expires_at, ahead.plus(LEASE));
     // Earlier or invalid values are ignored.
     let floor: Timestamp = serde_json::from_value(snapshot(&fixture)["updatedAt"].clone()).unwrap();
     for text in [floor.plus(-1).to_string(), "yesterday".to_owned(), String::new()] {
-        set(&mut fixture.fields, "updatedAt", &text);
+        set_field(&mut fixture.fields, "updatedAt", &text);
         assert_eq!(fixture.group().updated_at, floor, "{text}");
     }
 }
 
 #[test]
 fn loads_with_minimal_and_unknown_fields() {
-    let (mut fixture, _) = settled();
+    let (mut fixture, _) = one_settled(2);
     fixture.fields.retain(|field, _| field == "aggregate" || field == "revision");
-    set(&mut fixture.fields, "unknownField", "\u{1F980}");
+    set_field(&mut fixture.fields, "unknownField", "\u{1F980}");
     fixture.fields.insert("binary".to_owned(), vec![0xff]);
     assert!(loads(&fixture));
 }
@@ -360,9 +338,9 @@ proptest! {
     #[test]
     fn mutated_snapshot_is_rejected_or_round_trips(
         changes in prop::collection::vec((any::<prop::sample::Index>(), anything()), 1..4),
-        live in anything(),
+        lease in anything(),
     ) {
-        let (mut fixture, _) = settled();
+        let (mut fixture, _) = one_settled(2);
         let mut second = Client::new("p", "p-2");
         second.heartbeat(&mut fixture);
         Client::new("m", "m-1").heartbeat(&mut fixture);
@@ -372,11 +350,11 @@ proptest! {
             pointers(&value, "", &mut found);
             *value.pointer_mut(&found[index.index(found.len())]).unwrap() = replacement;
         }
-        set(&mut fixture.fields, "aggregate", value);
-        set(&mut fixture.fields, "live:p", live);
+        set_field(&mut fixture.fields, "aggregate", value);
+        set_field(&mut fixture.fields, "live:p", lease);
         if let Ok(loaded) = load(&fixture.key, &fixture.fields, &fixture.settings) {
             let again = rsc_core::encode_snapshot(&loaded.group).unwrap();
-            set(&mut fixture.fields, "aggregate", again);
+            set_field(&mut fixture.fields, "aggregate", again);
             fixture.fields.remove("live:p");
             let read_again = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
             prop_assert_eq!(read_again.group, loaded.group, "round trip changed the group");
@@ -408,13 +386,13 @@ fn rejects_out_of_range_numbers() {
 #[test]
 fn rejects_out_of_range_live_revision() {
     let fixture = Fixture::new(2);
-    for (number, is_taken) in [(1_u64 << 53, true), ((1 << 53) + 1, false), (u64::MAX, false)] {
+    for (number, is_valid) in [(1_u64 << 53, true), ((1 << 53) + 1, false), (u64::MAX, false)] {
         let mut fields = fixture.fields.clone();
         fields.insert("liveRevision".to_owned(), number.to_string().into_bytes());
         match rsc_core::load(&fixture.key, &fields, &fixture.settings) {
-            Ok(_) => assert!(is_taken, "{number}"),
+            Ok(_) => assert!(is_valid, "{number}"),
             Err(error) => {
-                assert!(!is_taken && error.to_string().contains("out of range"), "{number}: {error}");
+                assert!(!is_valid && error.to_string().contains("out of range"), "{number}: {error}");
                 assert!(error.to_string().contains("liveRevision"), "{number}: {error}");
             }
         }

@@ -1,7 +1,6 @@
 //! Fixtures in which Redis has lost writes.
 
 use rsc_core::{Command, Correction, Hold, HoldCause};
-use rsc_protocol::Status;
 
 use super::*;
 
@@ -103,10 +102,7 @@ pub fn is_on_hold(fixture: &Fixture, shard: u32) -> bool {
     fixture.group().is_on_hold(shard, fixture.now)
 }
 
-pub fn status_of(client: &mut Client, fixture: &mut Fixture) -> Status {
-    client.heartbeat(fixture).status
-}
-
-pub fn lease_end(fixture: &Fixture, id: &str) -> Timestamp {
-    fixture.group().members[id].lease.member_lease_expires_at
+/// The number of divergent requests in the last transaction.
+pub fn evidence(fixture: &Fixture) -> u64 {
+    fixture.stats.last().unwrap().evidence_of_loss
 }

@@ -1,11 +1,5 @@
 //! Test fixtures: a stored group with simulated time, and scripted clients.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "the helpers of a test fail like the test"
-)]
+#![allow(unreachable_pub, reason = "shared by the modules of this test binary")]
 
 pub mod drivers;
 pub mod lost_writes;
@@ -19,6 +13,7 @@ use rsc_protocol::{
     CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingReport, RevokingState, ShardRef,
     Status, Timestamp,
 };
+use serde_json::Value;
 
 /// The default lease, rebalance timeout and retention, in milliseconds.
 pub const LEASE: i64 = 15_000;
@@ -474,4 +469,60 @@ pub fn settle(fixture: &mut Fixture, clients: &mut [&mut Client]) {
         }
     }
     panic!("the group did not settle: {:#?}", fixture.group());
+}
+
+/// p reads all shards.
+pub fn one_settled(shards: u32) -> (Fixture, Client) {
+    let mut fixture = Fixture::new(shards);
+    let mut p = Client::new("p", "p-1");
+    settle(&mut fixture, &mut [&mut p]);
+    fixture.advance(1_000);
+    (fixture, p)
+}
+
+pub fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
+    let before = fixture.fields.clone();
+    let response = fixture.send(request);
+    assert_eq!(fixture.last_write(), None, "{response:?}");
+    assert_eq!(fixture.fields, before);
+    response
+}
+
+/// p reads 0 and 1, and m reads 2 and 3.
+pub fn two_settled() -> (Fixture, Client, Client) {
+    let mut fixture = Fixture::new(4);
+    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
+    settle(&mut fixture, &mut [&mut p]);
+    settle(&mut fixture, &mut [&mut m, &mut p]);
+    assert_eq!((p.owned.as_slice(), m.owned.as_slice()), ([0, 1].as_slice(), [2, 3].as_slice()));
+    fixture.advance(1_000);
+    (fixture, p, m)
+}
+
+pub fn lease_end(fixture: &Fixture, id: &str) -> Timestamp {
+    fixture.group().members[id].lease.member_lease_expires_at
+}
+
+pub fn snapshot(fixture: &Fixture) -> Value {
+    serde_json::from_slice(&fixture.fields["aggregate"]).unwrap()
+}
+
+pub fn set_field(fields: &mut RawFields, field: &str, value: impl ToString) {
+    fields.insert(field.to_owned(), value.to_string().into_bytes());
+}
+
+pub fn edit_snapshot(fixture: &mut Fixture, edit: impl FnOnce(&mut Value)) {
+    let mut value = snapshot(fixture);
+    edit(&mut value);
+    set_field(&mut fixture.fields, "aggregate", value);
+}
+
+/// p reads 0 and is releasing 1, for which m waits.
+pub fn mid_handoff() -> (Fixture, Client, Client) {
+    let mut fixture = Fixture::new(2);
+    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
+    settle(&mut fixture, &mut [&mut p]);
+    m.heartbeat(&mut fixture);
+    p.heartbeat_draining(&mut fixture);
+    (fixture, p, m)
 }

@@ -13,6 +13,8 @@ use super::{Fixture, START};
 /// The default routing lease plus publish margin, in milliseconds.
 pub const ROUTING_WAIT: i64 = 30_000 + 5_000;
 
+pub const GROUPS: [&str; 2] = ["billing", "mail"];
+
 /// One Redis stream key.
 #[derive(Clone, Debug, Default)]
 pub struct Shard {
@@ -362,4 +364,14 @@ impl Stream {
         assert!(self.read_sets().iter().all(|reads| *reads == only), "{:?}", self.read_sets());
         assert_eq!(self.unread(), [], "unread messages");
     }
+}
+
+/// Two groups with a message in every shard and a prepared migration, and the migration id.
+pub fn prepared_stream(from: u32, to: u32, retire: Retire) -> (Stream, String) {
+    let mut stream = Stream::new(from, &GROUPS);
+    stream.traffic();
+    let mut spec = stream.spec(to);
+    spec.retire = retire;
+    stream.prepare(&spec).unwrap();
+    (stream, spec.resharding_id)
 }
