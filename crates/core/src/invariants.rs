@@ -166,12 +166,12 @@ impl Group {
         findings.require(assigned == read, "legal-target", || {
             let twice: BTreeSet<u32> =
                 assigned.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-            let in_none = read.iter().filter(|shard| assigned.binary_search(shard).is_err());
+            let unassigned = read.iter().filter(|shard| assigned.binary_search(shard).is_err());
             let unread: BTreeSet<&u32> =
                 assigned.iter().filter(|shard| read.binary_search(shard).is_err()).collect();
             format!(
                 "unassigned shards: {}; assigned more than once: {}; assigned outside the read set: {}",
-                listed(in_none),
+                listed(unassigned),
                 listed(twice),
                 listed(unread)
             )

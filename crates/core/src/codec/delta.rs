@@ -138,10 +138,10 @@ fn differing<'m, K: Ord + 'm, V: 'm, M: IntoIterator<Item = (&'m K, &'m V)>>(
     }
 }
 
-/// Returns whether writing the lease field is enough to turn `before` into `now`.
+/// Returns whether writing the lease field is enough to turn `before` into `after`.
 ///
 /// Loading merges lease fields by maximum, so they cannot express a decrease.
-fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
+fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
     let Member {
         member_name,
         state,
@@ -149,14 +149,14 @@ fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
         superseded,
         join_request_id,
         join_metadata_version,
-        has_heartbeat: heard,
+        has_heartbeat,
         reported_ownership,
         current,
         granted,
         revoking,
         rebalance_timeout_ms,
         rebalance_deadline_at,
-        unconfirmed: unread,
+        unconfirmed,
         terminated_at,
         termination,
         former_target,
@@ -172,26 +172,26 @@ fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
             u64::try_from(lease.member_lease_expires_at.as_millis()).unwrap_or(0),
         ]
     };
-    let grows = order(lease).iter().zip(order(&now.lease)).all(|(before, now)| *before <= now);
+    let grows = order(lease).iter().zip(order(&after.lease)).all(|(before, after)| *before <= after);
     grows
-        && *join_metadata_version == now.join_metadata_version
-        && *state == now.state
-        && *current == now.current
-        && *granted == now.granted
-        && *revoking == now.revoking
-        && *rebalance_deadline_at == now.rebalance_deadline_at
-        && *unread == now.unconfirmed
-        && *instance_id == now.instance_id
-        && *heard == now.has_heartbeat
-        && *reported_ownership == now.reported_ownership
-        && *rebalance_timeout_ms == now.rebalance_timeout_ms
-        && *terminated_at == now.terminated_at
-        && *termination == now.termination
-        && *former_target == now.former_target
-        && *member_name == now.member_name
-        && *join_request_id == now.join_request_id
-        && *superseded == now.superseded
-        && *unknown == now.unknown
+        && *join_metadata_version == after.join_metadata_version
+        && *state == after.state
+        && *current == after.current
+        && *granted == after.granted
+        && *revoking == after.revoking
+        && *rebalance_deadline_at == after.rebalance_deadline_at
+        && *unconfirmed == after.unconfirmed
+        && *instance_id == after.instance_id
+        && *has_heartbeat == after.has_heartbeat
+        && *reported_ownership == after.reported_ownership
+        && *rebalance_timeout_ms == after.rebalance_timeout_ms
+        && *terminated_at == after.terminated_at
+        && *termination == after.termination
+        && *former_target == after.former_target
+        && *member_name == after.member_name
+        && *join_request_id == after.join_request_id
+        && *superseded == after.superseded
+        && *unknown == after.unknown
 }
 
 /// Applies the delta in `fields` to `group`. `before` is the part already applied, if any.

@@ -58,12 +58,17 @@ pub(crate) struct StoredMember {
     join_request_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     join_metadata_version: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    heard: Option<bool>,
+    #[serde(rename = "heard", default, skip_serializing_if = "Option::is_none")]
+    has_heartbeat: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reported_ownership: Option<bool>,
-    #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    unread: Option<UnconfirmedGrants>,
+    #[serde(
+        rename = "unread",
+        default,
+        deserialize_with = "unknown_is_none",
+        skip_serializing_if = "Option::is_none"
+    )]
+    unconfirmed: Option<UnconfirmedGrants>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     terminated_at: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
@@ -128,7 +133,7 @@ impl StoredMember {
         });
         let revoking =
             self.revoking.into_iter().filter(|row| row.state != RevokingState::Revoked || row.in_flight > 0);
-        let heard = self.heard.unwrap_or(self.state != MemberState::Starting);
+        let has_heartbeat = self.has_heartbeat.unwrap_or(self.state != MemberState::Starting);
         let terminated_at = self.terminated_at.or((!self.state.is_live()).then_some(lease));
         Member {
             member_name: self.member_name,
@@ -137,8 +142,8 @@ impl StoredMember {
             superseded: self.superseded,
             join_request_id: self.join_request_id.unwrap_or_default(),
             join_metadata_version: self.join_metadata_version.unwrap_or(0),
-            has_heartbeat: heard,
-            reported_ownership: self.reported_ownership.unwrap_or(heard),
+            has_heartbeat,
+            reported_ownership: self.reported_ownership.unwrap_or(has_heartbeat),
             granted: granted.collect(),
             revoking: revoking
                 .filter_map(|row| {
@@ -149,7 +154,7 @@ impl StoredMember {
             current: self.current_assignment,
             rebalance_timeout_ms: self.rebalance_timeout_ms.unwrap_or(settings.rebalance_timeout_ms),
             rebalance_deadline_at: self.rebalance_deadline_at,
-            unconfirmed: self.unread,
+            unconfirmed: self.unconfirmed,
             terminated_at,
             termination: self.termination,
             former_target: self.former_target,
@@ -220,9 +225,9 @@ impl StoredMember {
             superseded: member.superseded.clone(),
             join_request_id: Some(member.join_request_id.clone()),
             join_metadata_version: Some(member.join_metadata_version),
-            heard: Some(member.has_heartbeat),
+            has_heartbeat: Some(member.has_heartbeat),
             reported_ownership: Some(member.reported_ownership),
-            unread: member.unconfirmed,
+            unconfirmed: member.unconfirmed,
             terminated_at: member.terminated_at,
             termination: member.termination,
             former_target: member.former_target.clone(),

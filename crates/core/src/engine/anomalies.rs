@@ -91,7 +91,7 @@ impl AnomalyTracker {
                 .position(|(_, seen)| seen.same_source(&occurrence))
                 .map(|at| self.seen.remove(at));
             let mut seen = match existing {
-                Some((of, mut seen)) if of == epoch => {
+                Some((seen_epoch, mut seen)) if seen_epoch == epoch => {
                     seen.merge(occurrence);
                     seen
                 }

@@ -125,8 +125,8 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     let now = txn.now;
     // This runs in every transaction for one lease after the jump. Avoid writing each time.
     let tolerated = millis(txn.context.settings.member_lease_ttl_ms / 4);
-    let is_before_the_jump = |since: Timestamp| now.since(since) > tolerated;
-    if let Some(cap) = txn.group.routing_cap.as_mut().filter(|cap| is_before_the_jump(cap.since)) {
+    let predates_jump = |since: Timestamp| now.since(since) > tolerated;
+    if let Some(cap) = txn.group.routing_cap.as_mut().filter(|cap| predates_jump(cap.since)) {
         cap.since = now;
         txn.metadata_changed = true;
     }
@@ -135,7 +135,7 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     // In `DRAINING`, the wait has already completed.
     let waiting = running
         .filter(|it| matches!(it.state, MigrationState::Active | MigrationState::RollingBack))
-        .filter(|it| it.activated_at.is_some_and(is_before_the_jump));
+        .filter(|it| it.activated_at.is_some_and(predates_jump));
     let Some(migration) = waiting else { return };
     migration.activated_at = Some(now);
     let (resharding_id, state) = (migration.resharding_id.clone(), migration.state);

@@ -24,7 +24,7 @@ pub struct ParkedHeartbeat {
     /// Whether the wait has timed out.
     is_due: bool,
     /// The member's `last_heartbeat_at` when parked. Detects newer heartbeats.
-    recorded_at: Timestamp,
+    heartbeat_at: Timestamp,
     /// The member's view when parked.
     view: MemberView,
 }
@@ -57,9 +57,9 @@ impl ParkedHeartbeat {
             pending: to_set(&response.assignment.pending_shards),
             revoking: to_set(&response.assignment.revoking_shards),
         };
-        let recorded_at = group.members.get(&request.member_id)?.lease.last_heartbeat_at;
+        let heartbeat_at = group.members.get(&request.member_id)?.lease.last_heartbeat_at;
         let request = HeartbeatRequest { shard_progress: Vec::new(), ..request.clone() };
-        Some(ParkedHeartbeat { request: Arc::new(request), is_due: false, recorded_at, view })
+        Some(ParkedHeartbeat { request: Arc::new(request), is_due: false, heartbeat_at, view })
     }
 }
 
@@ -174,7 +174,7 @@ fn try_complete(
         return respond(txn, status, &reason);
     }
     // Another instance applied a newer heartbeat, or Redis lost this one.
-    if member.lease.last_heartbeat_at != parked.recorded_at {
+    if member.lease.last_heartbeat_at != parked.heartbeat_at {
         return respond(txn, Status::Retry, RENEWED);
     }
     // A correction needs a fresh report.

@@ -123,7 +123,7 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     txn.group.active_resharding_id = Some(id.clone());
     prune_finished(txn);
     if inherits_shards {
-        txn.change_shard_set();
+        txn.change_read_set();
     }
     Ok(true)
 }
@@ -169,7 +169,7 @@ fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), StepErr
         migration.retired = ShardSet::new();
     });
     txn.group.shard_count = count;
-    txn.change_shard_set();
+    txn.change_read_set();
     Ok(())
 }
 
@@ -243,7 +243,7 @@ fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
         migration.draining = Some(migration.draining().minus(&retired));
         migration.retired.extend(retired.iter());
     });
-    txn.change_shard_set();
+    txn.change_read_set();
     Ok(true)
 }
 
@@ -279,7 +279,7 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
         };
     });
     txn.group.active_resharding_id = Some(id.to_owned());
-    txn.change_shard_set();
+    txn.change_read_set();
     Ok(true)
 }
 
@@ -385,7 +385,7 @@ fn roll_back(
         migration.draining_since = None;
     });
     txn.group.active_resharding_id = Some(id.to_owned());
-    txn.change_shard_set();
+    txn.change_read_set();
     Ok(true)
 }
 

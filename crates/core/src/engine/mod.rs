@@ -24,10 +24,10 @@ mod txn;
 
 use rsc_protocol::{HeartbeatResponse, Status};
 
+use self::command::{Command, Context, Decision, Outcome, Reply};
+use self::long_poll::LongPolls;
+use self::txn::GroupTxn;
 use crate::codec::types::Loaded;
-use crate::engine::command::{Command, Context, Decision, Outcome, Reply};
-use crate::engine::long_poll::LongPolls;
-use crate::engine::txn::GroupTxn;
 use crate::model::group::Group;
 use crate::model::member_map::MemberIds;
 

@@ -20,6 +20,7 @@ pub(crate) struct GroupTxn<'c> {
     /// The metadata version before this transaction: the newest a client can have seen.
     pub(crate) stored_version: u64,
     pub(crate) stored_token: String,
+    /// Whether anything other than lease state changed, which requires a new store revision.
     pub(crate) metadata_changed: bool,
     pub(crate) version_bumped: bool,
     pub(crate) membership_changed: bool,
@@ -27,7 +28,9 @@ pub(crate) struct GroupTxn<'c> {
     pub(crate) only_heartbeats: bool,
     /// The former targets of members that rejoin in this transaction.
     pub(crate) returning: Targets,
+    /// The members whose lease field must be written.
     pub(crate) touched: MemberIds,
+    /// The pruned members, whose lease field must be deleted.
     pub(crate) removed: Vec<String>,
     pub(crate) transitions: Vec<Transition>,
     /// Members that again omitted their grants, after the history already showed this once.
@@ -69,7 +72,7 @@ impl<'c> GroupTxn<'c> {
     }
 
     /// Marks a change of the read set, which has the same effects as a membership change.
-    pub(crate) fn change_shard_set(&mut self) {
+    pub(crate) fn change_read_set(&mut self) {
         self.change_membership();
     }
 
@@ -128,20 +131,23 @@ impl<'c> GroupTxn<'c> {
         let all = self.transitions.len();
         for id in std::mem::take(&mut self.still_unconfirmed) {
             let shards_of = |select: fn(&Transition) -> Option<(&String, &String)>| {
-                let mut found = self.transitions.iter().filter_map(select).filter(|(of, _)| **of == id);
+                let mut found = self.transitions.iter().filter_map(select).filter(|(key, _)| **key == id);
                 found.next().map(|(_, shards)| shards.clone())
             };
-            let released = shards_of(|one| match one {
+            let released = shards_of(|event| match event {
                 Transition::Released { member_id, shards } => Some((member_id, shards)),
                 _ => None,
             });
-            let granted = shards_of(|one| match one {
+            let granted = shards_of(|event| match event {
                 Transition::Granted { member_id, shards } => Some((member_id, shards)),
                 _ => None,
             });
             if released == granted {
-                self.transitions.retain(|one| {
-                    !matches!(one, Transition::Released { member_id, .. } | Transition::Granted { member_id, .. } if *member_id == id)
+                self.transitions.retain(|event| match event {
+                    Transition::Released { member_id, .. } | Transition::Granted { member_id, .. } => {
+                        *member_id != id
+                    }
+                    _ => true,
                 });
             }
         }

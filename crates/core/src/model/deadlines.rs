@@ -52,7 +52,7 @@ impl Group {
     /// guarantee.
     #[must_use]
     pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
-        let is_idle = self.metadata_correction.is_none() && !self.has_excess_terminated_members();
+        let is_idle = !self.is_correcting() && !self.has_excess_terminated_members();
         self.next_deadline(settings).filter(|_| is_idle)
     }
 
@@ -113,16 +113,16 @@ impl Group {
 
     /// Returns when a starter entry expires, or `None` if it is only removed with its member.
     ///
-    /// The accepted incarnation's entry does not expire, or a broken client could start one correction
-    /// per retention period.
+    /// The accepted incarnation's entry does not expire, or a broken client could start one
+    /// correction per retention period.
     pub(crate) fn starter_expires_at(
         &self,
         starter: &CorrectionStarter,
         settings: &Settings,
     ) -> Option<Timestamp> {
-        let on_record = self.members.get(&starter.member_id);
-        let is_its_member = on_record.is_some_and(|member| member.instance_id == starter.instance_id);
-        (!is_its_member).then(|| starter.started_at.plus(millis(settings.stale_member_retention_ms)))
+        let member = self.members.get(&starter.member_id);
+        let is_accepted = member.is_some_and(|member| member.instance_id == starter.instance_id);
+        (!is_accepted).then(|| starter.started_at.plus(millis(settings.stale_member_retention_ms)))
     }
 
     /// Returns whether the next transaction must prune terminated members.

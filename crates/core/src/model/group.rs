@@ -317,7 +317,7 @@ impl Group {
         // Members and targets are both sorted by id.
         let mut targets = self.targets.iter();
         for (id, _) in self.members.iter().filter(|(_, member)| member.state.is_assignable()) {
-            let Some((_, target)) = targets.next().filter(|(of, _)| *of == id) else { return false };
+            let Some((_, target)) = targets.next().filter(|(key, _)| *key == id) else { return false };
             members += 1;
             for shard in target.iter() {
                 let slot = usize::try_from(shard).ok().and_then(|shard| seen.get_mut(shard));

@@ -134,7 +134,7 @@ pub(crate) fn with_targets<'g, M>(
     let mut targets = targets.iter().peekable();
     members.map(move |(id, member)| {
         loop {
-            match targets.peek().map(|(of, _)| (*of).cmp(id)) {
+            match targets.peek().map(|(key, _)| (*key).cmp(id)) {
                 Some(Ordering::Less) => targets.next(),
                 Some(Ordering::Equal) => return (id, member, targets.next().map(|(_, target)| target)),
                 Some(Ordering::Greater) | None => return (id, member, None),

@@ -113,9 +113,9 @@ fn tombstone_keeps_final_counters() {
     settle(&mut fixture, &mut [&mut p]);
     let leave = p.request(&mut fixture, true).epoch(-1).owned(&[]);
     fixture.send(leave);
-    let (group, stamp) = (fixture.group(), store_version(&fixture));
-    assert!(stamp.live_revision > 0);
-    let tombstone = delete(&group, &stamp, fixture.now.plus(7), false).unwrap();
+    let (group, version) = (fixture.group(), store_version(&fixture));
+    assert!(version.live_revision > 0);
+    let tombstone = delete(&group, &version, fixture.now.plus(7), false).unwrap();
     assert_eq!(
         tombstone,
         Tombstone {
@@ -124,13 +124,13 @@ fn tombstone_keeps_final_counters() {
             group_epoch: group.group_epoch,
             metadata_version: group.metadata_version,
             store_revision: group.store_revision,
-            live_revision: stamp.live_revision,
+            live_revision: version.live_revision,
             deleted_at: fixture.now.plus(7),
             reading_until: Timestamp::MIN,
         }
     );
     assert!(tombstone.belongs_to(&group.key));
-    let earlier = delete(&group, &stamp, fixture.now.plus(-60_000), false).unwrap();
+    let earlier = delete(&group, &version, fixture.now.plus(-60_000), false).unwrap();
     assert_eq!(earlier.deleted_at, group.updated_at, "time does not run backwards");
     // These two groups share a Redis key.
     let colliding =

@@ -170,13 +170,13 @@ pub(crate) fn acknowledge(txn: &mut GroupTxn<'_>, id: &str) {
 ///
 /// A join does not qualify: a broken client could then loop through fence, rejoin and correction.
 pub(crate) fn clear_starter(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
-    let is_the_starter = |starter: &CorrectionStarter| {
+    let is_sender = |starter: &CorrectionStarter| {
         starter.member_id == request.member_id && starter.instance_id == request.instance_id
     };
-    if txn.group.correction_starters.iter().any(is_the_starter)
+    if txn.group.correction_starters.iter().any(is_sender)
         && txn.member(&request.member_id).is_some_and(|member| is_in_sync(txn, request, member))
     {
-        txn.group.correction_starters.retain(|starter| !is_the_starter(starter));
+        txn.group.correction_starters.retain(|starter| !is_sender(starter));
         txn.metadata_changed = true;
     }
 }

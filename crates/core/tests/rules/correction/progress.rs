@@ -93,9 +93,9 @@ fn version_of_last_response_synchronises() {
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.sent_version, Some(p.version));
     // A join bumps the version.
-    let answered = p.version;
+    let earlier = p.version;
     Client::with_token("q", "q-1").heartbeat(&mut fixture);
-    assert!(fixture.group().metadata_version > answered);
+    assert!(fixture.group().metadata_version > earlier);
     let mut other = p.clone().request(&mut fixture, true);
     other.metadata_token = Some("divergent-token".to_owned());
     assert_eq!(fixture.send(other).status, Status::SyncMetadata, "the token must match");
@@ -105,9 +105,9 @@ fn version_of_last_response_synchronises() {
     assert_eq!(fixture.send(request).status, Status::SyncMetadata);
     // m has had no response in this correction yet.
     assert_eq!(m.heartbeat(&mut fixture).status, Status::SyncMetadata);
-    let answered = m.version;
+    let earlier = m.version;
     Client::with_token("r", "r-1").heartbeat(&mut fixture);
-    assert!(fixture.group().metadata_version > answered);
+    assert!(fixture.group().metadata_version > earlier);
     assert_eq!(m.heartbeat(&mut fixture).status, Status::RevokePending);
 }
 
@@ -130,14 +130,14 @@ fn response_from_earlier_correction_does_not_synchronise() {
     let (mut fixture, mut p, mut m) = in_correction();
     let request = p.request(&mut fixture, true).version(p.version - 1);
     p.apply(&fixture.send(request));
-    let answered = p.clone();
+    let earlier = p.clone();
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
     assert!(!is_correcting(&fixture));
     // p misses a version bump, then a second correction starts.
     let mut q = Client::with_token("q", "q-1");
     q.heartbeat(&mut fixture);
     detect_loss(&mut fixture);
-    p = Client { sequence: p.sequence, ..answered };
+    p = Client { sequence: p.sequence, ..earlier };
     assert_eq!(fixture.group().members["p"].lease.sent_version, Some(p.version));
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::SyncMetadata);
     assert!(!has_synchronised(&fixture, "p"));

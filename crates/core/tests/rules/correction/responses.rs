@@ -111,9 +111,13 @@ fn adopts_claim_on_free_target_shard() {
     let group = fixture.group();
     assert_eq!(group.members["p"].current, [0, 1, 2, 3].into());
     assert_eq!(group.holds, [], "adopted shards are not held");
-    let stamp = group.metadata_version;
+    let version = group.metadata_version;
     let taken = [2, 3].map(|shard| group.members["p"].granted[&shard].metadata_version);
-    assert_eq!((taken, response.metadata_version), ([stamp; 2], stamp), "adopted shards get a grant version");
+    assert_eq!(
+        (taken, response.metadata_version),
+        ([version; 2], version),
+        "adopted shards get a grant version"
+    );
     assert_eq!(grants(&fixture), granted + 2);
     assert_eq!(view(&p.heartbeat(&mut fixture)), (Status::RevokePending, vec![0, 1, 2, 3], vec![], vec![]));
     heartbeat_for(&mut fixture, LEASE, &mut [&mut p]);

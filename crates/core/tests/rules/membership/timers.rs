@@ -171,18 +171,18 @@ fn clamps_backward_clock_jump() {
     let (mut fixture, mut p, _) = just_settled();
     fixture.advance(2_000);
     p.heartbeat(&mut fixture);
-    let recorded = fixture.group().updated_at;
-    assert_eq!(recorded, fixture.now);
+    let stored = fixture.group().updated_at;
+    assert_eq!(stored, fixture.now);
     fixture.advance(-3_600_000);
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     let group = fixture.group();
     assert_eq!(group.live_members().count(), 2);
-    assert_eq!(group.updated_at, recorded);
-    assert_eq!(group.members["p"].lease.last_heartbeat_at, recorded);
-    assert_eq!(lease_end(&fixture, "p"), recorded.plus(LEASE));
+    assert_eq!(group.updated_at, stored);
+    assert_eq!(group.members["p"].lease.last_heartbeat_at, stored);
+    assert_eq!(lease_end(&fixture, "p"), stored.plus(LEASE));
     let mut late = Client::without_instance("late");
     late.heartbeat(&mut fixture);
-    assert_eq!(lease_end(&fixture, "late"), recorded.plus(LEASE), "the lease starts from the clamped time");
+    assert_eq!(lease_end(&fixture, "late"), stored.plus(LEASE), "the lease starts from the clamped time");
 }
 
 #[test]

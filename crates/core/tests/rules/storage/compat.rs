@@ -13,18 +13,18 @@ fn shard_list(shards: &[u32]) -> Value {
 }
 
 fn member(id: &str, current: &[u32]) -> Value {
-    let heard = Timestamp::from_millis(START);
+    let last_heartbeat = Timestamp::from_millis(START);
     json!({
         "memberId": id, "memberName": null, "state": "ACTIVE", "memberEpoch": 12, "metadataVersion": VERSION,
         "runtimeMaxConcurrency": 8, "activeConsumerWorkers": 2, "currentAssignment": shard_list(current),
-        "revoking": [], "lastHeartbeatAt": heard, "memberLeaseExpiresAt": heard.plus(LEASE),
+        "revoking": [], "lastHeartbeatAt": last_heartbeat, "memberLeaseExpiresAt": last_heartbeat.plus(LEASE),
         "rebalanceTimeoutMs": 60_000, "rebalanceDeadlineAt": null, "shardProgress": null,
         "zone": "eu-west-1b",
     })
 }
 
 /// Two members, a with 0 and 1, b with 2 and 3, converged.
-fn snapshot() -> Value {
+fn foreign_snapshot() -> Value {
     json!({
         "streamPrefix": "orders", "consumerGroup": "billing", "schemaVersion": 1, "storeRevision": 7,
         "groupEpoch": 12, "metadataVersion": VERSION, "assignmentEpoch": 12, "state": "STABLE", "shardCount": 4,
@@ -51,7 +51,7 @@ fn fixture_with(snapshot: &Value) -> Fixture {
 
 /// Returns a fixture with an edited snapshot.
 fn edited(edit: impl FnOnce(&mut Value)) -> Fixture {
-    let mut snapshot = snapshot();
+    let mut snapshot = foreign_snapshot();
     edit(&mut snapshot);
     fixture_with(&snapshot)
 }
@@ -62,7 +62,7 @@ fn steady(fixture: &mut Fixture, id: &str, owned: &[u32]) -> HeartbeatRequest {
 
 #[test]
 fn defaults_optional_fields() {
-    let group = fixture_with(&snapshot()).group();
+    let group = fixture_with(&foreign_snapshot()).group();
     assert_eq!((group.store_revision, group.group_epoch, group.metadata_version), (7, 12, VERSION));
     assert_eq!((group.state, group.metadata_token.as_str()), (GroupState::Stable, ""));
     assert!(group.holds.is_empty() && group.fencing_tokens.is_empty() && !group.provisioning_pending);
@@ -81,7 +81,7 @@ fn defaults_optional_fields() {
 
 #[test]
 fn serves_group_without_disruption() {
-    let mut fixture = fixture_with(&snapshot());
+    let mut fixture = fixture_with(&foreign_snapshot());
     for (id, owned) in [("a", [0, 1]), ("b", [2, 3])] {
         let request = steady(&mut fixture, id, &owned);
         let response = fixture.send(request);
@@ -131,7 +131,7 @@ fn defaults_null_and_absent_fields() {
     let nullable = nullable.into_iter().chain(["maxRoutingCacheTtlMs", "migrations", "activeReshardingId"]);
     for field in nullable.chain(["metadataCorrection", "createdAt", "updatedAt", "provisioningPending"]) {
         for null in [true, false] {
-            let mut value = snapshot();
+            let mut value = foreign_snapshot();
             if field == "members" {
                 value["targetAssignments"] = Value::Null;
             }
@@ -140,18 +140,18 @@ fn defaults_null_and_absent_fields() {
             if null {
                 object.insert(field.to_owned(), Value::Null);
             }
-            let mut fixture = fixture_with(&snapshot());
+            let mut fixture = fixture_with(&foreign_snapshot());
             fixture.fields.insert("aggregate".to_owned(), value.to_string().into_bytes());
             let group = fixture.group();
             assert_eq!((group.metadata_version, group.shard_count), (VERSION, 4), "{field} null: {null}");
         }
     }
-    let of_member = ["memberName", "confirmedMemberEpoch", "metadataVersion", "runtimeMaxConcurrency"];
+    let member_fields = ["memberName", "confirmedMemberEpoch", "metadataVersion", "runtimeMaxConcurrency"];
     let more =
         ["activeConsumerWorkers", "currentAssignment", "grantedAssignment", "revoking", "shardProgress"];
     let times = ["lastHeartbeatAt", "memberLeaseExpiresAt", "memberLeaseTtlMs", "rebalanceTimeoutMs"];
     let ours = ["rebalanceDeadlineAt", "instanceId", "sequence", "superseded", "joinRequestId", "heard"];
-    for field in of_member.into_iter().chain(more).chain(times).chain(ours) {
+    for field in member_fields.into_iter().chain(more).chain(times).chain(ours) {
         let fixture = edited(|group| group["members"]["a"][field] = Value::Null);
         assert!(fixture.group().members["a"].is_live(), "{field}");
         let fixture = edited(|group| {
@@ -184,14 +184,14 @@ fn preserves_unknown_fields() {
 
 #[test]
 fn writes_all_fields_of_shared_format() {
-    let mut fixture = fixture_with(&snapshot());
+    let mut fixture = fixture_with(&foreign_snapshot());
     Client::new("c", "c-1").heartbeat(&mut fixture);
     let stored: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    for field in snapshot().as_object().unwrap().keys() {
+    for field in foreign_snapshot().as_object().unwrap().keys() {
         assert!(stored.get(field).is_some(), "{field}");
     }
     let written = &stored["members"]["c"];
-    let shared = snapshot()["members"]["a"].as_object().unwrap().clone();
+    let shared = foreign_snapshot()["members"]["a"].as_object().unwrap().clone();
     for field in shared.keys().filter(|field| *field != "zone") {
         assert!(written.get(field).is_some(), "{field}");
     }
@@ -257,8 +257,8 @@ fn adds_stable_missing_rebalance_deadline() {
         group["members"]["a"]["currentAssignment"] = shard_list(&[0, 1, 2]);
         group["members"]["b"]["currentAssignment"] = shard_list(&[3]);
     });
-    let recorded = Timestamp::from_millis(START);
-    let deadline = recorded.plus(REBALANCE);
+    let stored = Timestamp::from_millis(START);
+    let deadline = stored.plus(REBALANCE);
     while fixture.now < deadline {
         for (id, owned) in [("a", vec![0, 1, 2]), ("b", vec![3])] {
             let request = steady(&mut fixture, id, &owned).version(fixture.group().metadata_version);
@@ -301,9 +301,9 @@ fn accepts_flat_revoking_entry_and_raises_group_epoch() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    let mut snapshot: serde_json::Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    snapshot["members"]["p"]["revoking"] = serde_json::json!([{"shardIndex": 1}]);
-    snapshot["assignmentEpoch"] = serde_json::json!(77);
+    let mut snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
+    snapshot["members"]["p"]["revoking"] = json!([{"shardIndex": 1}]);
+    snapshot["assignmentEpoch"] = json!(77);
     fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());
     let group = fixture.group();
     assert!(group.members["p"].revoking.contains_key(&1));
@@ -312,4 +312,25 @@ fn accepts_flat_revoking_entry_and_raises_group_epoch() {
         (77, 77),
         "the group epoch is at least the assignment epoch"
     );
+}
+
+/// These fields have other names in Rust, and a round trip would not notice a change.
+#[test]
+fn keeps_stored_field_names() {
+    let (mut fixture, mut p, _) = lost_writes::lost_leave();
+    p.heartbeat(&mut fixture);
+    p.heartbeat_draining(&mut fixture);
+    let lease: Value = serde_json::from_slice(&fixture.fields["live:p"]).unwrap();
+    for field in ["synchronisedAtRound", "answeredAtRound", "answeredVersion", "answeredToken"] {
+        assert!(lease.get(field).is_some(), "{field}");
+    }
+    assert_eq!(snapshot(&fixture)["holds"][0]["moves"], true);
+
+    let mut fixture = Fixture::new(1);
+    let mut p = Client::new("p", "p-1");
+    p.heartbeat(&mut fixture);
+    p.owned.clear();
+    p.heartbeat(&mut fixture);
+    let member = &snapshot(&fixture)["members"]["p"];
+    assert_eq!((&member["heard"], &member["unread"]["told"]), (&json!(true), &json!(true)));
 }

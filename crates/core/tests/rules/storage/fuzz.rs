@@ -121,8 +121,8 @@ fn try_metadata(bytes: &[u8]) {
                 panic!("failed to load written metadata: {error}");
             }
         }
-        let stamp = rsc_core::read_version(&fields).expect("loaded metadata has a store version");
-        loaded.apply_commit(decision.group, stamp, decision.write.as_ref());
+        let version = rsc_core::read_version(&fields).expect("loaded metadata has a store version");
+        loaded.apply_commit(decision.group, version, decision.write.as_ref());
     }
 }
 

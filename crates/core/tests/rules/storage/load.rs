@@ -171,10 +171,10 @@ fn defaults_missing_version_fields() {
 #[test]
 fn later_lease_expiry_wins() {
     let (mut fixture, _) = one_settled(2);
-    let recorded = fixture.group().members["p"].lease.member_lease_expires_at;
-    let later = recorded.plus(5_000);
+    let stored = fixture.group().members["p"].lease.member_lease_expires_at;
+    let later = stored.plus(5_000);
     let find = |fixture: &Fixture| fixture.group().members["p"].lease.member_lease_expires_at;
-    for (in_snapshot, in_lease_field) in [(recorded, later), (later, recorded)] {
+    for (in_snapshot, in_lease_field) in [(stored, later), (later, stored)] {
         edit_snapshot(&mut fixture, |snapshot| {
             snapshot["members"]["p"]["memberLeaseExpiresAt"] = json!(in_snapshot);
         });
@@ -365,14 +365,13 @@ proptest! {
 #[test]
 fn rejects_out_of_range_numbers() {
     let fixture = Fixture::new(2);
-    let snapshot: serde_json::Value =
-        serde_json::from_slice(&fixture.fields["aggregate"]).expect("the snapshot is JSON");
+    let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).expect("the snapshot is JSON");
     for (field, value) in [
-        ("shardCount", serde_json::json!(4_294_967_295_u32)),
-        ("groupEpoch", serde_json::json!(u64::MAX)),
-        ("metadataVersion", serde_json::json!(u64::MAX)),
-        ("fencingTokens", serde_json::json!([{"shardIndex": 0, "token": u64::MAX}])),
-        ("targetAssignments", serde_json::json!({"a": [{"shardIndex": u32::MAX}]})),
+        ("shardCount", json!(4_294_967_295_u32)),
+        ("groupEpoch", json!(u64::MAX)),
+        ("metadataVersion", json!(u64::MAX)),
+        ("fencingTokens", json!([{"shardIndex": 0, "token": u64::MAX}])),
+        ("targetAssignments", json!({"a": [{"shardIndex": u32::MAX}]})),
     ] {
         let mut damaged = snapshot.clone();
         damaged[field] = value;
@@ -417,9 +416,9 @@ fn tolerates_unknown_causes() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    let mut snapshot: serde_json::Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    snapshot["members"]["p"]["termination"] = serde_json::json!("EATEN_BY_BEARS");
-    snapshot["holds"] = serde_json::json!([
+    let mut snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
+    snapshot["members"]["p"]["termination"] = json!("EATEN_BY_BEARS");
+    snapshot["holds"] = json!([
         {"shardIndex": 1, "memberId": "q", "cause": "FUTURE_CAUSE", "until": fixture.now.plus(LEASE)}
     ]);
     fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());

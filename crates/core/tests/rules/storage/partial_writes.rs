@@ -184,9 +184,9 @@ fn ignores_member_field_older_than_snapshot() {
 fn peer_catches_up_from_changelog() {
     let mut fixture = large();
     let before = fixture.peer_catch_ups;
-    for turn in 0..12 {
+    for index in 0..12 {
         fixture.advance(1_000);
-        report(&mut fixture, ["m1", "m2", "m3"][turn % 3], turn % 2 == 0);
+        report(&mut fixture, ["m1", "m2", "m3"][index % 3], index % 2 == 0);
     }
     // `Fixture::run` compares each catch-up with a full load.
     assert!(fixture.peer_catch_ups >= before + 3, "{} of 4 times", fixture.peer_catch_ups - before);

@@ -302,14 +302,14 @@ impl Stream {
     /// Checks all groups, then starts the rollback in the first.
     pub fn roll_back(&mut self, id: &str) -> Result<(), ErrorCode> {
         let groups = self.loaded();
-        let records: Vec<_> = groups.iter().filter_map(|group| Some((group, group.migration(id)?))).collect();
+        let copies: Vec<_> = groups.iter().filter_map(|group| Some((group, group.migration(id)?))).collect();
         let is_irreversible =
             |state, deleting, repairs| state == MigrationState::Deprecated || deleting || repairs;
-        if records.iter().any(|(_, it)| is_irreversible(it.state, it.deleting, it.repairs)) {
+        if copies.iter().any(|(_, it)| is_irreversible(it.state, it.deleting, it.repairs)) {
             return Err(ErrorCode::RollbackNotAllowed);
         }
-        let Some((first, migration)) = records.first() else { return Err(ErrorCode::MigrationNotFound) };
-        let published = records.iter().any(|(_, migration)| migration.activated_at.is_some());
+        let Some((first, migration)) = copies.first() else { return Err(ErrorCode::MigrationNotFound) };
+        let published = copies.iter().any(|(_, migration)| migration.activated_at.is_some());
         let cached = migration.from_shard_count.max(migration.to_shard_count);
         if published {
             self.provision(&first.key, &(0..cached).into()).map_err(|(code, _)| code)?;
