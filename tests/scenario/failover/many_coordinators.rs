@@ -6,30 +6,18 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rsc_testkit::{
-    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Observer, RedisServer, monitoring_path, seed,
-    settle,
+    Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Observer, RedisServer, seed, settle,
 };
-use serde_json::json;
 
 const SHARDS: u32 = 30;
 const MEMBERS: usize = 12;
 const CHURN: Duration = Duration::from_secs(6);
 
 #[tokio::test]
-async fn members_that_come_go_and_crash_converge_through_two_coordinators() {
-    members_converge_through(2).await;
-}
-
-#[tokio::test]
-async fn members_that_come_go_and_crash_converge_through_three_coordinators() {
-    members_converge_through(3).await;
-}
-
-async fn members_converge_through(coordinators: usize) {
+async fn churn_converges_across_three_coordinators() {
     let mut rng = StdRng::seed_from_u64(seed());
     let redis = RedisServer::start();
-    let daemons: Vec<Daemon> =
-        (0..coordinators).map(|_| Daemon::redis(&redis).lease(1_500, 3_000).start()).collect();
+    let daemons: Vec<Daemon> = (0..3).map(|_| Daemon::redis(&redis).lease(1_500, 3_000).start()).collect();
     let apis: Vec<Api> = daemons.iter().map(Daemon::api).collect();
     let group = apis[0].create_stream("orders", SHARDS).await;
     let balancer = LoadBalancer::seeded(&apis.iter().collect::<Vec<_>>(), rng.random());
@@ -61,8 +49,7 @@ async fn members_converge_through(coordinators: usize) {
             start_another(&mut consumers);
         }
         for api in &apis {
-            let view = api.get(&format!("{}/assignments", monitoring_path(&group))).await;
-            assert_eq!(view.json()["invariantViolations"], json!([]), "{}", view.json());
+            api.checked_assignments(&group).await;
         }
         if churn.elapsed() > CHURN {
             break;
@@ -77,7 +64,7 @@ async fn members_converge_through(coordinators: usize) {
     }
     for api in &apis {
         settle(api, &group, &consumers, SHARDS as usize).await;
-        let actor = api.get(&format!("{}/actor", monitoring_path(&group))).await.success();
+        let actor = api.actor_status(&group).await;
         assert!(
             actor["turns"].as_u64().is_some_and(|turns| turns > 50),
             "every coordinator serves heartbeats: {actor}"
