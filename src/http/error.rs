@@ -19,7 +19,7 @@ pub(crate) struct ApiError {
     message: String,
     /// Set if the operation may have succeeded; tells the caller how to check. Also part of
     /// `message`.
-    in_doubt_hint: Option<String>,
+    pub(super) in_doubt_hint: Option<String>,
     allow: Option<String>,
     retry_after: Option<u64>,
 }
@@ -100,8 +100,8 @@ impl From<AuthError> for ApiError {
 
 impl From<CoordinatorError> for ApiError {
     fn from(error: CoordinatorError) -> Self {
-        let message = error.text();
-        ApiError { in_doubt_hint: error.in_doubt, ..ApiError::new(error.code, message) }
+        let in_doubt_hint = error.in_doubt().map(ToString::to_string);
+        ApiError { in_doubt_hint, ..ApiError::new(error.code, error.to_string()) }
     }
 }
 

@@ -12,7 +12,8 @@
 
 mod error;
 mod extract;
-pub(crate) mod handlers;
+mod handlers;
+mod health;
 mod middleware;
 mod openapi;
 mod response;
@@ -22,8 +23,6 @@ mod state;
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod view_tests;
 
 use actix_web::body::BoxBody;
 use actix_web::dev::{ServiceFactory, ServiceRequest, ServiceResponse};
@@ -31,8 +30,6 @@ use actix_web::middleware::from_fn;
 use actix_web::web::Data;
 use actix_web::{App, Error};
 
-pub(crate) use handlers::assignments::{ShardState, shard_states};
-pub(crate) use handlers::members::readable;
 pub(crate) use state::AppState;
 
 /// Builds the actix application for one worker thread.

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{EventLog, consumer_builder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rsc_client::consumer::{BoxError, DecodeError, Message};
 use rsc_client::producer::{self, Producer};
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+
+use crate::support::{EventLog, consumer_builder};
 
 /// Returns the code spans in `pages` that start with `prefix`.
 fn documented(pages: &[&str], prefix: &str) -> BTreeSet<String> {
@@ -67,13 +68,13 @@ async fn emitted_metrics_match_documentation() {
     })
     .await;
     for (name, labels, min) in [
-        ("rsc_client_records_read_total", &[][..], 10.0),
-        ("rsc_client_records_handled_total", &["done"], 8.0),
-        ("rsc_client_records_handled_total", &["failed"], 2.0),
-        ("rsc_client_records_handled_total", &["undecodable"], 2.0),
-        ("rsc_client_records_handled_total", &["panicked"], 1.0),
+        ("rsc_client_messages_read_total", &[][..], 10.0),
+        ("rsc_client_messages_handled_total", &["done"], 8.0),
+        ("rsc_client_messages_handled_total", &["failed"], 2.0),
+        ("rsc_client_messages_handled_total", &["undecodable"], 2.0),
+        ("rsc_client_messages_handled_total", &["panicked"], 1.0),
         ("rsc_client_redeliveries_total", &[], 5.0),
-        ("rsc_client_records_claimed_total", &["self"], 5.0),
+        ("rsc_client_messages_claimed_total", &["self"], 5.0),
         ("rsc_client_shards", &["a-m0", "owned"], 2.0),
         ("rsc_client_lease_remaining_seconds", &["a-m0"], 1.0),
         ("rsc_client_producer_routing_valid_seconds", &[], 1.0),
@@ -85,10 +86,7 @@ async fn emitted_metrics_match_documentation() {
     for line in text.lines().filter(|line| line.starts_with("rsc_client_")) {
         assert!(line.contains("stream=\"orders\"") && line.contains("group=\"g\""), "{line}");
     }
-    let pages = [
-        include_str!("../../crates/client/src/consumer/mod.rs"),
-        include_str!("../../crates/client/src/producer/mod.rs"),
-    ];
+    let pages = [include_str!("../../docs/metrics.md")];
     let known = documented(&pages, "rsc_client_");
     let text = handle.render();
     let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
@@ -98,11 +96,11 @@ async fn emitted_metrics_match_documentation() {
     let silent: Vec<&String> = known.difference(&reported).collect();
     // This test does not trigger these failures.
     let error_metrics = [
-        "rsc_client_acks_refused_total",
+        "rsc_client_acks_expired_total",
         "rsc_client_heartbeat_failures_total",
         "rsc_client_late_reads_total",
         "rsc_client_read_failures_total",
-        "rsc_client_records_vanished_total",
+        "rsc_client_messages_deleted_total",
     ];
     assert!(silent.iter().all(|name| error_metrics.contains(&name.as_str())), "{silent:?}");
     consumer.stop().await;

@@ -10,9 +10,9 @@ use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    DrainStatus, GroupStore, HistoryPage, LockResult, MessagePage, MessageRange, MutexToken, ProvisionError,
-    ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion, ShardView, StoreError, StreamReads,
-    WriteOutcome,
+    DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage, MessageRange,
+    MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion,
+    ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -39,7 +39,7 @@ pub(crate) struct FaultyStore {
 }
 
 fn injected_error() -> StoreError {
-    StoreError::Unavailable("injected fault".to_owned())
+    rsc_store::ErrorDetail::other("injected fault").unavailable()
 }
 
 impl FaultyStore {
@@ -149,7 +149,7 @@ impl FaultyStore {
 }
 
 #[async_trait]
-impl GroupStore for FaultyStore {
+impl MetadataStore for FaultyStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -157,7 +157,7 @@ impl GroupStore for FaultyStore {
         takeover: Option<&MutexToken>,
         known: Option<&StoreVersion>,
     ) -> Result<LockResult, StoreError> {
-        self.intercept("enter", self.inner.lock_and_load(group, token, takeover, known)).await
+        self.intercept("lock_and_load", self.inner.lock_and_load(group, token, takeover, known)).await
     }
 
     async fn commit(
@@ -182,7 +182,7 @@ impl GroupStore for FaultyStore {
         times: RangeInclusive<Timestamp>,
     ) -> RenewOutcome {
         let renewal = self.inner.try_renew_leases(group, expected, write, times);
-        match self.begin("commit_at_once").await {
+        match self.begin("try_renew_leases").await {
             None | Some(Fault::Pass) => renewal.await,
             Some(Fault::ReplyLost) => {
                 renewal.await;
@@ -213,11 +213,11 @@ impl GroupStore for FaultyStore {
     }
 
     async fn unlock(&self, group: &GroupKey, token: &MutexToken) -> Result<(), StoreError> {
-        self.intercept("release", self.inner.unlock(group, token)).await
+        self.intercept("unlock", self.inner.unlock(group, token)).await
     }
 
     async fn extend_lock(&self, group: &GroupKey, token: &MutexToken) -> Result<bool, StoreError> {
-        self.intercept("renew", self.inner.extend_lock(group, token)).await
+        self.intercept("extend_lock", self.inner.extend_lock(group, token)).await
     }
 
     async fn create(
@@ -243,7 +243,10 @@ impl GroupStore for FaultyStore {
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         self.intercept("read", self.inner.read(group)).await
     }
+}
 
+#[async_trait]
+impl GroupIndex for FaultyStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         self.intercept("index", self.inner.index()).await
     }
@@ -259,13 +262,16 @@ impl GroupStore for FaultyStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.intercept("index_remove", self.inner.index_remove(group)).await
     }
+}
 
+#[async_trait]
+impl StreamAdmin for FaultyStore {
     async fn lock_stream(&self, prefix: &str, token: &MutexToken) -> Result<Option<String>, StoreError> {
         self.intercept("lock_stream", self.inner.lock_stream(prefix, token)).await
     }
 
     async fn extend_stream_lock(&self, prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.intercept("renew_stream", self.inner.extend_stream_lock(prefix, token)).await
+        self.intercept("extend_stream_lock", self.inner.extend_stream_lock(prefix, token)).await
     }
 
     async fn unlock_stream(&self, prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
@@ -287,7 +293,7 @@ impl GroupStore for FaultyStore {
         shards: &ShardSet,
         coordinated: &[String],
     ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-        self.intercept("prove_empty", self.inner.check_drained(stream_prefix, shards, coordinated)).await
+        self.intercept("check_drained", self.inner.check_drained(stream_prefix, shards, coordinated)).await
     }
 
     async fn shard_times(
@@ -308,7 +314,10 @@ impl GroupStore for FaultyStore {
         self.intercept("delete_shard", self.inner.delete_shard(stream_prefix, shard, coordinated, not_after))
             .await
     }
+}
 
+#[async_trait]
+impl HealthCheck for FaultyStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
         self.intercept("ping", self.inner.ping()).await
     }
@@ -325,9 +334,9 @@ impl StreamReads for FaultyStore {
         stream_prefix: &str,
         consumer_group: &str,
         shards: &ShardSet,
-        judged: &ShardSet,
+        unrouted: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardView>, StoreError> {
-        let views = self.inner.shard_views(stream_prefix, consumer_group, shards, judged);
+        let views = self.inner.shard_views(stream_prefix, consumer_group, shards, unrouted);
         self.intercept("shard_views", views).await
     }
 
@@ -355,7 +364,7 @@ impl StreamReads for FaultyStore {
         shard: u32,
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError> {
-        self.intercept("records", self.inner.messages(stream_prefix, shard, range)).await
+        self.intercept("messages", self.inner.messages(stream_prefix, shard, range)).await
     }
 
     async fn history(

@@ -35,19 +35,19 @@ fn startup_error(arguments: &[&str], variables: &[(&str, &str)]) -> String {
         !stderr.contains("WARN") && !stderr.contains("ERROR"),
         "the error should not also be logged: {stderr}"
     );
-    assert!(!stderr.contains("geheim"), "{stderr}");
+    assert!(!stderr.contains("hunter2"), "{stderr}");
     errors[0].to_owned()
 }
 
-async fn command(redis: &RedisServer, words: &[&str]) {
-    redis.command::<redis::Value>(words).await;
+async fn command(redis: &RedisServer, args: &[&str]) {
+    redis.command::<redis::Value>(args).await;
 }
 
 #[tokio::test]
 async fn misconfiguration_fails_startup() {
     let redis = RedisServer::start();
     let url = redis.url();
-    for (arguments, variables, words) in [
+    for (arguments, variables, expected) in [
         (vec!["--redis-mode", "cluster"], vec![], vec!["redis.mode is cluster", "standalone"]),
         (
             vec!["--redis-mode", "sentinel"],
@@ -56,26 +56,23 @@ async fn misconfiguration_fails_startup() {
         ),
         (
             vec![],
-            vec![("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")],
+            vec![("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")],
             vec!["redis.password"],
         ),
         (vec![], vec![("RSC_REDIS__DATABASE", "99")], vec!["redis.database"]),
     ] {
         let arguments = [arguments, vec!["--redis-url", &url]].concat();
         let output = startup_error(&arguments, &variables);
-        assert!(words.iter().all(|fragment| output.contains(fragment)), "{output}");
+        assert!(expected.iter().all(|fragment| output.contains(fragment)), "{output}");
     }
     let tls = url.replace("redis://", "rediss://");
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__CONNECT_TIMEOUT", "2s")]);
-    assert!(
-        output.contains("without TLS") && output.contains("redis.urls has to begin with redis://"),
-        "{output}"
-    );
+    assert!(output.contains("without TLS") && output.contains("use redis:// in redis.urls"), "{output}");
     let output = startup_error(&["--redis-url", &tls], &[("RSC_REDIS__TLS__CA_FILE", "/nowhere/ca.pem")]);
     assert!(output.contains("redis.tls.ca-file") && output.contains("/nowhere/ca.pem"), "{output}");
 
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-hset", "-xadd"]).await;
-    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "+@all", "-hset", "-xadd"]).await;
+    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let output = startup_error(&["--redis-url", &url], &login);
     assert!(
         output.contains("HSET") && output.contains("XADD") && output.contains("redis-stream:coord:*"),
@@ -87,7 +84,7 @@ async fn misconfiguration_fails_startup() {
 async fn startup_reports_key_missing_from_acl() {
     let redis = RedisServer::start();
     let url = redis.url();
-    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
+    let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let audited = [login[0], login[1], ("RSC_AUDIT__SINK", "redis")];
     for (keys, variables, named) in [
         (&["~redis-stream:coord:{*"][..], &login[..], "redis-stream:coord:groups (ACL"),
@@ -99,15 +96,16 @@ async fn startup_reports_key_missing_from_acl() {
         (&["~redis-stream:coord:{*}:[^h]*", "~redis-stream:coord:groups"], &login, ":history (ACL"),
         (&["~redis-stream:coord:{*}:[^s]*", "~redis-stream:coord:groups"], &login, ":stream-mutex (ACL"),
     ] {
-        let user = ["ACL", "SETUSER", "u", "reset", "on", ">geheim", "~orders:*", "+@all"];
+        let user = ["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "~orders:*", "+@all"];
         command(&redis, &[&user, keys].concat()).await;
         let output = startup_error(&["--redis-url", &url], variables);
         assert!(output.contains(named) && output.contains("'~redis-stream:coord:*'"), "{output}");
     }
     // With the log sink, access to the audit key is not required.
     let keys = ["~redis-stream:coord:{*", "~redis-stream:coord:groups", "~orders:*"];
-    command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">geheim", "+@all"], &keys[..]].concat()).await;
-    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
+    command(&redis, &[&["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "+@all"], &keys[..]].concat())
+        .await;
+    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
     let daemon = daemon.fast().start();
     daemon.api().create_stream("orders", 1).await;
     let health = daemon.api().get("/coord/v1/monitoring/health").await.success();
@@ -120,16 +118,16 @@ async fn reports_missing_redis_commands() {
         let redis = RedisServer::start_with(&["--rename-command", name, ""]);
         let output = startup_error(&["--redis-url", &redis.url()], &[]);
         assert!(
-            output.contains(&format!("has no command {name}:")) && output.contains("rename-command"),
+            output.contains(&format!("has no command {name};")) && output.contains("rename-command"),
             "{output}"
         );
     }
     // Without permission to run COMMAND.
     let redis = RedisServer::start_with(&["--rename-command", "EVALSHA", ""]);
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "+@all", "-command"]).await;
-    let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "geheim")];
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "+@all", "-command"]).await;
+    let variables = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let output = startup_error(&["--redis-url", &redis.url()], &variables);
-    assert!(output.contains("has no command EVALSHA:"), "{output}");
+    assert!(output.contains("has no command EVALSHA;"), "{output}");
     // At runtime, after Redis restarts without the command.
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
@@ -139,7 +137,7 @@ async fn reports_missing_redis_commands() {
     redis.start_again_with(&["--rename-command", "XACK", ""]);
     wait_until("health reports the command", async || {
         let health = api.get("/coord/v1/monitoring/health").await.json();
-        health["reason"].as_str().is_some_and(|reason| reason.contains("has no command XACK:"))
+        health["reason"].as_str().is_some_and(|reason| reason.contains("has no command XACK;"))
     })
     .await;
     wait_until("the metric reports degraded health", async || api.metric("rsc_degraded").await == 1.0).await;
@@ -160,10 +158,10 @@ async fn expect_degraded(api: &Api, fragment: &str) {
 #[tokio::test]
 async fn degrades_and_recovers_from_runtime_errors() {
     let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
     let daemon = Daemon::redis(&redis)
         .set("redis", "username", "u")
-        .set("redis", "password", "geheim")
+        .set("redis", "password", "hunter2")
         .long_lease()
         .start();
     let api = daemon.api();
@@ -172,13 +170,13 @@ async fn degrades_and_recovers_from_runtime_errors() {
     assert_eq!(api.heartbeat(&group, &join).await.status, rsc_protocol::Status::Ok);
 
     // Change the password and drop existing connections.
-    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">anders"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">changed"]).await;
     command(&redis, &["CLIENT", "KILL", "USER", "u"]).await;
     expect_degraded(&api, "wrong user or password: see redis.username").await;
     assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
     daemon.wait_for_log("wrong user or password").await;
-    assert!(!daemon.log().contains("geheim"));
-    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">geheim"]).await;
+    assert!(!daemon.log().contains("hunter2"));
+    command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">hunter2"]).await;
     wait_until("heartbeats succeed", async || api.try_heartbeat(&group, &join).await.status.is_success())
         .await;
 
@@ -220,9 +218,7 @@ async fn degrades_and_recovers_from_runtime_errors() {
     command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
     wait_until("health reports OOM", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
-        health["reason"]
-            .as_str()
-            .is_some_and(|reason| reason.contains("OOM") && reason.contains("give it more"))
+        health["reason"].as_str().is_some_and(|reason| reason.contains("OOM") && reason.contains("raise it"))
     })
     .await;
     command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
@@ -251,9 +247,9 @@ async fn degrades_and_recovers_from_runtime_errors() {
 #[tokio::test]
 async fn health_tracks_revoked_permissions() {
     let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
     let start = || {
-        let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
+        let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
         daemon.long_lease().start()
     };
     let daemon = start();
@@ -358,10 +354,10 @@ async fn health_reports_wrong_server_on_redis_port() {
                 let _ = client.write_all(output.as_bytes());
             }
         });
-        let words = output.trim_end().trim_start_matches('-');
+        let expected = output.trim_end().trim_start_matches('-');
         wait_until("health reports the server's greeting", async || {
             let health = api.get("/coord/v1/monitoring/health").await.success();
-            health["reason"].as_str().is_some_and(|reason| reason.contains(&words[..20]))
+            health["reason"].as_str().is_some_and(|reason| reason.contains(&expected[..20]))
         })
         .await;
     }
@@ -375,7 +371,7 @@ async fn health_reports_wrong_server_on_redis_port() {
         let health = api.get("/coord/v1/monitoring/health").await.success();
         health["reason"]
             .as_str()
-            .is_some_and(|reason| reason.contains("is a node of a Redis Cluster: set redis.mode"))
+            .is_some_and(|reason| reason.contains("a cluster server") && reason.contains("set redis.mode"))
     })
     .await;
     api.get("/livez").await.success();
@@ -396,7 +392,7 @@ async fn non_redis_server_fails_startup() {
         }
     });
     let output = startup_error(&["--redis-url", &format!("redis://{address}")], &[]);
-    for part in [&address.to_string(), "not in the language of Redis", "redis.urls"] {
+    for part in [&address.to_string(), "does not speak the Redis protocol", "redis.urls"] {
         assert!(output.contains(part), "{output}");
     }
     assert!(!output.contains("parse") && !output.contains("Parse"), "{output}");
@@ -413,7 +409,7 @@ async fn warns_about_writable_replica() {
     .await;
     for (redis, is_replica) in [(&replica, true), (&master, false)] {
         let daemon = Daemon::redis(redis).fast().start();
-        assert_eq!(daemon.log().contains("a replica that takes writes"), is_replica, "{}", daemon.log());
+        assert_eq!(daemon.log().contains("a writable replica"), is_replica, "{}", daemon.log());
     }
     let report = rsc_testkit::Tool::on(&replica).doctor().await;
     report.expect("role", "error", "replica-read-only no");
@@ -422,9 +418,9 @@ async fn warns_about_writable_replica() {
 #[tokio::test]
 async fn health_prefers_current_error_over_stale_permission_error() {
     let redis = RedisServer::start();
-    command(&redis, &["ACL", "SETUSER", "u", "on", ">geheim", "~*", "&*", "+@all"]).await;
+    command(&redis, &["ACL", "SETUSER", "u", "on", ">hunter2", "~*", "&*", "+@all"]).await;
     command(&redis, &["CONFIG", "SET", "lua-time-limit", "50"]).await;
-    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "geheim");
+    let daemon = Daemon::redis(&redis).set("redis", "username", "u").set("redis", "password", "hunter2");
     let daemon = daemon.long_lease().start();
     let api = daemon.api();
     api.create_stream("orders", 2).await;
@@ -443,7 +439,7 @@ async fn health_prefers_current_error_over_stale_permission_error() {
             redis::cmd("EVAL").arg("while true do end").arg(0).query_async(&mut connection).await;
         ended.unwrap_err()
     });
-    wait_until("health names the script", async || reason_contains("BUSY").await).await;
+    wait_until("health reports the busy script", async || reason_contains("BUSY").await).await;
     assert!(!reason_contains("may not run").await);
     command(&redis, &["SCRIPT", "KILL"]).await;
     assert!(endless.await.unwrap().to_string().contains("killed"));

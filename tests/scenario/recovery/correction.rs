@@ -82,8 +82,8 @@ impl Fixture {
     /// by the actor.
     async fn loss_metrics(&self) -> [f64; 3] {
         [
-            self.api.metric("rsc_evidence_of_loss_total").await,
-            self.api.metric("rsc_correction_begun_total").await,
+            self.api.metric("rsc_metadata_loss_detected_total").await,
+            self.api.metric("rsc_correction_started_total").await,
             self.api.metric("rsc_metadata_version_regression_total").await,
         ]
     }
@@ -452,7 +452,7 @@ async fn expect_actor_detects(loss: Loss) {
     // Without heartbeats, the actor reloads the group when the stored leases end.
     wait_until("the actor detects the loss", async || fixture.loss_metrics().await == [0.0, 1.0, 1.0]).await;
     assert!(fixture.correction_active().await);
-    fixture.daemon.wait_for_log("redis lost writes").await;
+    fixture.daemon.wait_for_log("Redis lost writes").await;
     let actor = fixture.api.actor_status(&fixture.group).await;
     assert_eq!(actor["inService"], json!(false), "{actor}");
     let delete = json!({"requestedBy": "test", "reason": "test", "force": true});
@@ -510,7 +510,7 @@ async fn renewals_by_another_coordinator_are_not_a_loss() {
     .await;
     for api in &apis {
         assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 0.0);
-        assert_eq!(api.metric("rsc_correction_begun_total").await, 0.0);
+        assert_eq!(api.metric("rsc_correction_started_total").await, 0.0);
     }
 }
 

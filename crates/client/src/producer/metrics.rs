@@ -1,4 +1,4 @@
-//! Producer metrics. The `producer` module documentation lists them.
+//! Producer metrics, documented in `docs/metrics.md`.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use rsc_protocol::GroupKey;
@@ -29,7 +29,7 @@ impl Metrics {
             seconds: histogram!("rsc_client_producer_publish_seconds", &labels),
             age: gauge!("rsc_client_producer_routing_age_seconds", &labels),
             valid_for: gauge!("rsc_client_producer_routing_valid_seconds", &labels),
-            refreshed: refresh("answered"),
+            refreshed: refresh("done"),
             refresh_failed: refresh("failed"),
             labels,
         }

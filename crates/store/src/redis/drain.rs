@@ -2,18 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use ::redis::Value;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::keys::shard_key;
 use rsc_redis::CommandError;
 
 use super::RedisStore;
-use super::reply::{self, text, unexpected};
+use super::reply::{self, bytes, list, number, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
-use crate::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
-use crate::types::StoreError;
+use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
+use crate::api::types::StoreError;
 
 /// Number of shards checked concurrently.
 const MAX_IN_FLIGHT: usize = 16;
@@ -127,9 +127,9 @@ fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {
     Ok(match text(next()?)?.as_str() {
         "too_late" => DrainReply::TooLate,
         "absent" => DrainReply::Absent,
-        "proven" => DrainReply::Drained { dangling: number(next()?)? },
+        "drained" => DrainReply::Drained { dangling: number(next()?)? },
         "wrong_type" => DrainReply::Blocked(vec![DrainBlocker::wrong_type()]),
-        "waits" => DrainReply::Blocked(parse_blockers(next()?)?),
+        "blocked" => DrainReply::Blocked(parse_blockers(next()?)?),
         "undecided" => DrainReply::Undecided(
             parse_blockers(next()?)?,
             list(next()?)?.into_iter().map(bytes).collect::<Result<_, _>>()?,
@@ -161,23 +161,4 @@ pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
         dangling: number(dangling)?,
         oldest_id: (!oldest.is_empty()).then_some(oldest),
     })
-}
-
-pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
-    match value {
-        Value::Array(items) => Ok(items),
-        _ => Err(unexpected("expected an array")),
-    }
-}
-
-pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
-    match value {
-        Value::BulkString(bytes) => Ok(bytes),
-        _ => Err(unexpected("expected a bulk string")),
-    }
-}
-
-pub(super) fn number(value: Value) -> Result<u64, StoreError> {
-    let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
-    number.ok_or_else(|| unexpected("expected a non-negative integer"))
 }

@@ -7,19 +7,16 @@
 //! The store retries a command only after `NOSCRIPT`. The retry uses `EVAL`, so a concurrent
 //! `SCRIPT FLUSH` cannot make it fail again.
 
+mod admin;
 mod audit;
-mod commands;
 mod commit;
 mod drain;
-mod own_keys;
+mod preflight;
 mod provision;
 mod reply;
-mod rights;
 mod scripts;
 mod settings;
-mod start_check;
 mod stream_reads;
-mod tools;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -27,8 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use ::redis::{Cmd, ToRedisArgs, Value};
 use async_trait::async_trait;
+use redis::{Cmd, ToRedisArgs, Value};
 use rsc_core::{ShardSet, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
@@ -36,19 +33,22 @@ use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient
 use tokio::time::Instant;
 use tracing::Instrument;
 
-pub use self::commands::REQUIRED_COMMANDS;
+pub use self::admin::{NodeRole, RedisAdmin, RedisNode};
+pub use self::preflight::acl_probe::AclProbe;
+pub use self::preflight::commands::REQUIRED_COMMANDS;
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
-pub use self::tools::{NodeRole, RedisAdmin, RedisNode};
-use crate::drain::{DrainStatus, ShardDeletion};
-use crate::fields::{HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields};
-use crate::group_store::GroupStore;
-use crate::meter::{self, Operation};
-use crate::types::{
+use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::traits::{GroupIndex, HealthCheck, MetadataStore, StreamAdmin};
+use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
     StoreError, WriteOutcome,
 };
+use crate::fields::{
+    HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
+};
+use crate::metrics::{self, Operation};
 
 /// Group metadata in Redis.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl RedisStore {
     /// # Errors
     /// Fails if the settings are invalid.
     pub fn new(settings: &RedisSettings) -> Result<Self, SettingsError> {
-        let Deployment { client, io_runtime: home, suppress_warnings, sentinels, .. } =
+        let Deployment { client, io_runtime, suppress_warnings, sentinels, .. } =
             Deployment::new(&settings.validated_connection()?)?;
         Ok(RedisStore {
             keys: settings.keys.clone(),
@@ -87,7 +87,7 @@ impl RedisStore {
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
-            _io_runtime: home,
+            _io_runtime: io_runtime,
         })
     }
 
@@ -101,7 +101,7 @@ impl RedisStore {
         self.run_on(ConnectionRole::Default, script, keys, arguments).await
     }
 
-    /// Runs a script on the connection with the given role.
+    /// Runs a script on the connection with the given role, and diagnoses ACL errors.
     async fn run_on<A: ToRedisArgs + Sync>(
         &self,
         role: ConnectionRole,
@@ -109,8 +109,12 @@ impl RedisStore {
         keys: &[&str],
         arguments: &[A],
     ) -> Result<Value, CommandError> {
-        let span = meter::span(script.name, keys.first().copied().unwrap_or_default());
-        self.run_script(role, script, keys, arguments).instrument(span).await
+        let key = keys.first().copied().unwrap_or_default();
+        match self.run_script(role, script, keys, arguments).instrument(metrics::span(script.name, key)).await
+        {
+            Ok(reply) => Ok(reply),
+            Err(error) => Err(Box::pin(self.diagnose(error, keys)).await),
+        }
     }
 
     async fn run_script<A: ToRedisArgs + Sync>(
@@ -127,18 +131,12 @@ impl RedisStore {
         let mut reply = self.client.command(role, key, &command, deadline).await;
         if matches!(&reply, Err(CommandError::Rejected(server_error)) if server_error.code == "NOSCRIPT") {
             tracing::debug!(script = script.name, "script not cached; retrying with EVAL");
-            meter::script_resent(script.name);
+            metrics::script_resent(script.name);
             let command = script_call("EVAL", script.source, keys, arguments);
             reply = Box::pin(self.client.command(role, key, &command, deadline)).await;
         }
-        meter::record_latency(script.name, started.elapsed());
-        match reply {
-            Err(CommandError::Rejected(server_error)) if start_check::is_about_rights(&server_error) => {
-                let named = Box::pin(self.name_missing_rights(server_error, script, keys)).await;
-                Err(CommandError::Rejected(named.with_key(key)))
-            }
-            reply => reply.map_err(|failure| failure.with_key(key)),
-        }
+        metrics::record_latency(script.name, started.elapsed());
+        reply
     }
 
     /// Runs a plain command. `name` labels its metric and span.
@@ -146,9 +144,8 @@ impl RedisStore {
         let started = Instant::now();
         let request =
             self.client.command(ConnectionRole::Default, key, command, started + self.command_timeout);
-        let reply = request.instrument(meter::span(name, key)).await;
-        metrics::histogram!("rsc_store_command_seconds", "command" => name)
-            .record(started.elapsed().as_secs_f64());
+        let reply = request.instrument(metrics::span(name, key)).await;
+        metrics::record_latency(name, started.elapsed());
         reply.map_err(|failure| failure.with_key(key).into_error())
     }
 
@@ -168,11 +165,11 @@ impl RedisStore {
             Ok(WriteReply::Applied { ttl_removed, history_error }) => {
                 if ttl_removed {
                     tracing::warn!(mutex, "removed an unexpected TTL from the metadata key");
-                    meter::ttl_removed();
+                    metrics::ttl_removed();
                 }
                 if !history_error.is_empty() {
                     tracing::warn!(mutex, error = history_error, "failed to append to the group history");
-                    meter::history_failed();
+                    metrics::history_failed();
                 }
                 WriteOutcome::Applied(version)
             }
@@ -190,10 +187,9 @@ impl RedisStore {
         group: &GroupKey,
     ) -> Result<Value, StoreError> {
         let key = self.keys.groups();
-        let reply = self
-            .run_command(name, &key, ::redis::cmd(command).arg(&key).arg(self.keys.metadata(group)))
-            .await;
-        reply.map_err(|error| no_index(error, &key))
+        let reply =
+            self.run_command(name, &key, redis::cmd(command).arg(&key).arg(self.keys.metadata(group))).await;
+        reply.map_err(|error| index_error(error, &key))
     }
 
     async fn run_mutex_script(
@@ -217,12 +213,9 @@ impl RedisStore {
 }
 
 /// Converts a `WRONGTYPE` reply for the index into an error with repair instructions.
-fn no_index(error: StoreError, key: &str) -> StoreError {
+fn index_error(error: StoreError, key: &str) -> StoreError {
     match error {
-        StoreError::Rejected(message) if message.starts_with("WRONGTYPE") => StoreError::WrongType(format!(
-            "{message}: the index of groups holds something else than a set: move it away (RENAME {} …), then rsc repair index",
-            rsc_protocol::shell_quote(key)
-        )),
+        StoreError::Rejected(error) if error.code == "WRONGTYPE" => wrong_index_type(key),
         error => error,
     }
 }
@@ -242,7 +235,7 @@ fn version_args(version: &StoreVersion) -> [String; 3] {
 }
 
 #[async_trait]
-impl GroupStore for RedisStore {
+impl MetadataStore for RedisStore {
     async fn lock_and_load(
         &self,
         group: &GroupKey,
@@ -271,7 +264,7 @@ impl GroupStore for RedisStore {
             .await
             .map_err(CommandError::into_error)
             .and_then(|value| reply::parse_lock(value, &mutex));
-        meter::record_lock(&result);
+        metrics::record_lock(&result);
         result
     }
 
@@ -338,7 +331,7 @@ impl GroupStore for RedisStore {
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
         let reply = self.run(&SCRIPTS.create, &keys, &arguments).await;
         let outcome = self.write_outcome(reply, &mutex, update.version);
-        meter::record_write(Operation::Create, &outcome);
+        metrics::record_write(Operation::Create, &outcome);
         outcome
     }
 
@@ -360,7 +353,7 @@ impl GroupStore for RedisStore {
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
         let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
         let outcome = self.write_outcome(reply, &mutex, StoreVersion::default());
-        meter::record_write(Operation::Delete, &outcome);
+        metrics::record_write(Operation::Delete, &outcome);
         outcome
     }
 
@@ -374,7 +367,7 @@ impl GroupStore for RedisStore {
     async fn read_version(&self, group: &GroupKey) -> Result<Option<StoreVersion>, StoreError> {
         const FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
         let metadata = self.keys.metadata(group);
-        let command = ::redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
+        let command = redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
         let values = self.run_command("stamp", &metadata, &command).await?;
         let values = values.into_sequence().map_err(|_| reply::unexpected("expected an array from HMGET"))?;
         let mut fields = rsc_core::RawFields::new();
@@ -385,11 +378,14 @@ impl GroupStore for RedisStore {
         }
         Ok(rsc_core::read_version(&fields).ok())
     }
+}
 
+#[async_trait]
+impl GroupIndex for RedisStore {
     async fn index(&self) -> Result<Vec<String>, StoreError> {
         let key = self.keys.groups();
-        let members = self.run_command("index", &key, ::redis::cmd("SMEMBERS").arg(&key)).await;
-        let members = members.map_err(|error| no_index(error, &key))?;
+        let members = self.run_command("index", &key, redis::cmd("SMEMBERS").arg(&key)).await;
+        let members = members.map_err(|error| index_error(error, &key))?;
         let members =
             members.into_sequence().map_err(|_| reply::unexpected("expected an array from SMEMBERS"))?;
         members.into_iter().map(reply::text).collect()
@@ -407,15 +403,18 @@ impl GroupStore for RedisStore {
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.index_command("SREM", "index_remove", group).await.map(|_| ())
     }
+}
 
+#[async_trait]
+impl StreamAdmin for RedisStore {
     async fn lock_stream(
         &self,
         stream_prefix: &str,
         token: &MutexToken,
     ) -> Result<Option<String>, StoreError> {
         let mutex = self.keys.stream_mutex(stream_prefix);
-        let answer = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
-        let (kind, mut reply) = ScriptReply::parse(answer.map_err(CommandError::into_error)?, &mutex)?;
+        let result = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
+        let (kind, mut reply) = ScriptReply::parse(result.map_err(CommandError::into_error)?, &mutex)?;
         if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
     }
 
@@ -462,17 +461,20 @@ impl GroupStore for RedisStore {
     ) -> Result<ShardDeletion, StoreError> {
         drain::delete(self, stream_prefix, shard, coordinated, not_after).await
     }
+}
 
+#[async_trait]
+impl HealthCheck for RedisStore {
     async fn ping(&self) -> Result<Timestamp, StoreError> {
-        reply::parse_time(self.run_command("ping", &self.keys.groups(), &::redis::cmd("TIME")).await?)
+        reply::parse_time(self.run_command("ping", &self.keys.groups(), &redis::cmd("TIME")).await?)
     }
 
     async fn preflight(&self) -> Result<(), StoreError> {
-        start_check::check(self).await
+        preflight::preflight(self).await
     }
 
     async fn check_access(&self, groups: &[GroupKey], provisioning: bool) -> Result<AccessCheck, StoreError> {
-        rights::check_access(self, groups, provisioning).await
+        preflight::check_access(self, groups, provisioning).await
     }
 
     fn kind(&self) -> &'static str {

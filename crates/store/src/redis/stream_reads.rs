@@ -3,25 +3,26 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use ::redis::{Cmd, Value};
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use redis::{Cmd, Value};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole, Reply};
+use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
 
 use super::RedisStore;
-use super::drain::{bytes, list, number, parse_blocker};
-use super::reply::{text, unexpected};
+use super::drain::parse_blocker;
+use super::reply::{bytes, list, number, text, unexpected};
 use super::scripts::SCRIPTS;
-use crate::stream_reads::{
+use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
 };
-use crate::types::StoreError;
+use crate::api::types::StoreError;
+use crate::metrics;
 
 /// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 16;
@@ -66,7 +67,7 @@ impl StreamReads for RedisStore {
                 .iter()
                 .map(|shard| {
                     let key = shard_key(stream_prefix, *shard);
-                    let command = ::redis::cmd("TYPE").arg(&key).to_owned();
+                    let command = redis::cmd("TYPE").arg(&key).to_owned();
                     (key, command)
                 })
                 .collect();
@@ -95,7 +96,7 @@ impl StreamReads for RedisStore {
                 .iter()
                 .map(|shard| {
                     let key = shard_key(stream_prefix, *shard);
-                    let command = ::redis::cmd("XPENDING").arg(&key).arg(consumer_group).to_owned();
+                    let command = redis::cmd("XPENDING").arg(&key).arg(consumer_group).to_owned();
                     (key, command)
                 })
                 .collect();
@@ -145,12 +146,14 @@ impl StreamReads for RedisStore {
                 .map(|(group, after)| {
                     let key = self.keys.history(group);
                     let from = after.next().unwrap_or(EntryId::MAX).to_string();
-                    let mut command = ::redis::cmd("XRANGE");
+                    let mut command = redis::cmd("XRANGE");
                     command.arg(&key).arg(from).arg("+").arg("COUNT").arg(limit);
                     (key, command)
                 })
                 .collect();
-            for ((group, _), reply) in batch.iter().zip(self.monitoring_pipeline("news", &commands).await?) {
+            for ((group, _), reply) in
+                batch.iter().zip(self.monitoring_pipeline("history_after", &commands).await?)
+            {
                 entries.push(match reply {
                     Ok(reply) => {
                         entry_texts(list(reply)?.into_iter().map(parse_message).collect::<Result<_, _>>()?)
@@ -168,11 +171,11 @@ impl StreamReads for RedisStore {
 }
 
 impl RedisStore {
-    /// Reads a history or audit stream, newest first. `what` describes the key in errors.
+    /// Reads a history or audit stream, newest first. `expected` describes the key in errors.
     pub(super) async fn entries(
         &self,
         key: &str,
-        what: &str,
+        expected: &'static str,
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError> {
@@ -182,9 +185,13 @@ impl RedisStore {
         let range = MessageRange { lowest: EntryId::MIN, highest, newest_first: true, limit };
         let page = self.page(key, &range).await?;
         if let Some(kind) = page.key_type.as_deref().filter(|kind| *kind != "stream") {
-            let quoted = rsc_protocol::shell_quote(key);
-            let what = format!("{key} holds a {kind}, not {what}: move it away (RENAME {quoted} …)");
-            return Err(StoreError::WrongType(what));
+            return Err(WrongTypeError {
+                key: key.to_owned(),
+                found: Some(kind.to_owned()),
+                expected,
+                hint: KeyHint::Rename,
+            }
+            .into());
         }
         Ok(HistoryPage { entries: entry_texts(page.messages), more: page.more })
     }
@@ -197,8 +204,7 @@ impl RedisStore {
         let started = Instant::now();
         let deadline = started + self.command_timeout;
         let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
-        metrics::histogram!("rsc_store_command_seconds", "command" => name)
-            .record(started.elapsed().as_secs_f64());
+        metrics::record_latency(name, started.elapsed());
         replies.map_err(CommandError::into_error)
     }
 
@@ -212,10 +218,10 @@ impl RedisStore {
             // Fetch one extra message to learn whether there is another page.
             let missing = (range.limit + 1).saturating_sub(page.messages.len());
             let count = fetch_size.min(missing);
-            let type_of = ::redis::cmd("TYPE").arg(key).to_owned();
+            let type_of = redis::cmd("TYPE").arg(key).to_owned();
             let commands = [(key.to_owned(), type_of), (key.to_owned(), range_command(key, &range, count))];
-            let mut replies = self.monitoring_pipeline("records", &commands).await?.into_iter();
-            let mut next = || replies.next().ok_or_else(|| unexpected("fewer answers than commands"));
+            let mut replies = self.monitoring_pipeline("messages", &commands).await?.into_iter();
+            let mut next = || replies.next().ok_or_else(|| unexpected("fewer replies than commands"));
             let kind = text(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
             if kind != "stream" {
                 page.key_type = (kind != "none").then_some(kind);
@@ -261,11 +267,11 @@ fn entry_texts(messages: Vec<StreamMessage>) -> Vec<(EntryId, String)> {
 fn range_command(key: &str, range: &MessageRange, count: usize) -> Cmd {
     let (lowest, highest) = (range.lowest.to_string(), range.highest.to_string());
     let mut command = if range.newest_first {
-        let mut command = ::redis::cmd("XREVRANGE");
+        let mut command = redis::cmd("XREVRANGE");
         command.arg(key).arg(highest).arg(lowest);
         command
     } else {
-        let mut command = ::redis::cmd("XRANGE");
+        let mut command = redis::cmd("XRANGE");
         command.arg(key).arg(lowest).arg(highest);
         command
     };

@@ -1,11 +1,14 @@
 //! Writes stay atomic and report the correct outcome when an ACL permission is missing.
 
-use crate::support::stores::{METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields};
+use crate::support::stores::{
+    HISTORY, METADATA, MUTEX, TOMBSTONE, largest_write, settings, store, stored_fields,
+};
 use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    GroupStore, MessageRange, RedisStore, ShardDeletion, ShardView, StoreError, StreamReads, WriteOutcome,
+    GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore, ShardDeletion, ShardView,
+    StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
 
@@ -37,7 +40,10 @@ async fn commit_is_atomic_with_missing_permission() {
         let commit = store.commit(&group, &holder, &version, &write);
         match without_permission(&server, command, commit).await {
             WriteOutcome::NotApplied(StoreError::Rejected(text)) => {
-                assert!(text.starts_with("NOPERM") || text.starts_with("ERR"), "{command}: {text}");
+                assert!(
+                    text.to_string().starts_with("NOPERM") || text.to_string().starts_with("ERR"),
+                    "{command}: {text}"
+                );
                 assert_eq!(stored_fields(&server), before, "{command}");
             }
             WriteOutcome::Applied(after) => {
@@ -115,14 +121,14 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
             let Err(StoreError::Rejected(text)) = without_permission(&server, command, checking).await else {
                 panic!("{command}: drain check succeeded");
             };
-            assert!(text.contains("orders:0"), "{command}: {text}");
+            assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         }
         let deleting =
             store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::from_millis(i64::MAX / 2));
         let Err(StoreError::Rejected(text)) = without_permission(&server, command, deleting).await else {
             panic!("{command}: deleted");
         };
-        assert!(text.contains("orders:0"), "{command}: {text}");
+        assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         assert!(server.exists("orders:0"), "{command}");
         assert_eq!(
             store
@@ -143,9 +149,8 @@ fn documented(on: &str) -> Vec<String> {
     commands.map(|command| format!("+{}", command.replace("\\|", "|").to_lowercase())).collect()
 }
 
-#[tokio::test]
-async fn documented_permissions_are_sufficient() {
-    let server = RedisServer::start();
+/// Connects as a user that has exactly the documented permissions.
+fn restricted_store(server: &RedisServer) -> RedisStore {
     let everywhere = documented("everything").join(" ");
     let selector = |keys: &str, on: &str| format!("(~{keys} {everywhere} {})", documented(on).join(" "));
     let own = selector("redis-stream:coord:*", "the coordinator's keys");
@@ -156,7 +161,46 @@ async fn documented_permissions_are_sufficient() {
     let mut settings = settings(server.url());
     settings.connection.username = Some("rsc".into());
     settings.connection.password = Some("secret".into());
-    let store = RedisStore::new(&settings).unwrap();
+    RedisStore::new(&settings).unwrap()
+}
+
+#[tokio::test]
+async fn reloads_stale_cache_with_documented_permissions() {
+    let server = RedisServer::start();
+    let (store, group) = (restricted_store(&server), group("orders"));
+    let stale = create_group(&store, &group).await;
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    expect_applied(store.commit(&group, &holder, &stale, &largest_write(2)).await);
+    let result = store.lock_and_load(&group, &token(), None, Some(&stale)).await.unwrap();
+    assert!(matches!(result, LockResult::Loaded { .. }), "{result:?}");
+}
+
+#[tokio::test]
+async fn follows_history_with_documented_permissions() {
+    let server = RedisServer::start();
+    let store = restricted_store(&server);
+    for id in ["1-0", "2-0", "3-0", "4-0"] {
+        server.exec(&["XADD", HISTORY, id, "entry", id]);
+    }
+    let entries = store.history_after(&[(group("orders"), "1-0".parse().unwrap())], 2).await.unwrap();
+    let texts: Vec<&str> = entries[0].iter().map(|(_, text)| text.as_str()).collect();
+    assert_eq!(texts, ["2-0", "3-0"]);
+}
+
+#[tokio::test]
+async fn probe_key_expires_if_del_is_denied() {
+    let server = RedisServer::start();
+    let store = store(server.url());
+    without_permission(&server, "del", store.preflight()).await.unwrap_err();
+    for key in server.query::<Vec<String>>(&["KEYS", "*"]) {
+        assert_ne!(server.query::<i64>(&["PTTL", &key]), -1, "{key} has no TTL");
+    }
+}
+
+#[tokio::test]
+async fn documented_permissions_are_sufficient() {
+    let server = RedisServer::start();
+    let store = restricted_store(&server);
 
     let group = group("orders");
     let version = create_group(&store, &group).await;
@@ -194,10 +238,9 @@ async fn documented_permissions_are_sufficient() {
         .unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
-    assert_eq!(
-        store.check_access(std::slice::from_ref(&group), true).await.unwrap(),
-        rsc_store::AccessCheck::default()
-    );
+    let access = store.check_access(std::slice::from_ref(&group), true).await.unwrap();
+    assert!(access.missing_permissions.is_empty(), "{access:?}");
+    assert!(access.write_error.is_none() && !access.all_masters_affected, "{access:?}");
     let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;
     expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
     let (holder, _) = lock_and_load(&store, &group, None).await;

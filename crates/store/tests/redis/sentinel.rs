@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use crate::support::stores::{METADATA, settings};
 use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
-use rsc_store::{GroupStore, LockResult, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome};
+use rsc_store::{
+    HealthCheck, LockResult, MetadataStore, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome,
+};
 use rsc_testkit::{RedisSentinel, SentinelSettings};
 
 /// Sentinel settings with generous timeouts.
@@ -45,15 +47,15 @@ async fn unreachable_master_suggests_node_mappings() {
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     let address = redis.server_urls()[0].trim_start_matches("redis://").to_owned();
     assert!(
-        matches!(&error, StoreError::Unavailable(text) if text.contains("redis.node-mappings")
-            && text.contains(&format!("the sentinels name {address} as master"))),
+        matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("redis.node-mappings")
+            && text.to_string().contains(&format!("the sentinels name {address} as master"))),
         "{error:?}"
     );
     // The hint does not apply when no sentinel replies.
     redis.sentinels().for_each(|sentinel| redis.sentinel(sentinel).kill());
     let error = RedisStore::new(&settings).unwrap().preflight().await.unwrap_err();
     assert!(
-        matches!(&error, StoreError::Unavailable(text) if !text.contains("redis.node-mappings")),
+        matches!(&error, StoreError::Unavailable(text) if !text.to_string().contains("redis.node-mappings")),
         "{error:?}"
     );
 }
@@ -126,8 +128,8 @@ async fn distinguishes_misconfiguration_from_outage() {
     };
     let assert_misconfigured = |result: Result<(), StoreError>, parts: &[&str]| match result {
         Err(StoreError::Misconfigured(text)) => {
-            assert!(parts.iter().all(|word| text.contains(word)), "{text}");
-            assert!(!text.contains("s3cret") && !text.contains("bad-pass"), "{text}");
+            assert!(parts.iter().all(|word| text.to_string().contains(word)), "{text}");
+            assert!(!text.to_string().contains("s3cret") && !text.to_string().contains("bad-pass"), "{text}");
         }
         other => panic!("{parts:?}: {other:?}"),
     };

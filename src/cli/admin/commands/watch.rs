@@ -6,16 +6,18 @@ use std::time::Duration;
 use clap::Args;
 use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
+use rsc_client::TransportError;
 use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
-use super::reads::Groups;
-use super::transitions::describe_entry;
-use crate::cli::admin::api::client::{Client, EventStream, root_cause};
-use crate::cli::admin::api::failure::{CommandError, Exit};
-use crate::cli::admin::arguments::CommonArguments;
-use crate::cli::admin::output::screen::{Screen, escaped};
+use crate::cli::admin::api::client::{Client, EventStream, all_unavailable};
+use crate::cli::admin::args::CommonArguments;
+use crate::cli::admin::error::CommandResult;
+use crate::cli::admin::output::format::escaped;
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::transitions::describe_entry;
 use crate::telemetry::log_writer::print_line;
 
 /// Delay after every coordinator has failed.
@@ -54,11 +56,7 @@ struct Cursor {
     count: u64,
 }
 
-pub(crate) async fn watch(
-    client: &Client,
-    screen: &Screen,
-    arguments: &WatchArguments,
-) -> Result<(), CommandError> {
+pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArguments) -> CommandResult {
     let mut query = Vec::new();
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     query.extend(arguments.group.clone().map(|group| ("group", group)));
@@ -92,9 +90,7 @@ pub(crate) async fn watch(
         at = at.wrapping_add(1);
         if unavailable.len() >= client.count() {
             if !has_connected {
-                let message =
-                    format!("no coordinator answers: {}; check --coordinator", unavailable.join("; "));
-                return Err(CommandError::new(Exit::Unreachable, message));
+                return Err(all_unavailable(&unavailable));
             }
             unavailable.clear();
             tokio::time::sleep(RECONNECT_DELAY).await;
@@ -105,17 +101,17 @@ pub(crate) async fn watch(
 /// Returns a notice if no group matches the filter, which may indicate a typo.
 async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
-    let list: Groups = client.fetch(&["monitoring", "groups"]).await.ok()?;
-    let fits = |group: &GroupResponse| {
+    let list: GroupList = client.fetch(&["monitoring", "groups"]).await.ok()?;
+    let matches = |group: &GroupResponse| {
         group.stream_prefix == *stream
             && arguments.group.as_ref().is_none_or(|name| group.consumer_group == *name)
     };
-    let what = match &arguments.group {
+    let problem = match &arguments.group {
         Some(group) => format!("group {stream}/{group} does not exist"),
         None => format!("no group exists on stream {stream}"),
     };
-    let exists = list.groups.iter().any(fits);
-    (!exists).then(|| format!("{what}; waiting for it to be created (see rsc groups)"))
+    let exists = list.groups.iter().any(matches);
+    (!exists).then(|| format!("{problem}; waiting for it to be created (see rsc groups)"))
 }
 
 /// Prints events until `count` is reached or the stream ends. Returns the disconnect reason.
@@ -124,7 +120,7 @@ async fn print_events(
     screen: &Screen,
     count: Option<u64>,
     cursor: &mut Cursor,
-) -> Result<String, CommandError> {
+) -> CommandResult<String> {
     let chunks = stream::unfold(connection.response, |mut response| async move {
         response.chunk().await.transpose().map(|chunk| (chunk, response))
     });
@@ -149,7 +145,7 @@ fn events<B: AsRef<[u8]>>(
 ) -> impl Stream<Item = Result<Event, String>> {
     let timed = stream::unfold(Box::pin(chunks), move |mut chunks| async move {
         let chunk = match tokio::time::timeout(idle_timeout, chunks.next()).await {
-            Ok(chunk) => chunk?.map_err(|error| root_cause(&error)),
+            Ok(chunk) => chunk?.map_err(|error| TransportError::from(error).to_string()),
             Err(_) => Err("idle timeout".to_owned()),
         };
         Some((chunk, chunks))
@@ -163,7 +159,7 @@ fn events<B: AsRef<[u8]>>(
 }
 
 /// Prints an event unless it is a duplicate. Returns whether it was printed.
-fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> Result<bool, CommandError> {
+fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandResult<bool> {
     let mut data: Value =
         serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
     let text = |name: &str| data[name].as_str().unwrap_or_default().to_owned();

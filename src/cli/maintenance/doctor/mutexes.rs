@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::shell_quote;
 
-use super::count;
-use super::facts::FailureBudget;
-use super::groups::{Inventory, key_type, ttl_ms};
+use super::format::count;
+use super::groups::Inventory;
+use super::query::{FailureBudget, key_type, ttl_ms};
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -29,23 +29,28 @@ pub(super) async fn check(
     let mut failed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for key in &mutexes {
         match budget.run(key_type(redis, key)).await {
-            Err(reason) => failed.entry(reason).or_default().push(key.clone()),
+            Err(error) => failed.entry(error.to_string()).or_default().push(key.clone()),
             Ok(kind) if kind == "none" => {}
             Ok(kind) if kind == "string" => match budget.run(ttl_ms(redis, key)).await {
-                Err(reason) => failed.entry(reason).or_default().push(key.clone()),
+                Err(error) => failed.entry(error.to_string()).or_default().push(key.clone()),
                 Ok(-1) => report.error(
                     "mutex.ttl",
                     key,
-                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps the TTL at coordination.mutex-ttl",
+                    "has no TTL: it blocks writers until a coordinator tries to lock it and caps \
+                     the TTL at coordination.mutex-ttl",
                     format!("DEL {}", shell_quote(key)),
                 ),
                 Ok(remaining) if remaining > max_ttl => report.error(
                     "mutex.ttl",
                     key,
                     format!(
-                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} ms): it blocks writers until it expires or a coordinator caps the TTL"
+                        "expires in {remaining} ms, more than coordination.mutex-ttl ({max_ttl} \
+                         ms): it blocks writers until it expires or a coordinator caps the TTL"
                     ),
-                    format!("unless a coordinator is configured with a longer mutex-ttl: DEL {}", shell_quote(key)),
+                    format!(
+                        "unless a coordinator is configured with a longer mutex-ttl: DEL {}",
+                        shell_quote(key)
+                    ),
                 ),
                 Ok(_) => {}
             },

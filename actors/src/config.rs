@@ -1,0 +1,88 @@
+//! Coordinator settings and fixed limits.
+
+use std::time::Duration;
+
+/// The maximum number of requests in one transaction.
+pub(crate) const MAX_BATCH_SIZE: usize = 1_000;
+pub(crate) const MAX_CONFLICT_RETRIES: u64 = 5;
+pub(crate) const MAX_UNKNOWN_OUTCOME_RETRIES: u64 = 3;
+
+/// 100 years: effectively unlimited, but safe to add to an `Instant`.
+const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// Settings of one coordinator process; the same for every group.
+#[derive(Clone, Debug)]
+pub struct CoordinatorSettings {
+    /// Identifies this process in mutex tokens and in [`crate::ActorStatus`].
+    pub instance_id: String,
+    /// Heartbeat interval, lease, rebalance timeout, retention, member limit, routing cache lease.
+    pub timing: rsc_core::Settings,
+    /// Minimum time between maintenance ticks of a group.
+    pub tick_interval: Duration,
+    /// Mutex TTL, used to schedule renewals. Must match the store's setting.
+    pub mutex_ttl: Duration,
+    /// How long to wait for a mutex held by another instance.
+    pub mutex_acquire_timeout: Duration,
+    /// How often the index of groups is read.
+    pub index_refresh_interval: Duration,
+    /// Maximum queued requests per group. Further requests fail with `COORDINATOR_OVERLOADED`.
+    pub mailbox_capacity: usize,
+    /// Arbiters (threads) that group actors are spread over; at least one.
+    pub workers: usize,
+    /// Whether creating a group creates the streams and consumer groups of its shards.
+    pub provisioning_enabled: bool,
+    /// The shard count of a stream that was created without one; at least 1.
+    pub default_shard_count: u32,
+    /// The largest shard count that a stream may be created with.
+    pub max_shard_count: u32,
+    /// Whether commits wait for replicas. If so, grants are withheld until they are replicated.
+    pub waits_for_replicas: bool,
+}
+
+impl CoordinatorSettings {
+    /// Returns the default settings (protocol: "Timing", "Configuration").
+    #[must_use]
+    pub fn new(instance_id: impl Into<String>) -> Self {
+        CoordinatorSettings {
+            instance_id: instance_id.into(),
+            timing: rsc_core::Settings::default(),
+            tick_interval: Duration::from_secs(1),
+            mutex_ttl: Duration::from_secs(5),
+            mutex_acquire_timeout: Duration::from_secs(2),
+            index_refresh_interval: Duration::from_secs(10),
+            mailbox_capacity: 10_000,
+            workers: 2,
+            provisioning_enabled: true,
+            default_shard_count: 12,
+            max_shard_count: 10_000,
+            waits_for_replicas: false,
+        }
+    }
+
+    /// Clamps durations so that adding them to an `Instant` cannot overflow.
+    pub(crate) fn clamped(mut self) -> Self {
+        for duration in [
+            &mut self.tick_interval,
+            &mut self.mutex_ttl,
+            &mut self.mutex_acquire_timeout,
+            &mut self.index_refresh_interval,
+        ] {
+            *duration = (*duration).min(MAX_DURATION);
+        }
+        let max_ms = u64::try_from(MAX_DURATION.as_millis()).unwrap_or(u64::MAX);
+        let lease_ms = &mut self.timing.member_lease_ttl_ms;
+        *lease_ms = (*lease_ms).min(max_ms);
+        self.workers = self.workers.max(1);
+        self
+    }
+
+    /// Returns how long an admin request waits without progress. A quarter of a lease leaves time
+    /// for the response to arrive within a third.
+    pub(crate) fn admin_idle_timeout(&self) -> Duration {
+        (self.lease() / 4).max(Duration::from_secs(2))
+    }
+
+    pub(crate) fn lease(&self) -> Duration {
+        Duration::from_millis(self.timing.member_lease_ttl_ms)
+    }
+}

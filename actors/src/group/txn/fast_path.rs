@@ -1,0 +1,80 @@
+//! Renews leases in one round trip, without the group mutex. Most heartbeats take this path.
+//!
+//! The engine decides from the cache and an estimate of Redis time. The store applies the write
+//! only if the group is unlocked, its version is unchanged, and the estimate is within a hundredth
+//! of a lease. That error is safe because members stop a tenth of a lease early (ADR 0012).
+
+use std::time::Instant;
+
+use rsc_core::{Group, Loaded, Write};
+use rsc_protocol::heartbeat::EPOCH_JOIN;
+use rsc_store::{RenewOutcome, WriteOutcome};
+
+use super::batch::{Batch, Committed, Proposal};
+use super::context::Txn;
+use super::reply;
+use crate::error::TxnError;
+use crate::group::engine;
+use crate::message::{Replies, Request};
+use crate::runtime::time::millis;
+
+/// Attempts the batch. Returns `None`, having written nothing, if it needs the locked path.
+pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<Result<Replies, TxnError>> {
+    let base =
+        txn.state.cache.valid().filter(|cached| is_eligible(txn, cached, batch))?.store_version.clone();
+    let estimate = txn.state.clock.now()?;
+    let decision = engine::decide(txn.services, txn.state, &batch.commands(), estimate).ok()?;
+    let write = decision.write.as_ref();
+    if !decision.transitions.is_empty() || !write.is_none_or(Write::only_renews_leases) {
+        return None;
+    }
+
+    let tolerance = millis(txn.services.settings.lease()) / 100;
+    let time_range = estimate.plus(-tolerance)..=estimate.plus(tolerance);
+    let sent = Instant::now();
+    let (outcome, now) = match txn.services.store.try_renew_leases(txn.group, &base, write, time_range).await
+    {
+        RenewOutcome::Applied { version, now } => {
+            txn.observe_round_trip(sent, Instant::now(), now);
+            (WriteOutcome::Applied(version), now)
+        }
+        RenewOutcome::Unknown(error) => (WriteOutcome::Unknown(error), estimate),
+        RenewOutcome::NotApplied(error) => (WriteOutcome::NotApplied(error), estimate),
+        RenewOutcome::Declined => {
+            txn.state.fast_path_declined_at = Some(Instant::now());
+            return None;
+        }
+    };
+    let committed = match outcome {
+        // Without a write, the round trip only verified the cache.
+        WriteOutcome::Applied(version) if write.is_none() => {
+            Ok(Committed { decision, version: Some(version) })
+        }
+        outcome => txn.check_commit(outcome, Proposal { decision, base }, batch, now),
+    };
+    Some(committed.map(|committed| reply::success(txn, batch, committed)))
+}
+
+fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
+    let (settings, state) = (&txn.services.settings, &txn.state);
+    txn.services.store.supports_fast_path()
+        && !settings.waits_for_replicas
+        && batch.unconfirmed.is_none()
+        && !state.needs_recovery()
+        && cached.group.metadata_correction.is_none()
+        // If the supervisor saw a newer version, a match with the cache means Redis lost writes.
+        && state.grace.is_last_seen(&cached.store_version)
+        // The remaining conditions only avoid attempts that are likely to fail.
+        && !state.has_active_peer(settings.lease())
+        && state.fast_path_declined_at.is_none_or(|at| at.elapsed() >= settings.lease() / 15)
+        && batch.requests.iter().all(|envelope| looks_like_renewal(&cached.group, &envelope.request))
+}
+
+fn looks_like_renewal(group: &Group, request: &Request) -> bool {
+    let Some(request) = request.as_heartbeat() else { return false };
+    group.members.get(&request.member_id).is_some_and(|member| {
+        request.member_epoch > EPOCH_JOIN
+            && request.owned_shards.len() == member.current.len()
+            && request.revoking_shards.len() == member.revoking.len()
+    })
+}

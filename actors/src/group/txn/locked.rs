@@ -1,0 +1,160 @@
+//! Applies a batch under the group mutex.
+
+use std::time::Instant;
+
+use rsc_core::{Command, Decision, Write, WriteKind};
+
+use super::batch::{Batch, Committed, Proposal};
+use super::context::Txn;
+use super::lock::GroupLock;
+use super::{lock, reply};
+use crate::error::TxnError;
+use crate::group::engine;
+use crate::group::state::Replication;
+use crate::message::Replies;
+use crate::metrics;
+
+/// Makes one attempt: lock and load, decide, commit, reply.
+///
+/// A commit releases the mutex. If there is none, the caller releases it.
+pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Result<Replies, TxnError> {
+    let lock = lock_and_load(txn).await?;
+    if let Some(committed) = recover_or_refill(txn, &lock, batch) {
+        return Ok(reply::success(txn, batch, committed));
+    }
+    let proposal = decide(txn, &lock, batch)?;
+    let committed = commit(txn, &lock, batch, proposal).await?;
+    Ok(reply::success(txn, batch, committed))
+}
+
+/// Acquires the mutex and brings the cache up to date. Fails unless the metadata is valid.
+async fn lock_and_load(txn: &mut Txn<'_>) -> Result<GroupLock, TxnError> {
+    match lock::acquire(txn).await {
+        Ok((lock, Ok(()))) => Ok(lock),
+        Ok((_, Err(unusable))) => {
+            lock::unlock_if_held(txn).await;
+            let error = unusable.classify(txn).await;
+            if matches!(error, TxnError::Missing) {
+                metrics::missing_load();
+            }
+            Err(error)
+        }
+        Err(error) => {
+            if let TxnError::Store(error) = &error {
+                txn.track_write_error(error);
+            }
+            Err(error)
+        }
+    }
+}
+
+/// Returns the previous attempt's decision if its commit succeeded after all. Otherwise updates
+/// the batch for a new decision.
+fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>) -> Option<Committed> {
+    let settings = &txn.services.settings;
+    let Some(proposal) = batch.unconfirmed.take() else {
+        // A late arrival's lease starts at `lock.now`, possibly before it was sent. Keep that error
+        // far below the tenth of a lease by which members stop early (protocol: "Heartbeats").
+        if lock.requested_at.elapsed() <= settings.lease() / 1_000 {
+            txn.stats.batch_size += batch.refill();
+        }
+        return None;
+    };
+    // Acquiring the mutex fenced the unconfirmed commit, so it can no longer arrive late.
+    let Some(stored) = txn.state.cache.valid().filter(|stored| proposal.matches(stored)) else {
+        batch.drop_superseded_heartbeats(&settings.timing);
+        return None;
+    };
+    let version = stored.store_version.clone();
+    txn.on_committed(&version, lock.now);
+    let mut decision = proposal.decision;
+    if settings.waits_for_replicas {
+        // The replicas' acknowledgement was lost with the reply. The next transaction waits again.
+        reply::withhold_new_shards(txn, batch, &mut decision);
+    }
+    Some(Committed { decision, version: None })
+}
+
+fn decide(txn: &mut Txn<'_>, lock: &GroupLock, batch: &Batch<'_>) -> Result<Proposal, TxnError> {
+    let mut commands = batch.commands();
+    if let Some(observed_metadata_version) = txn.state.lost_version {
+        // Start the correction before applying any request (protocol: "Metadata correction").
+        commands.insert(0, Command::LostWrites { observed_metadata_version });
+    }
+    let mut decision = engine::decide(txn.services, txn.state, &commands, lock.now)?;
+    if txn.state.lost_version.is_some() {
+        decision.replies.remove(0);
+    }
+    if decision.group.in_correction_grace_period(lock.now, txn.timing())
+        && let Some(cause) = txn.state.grace.on_recent_correction(Instant::now())
+    {
+        txn.report_grace_period(cause);
+    }
+    let base = txn.state.cache.version().ok_or(TxnError::Conflict)?.clone();
+    Ok(Proposal { decision, base })
+}
+
+async fn commit(
+    txn: &mut Txn<'_>,
+    lock: &GroupLock,
+    batch: &mut Batch<'_>,
+    mut proposal: Proposal,
+) -> Result<Committed, TxnError> {
+    let (services, group) = (txn.services, txn.group);
+    let replicate = must_wait_for_replicas(txn, batch, &mut proposal.decision);
+    finalize_write(txn, lock, &mut proposal.decision, replicate);
+    let Some(write) = &proposal.decision.write else {
+        return Ok(Committed { decision: proposal.decision, version: Some(proposal.base) });
+    };
+    let (outcome, shortfall) = match lock.renew_if_needed(services, group).await {
+        Err(not_sent) => (not_sent, None),
+        Ok(()) if replicate => {
+            services.store.commit_replicated(group, &lock.token, &proposal.base, write).await
+        }
+        Ok(()) => (services.store.commit(group, &lock.token, &proposal.base, write).await, None),
+    };
+    lock::after_write(txn, &outcome);
+    let mut committed = txn.check_commit(outcome, proposal, batch, lock.now)?;
+    if replicate {
+        services.health.replication.track(group, shortfall);
+        txn.state.replication = shortfall.map_or(Replication::Confirmed, |_| Replication::Lagging);
+        if shortfall.is_some() {
+            reply::withhold_new_shards(txn, batch, &mut committed.decision);
+        }
+    }
+    Ok(committed)
+}
+
+/// Returns whether replicas must acknowledge the metadata before the replies are sent (ADR 0017).
+fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
+    if !txn.services.settings.waits_for_replicas {
+        return false;
+    }
+    let changes_metadata = decision.write.as_ref().is_some_and(|write| write.kind != WriteKind::LeaseOnly);
+    match txn.state.replication {
+        Replication::Confirmed => changes_metadata,
+        Replication::Unconfirmed => changes_metadata || reply::assigns_new_shards(txn, batch, decision),
+        Replication::Lagging => decision.write.is_some() || reply::assigns_new_shards(txn, batch, decision),
+    }
+}
+
+/// Adds storage housekeeping to the decision's write.
+fn finalize_write(txn: &mut Txn<'_>, lock: &GroupLock, decision: &mut Decision, replicate: bool) {
+    let settings = &txn.services.settings;
+    let peer_needs_changelog =
+        txn.state.has_active_peer(settings.lease()) && settings.timing.partial_writes.from_members > 0;
+    let Some(cached) = txn.state.cache.valid_mut() else { return };
+    if lock.key_has_ttl {
+        metrics::ttl_found();
+        tracing::warn!(group = %txn.group, "removing TTL from metadata key");
+        decision.group.updated_at = decision.group.updated_at.max(lock.now);
+    }
+    // Removing a TTL and waiting for replicas both need a write, even an empty one.
+    if decision.write.is_none() && (lock.key_has_ttl || replicate) {
+        decision.write =
+            Some(Write::new(WriteKind::LeaseOnly, Some(&cached.loaded), decision.group.updated_at));
+    }
+    if let Some(write) = &mut decision.write {
+        cached.update_changelog(write, peer_needs_changelog);
+    }
+}

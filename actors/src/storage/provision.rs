@@ -1,0 +1,54 @@
+//! Creates the Redis streams and consumer groups for a group's shards (protocol: "Resharding").
+
+use std::time::{Duration, Instant};
+
+use rsc_core::ShardSet;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::{ProvisionError, StoreError};
+
+use crate::error::{CoordinatorError, Result};
+use crate::metrics;
+use crate::services::Services;
+
+/// An attempt that fails faster than this is retried once.
+const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// Creates missing streams and consumer groups. Idempotent; a no-op if provisioning is disabled.
+pub(crate) async fn provision(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
+    if !services.settings.provisioning_enabled || services.store.kind() == "memory" || shards.is_empty() {
+        return Ok(());
+    }
+
+    let provision = || services.store.provision(group.stream_prefix(), group.consumer_group(), shards);
+    let started = Instant::now();
+    let mut result = provision().await;
+    if matches!(result, Err(ProvisionError::Store(StoreError::Unavailable(_))))
+        && started.elapsed() < FAST_FAILURE_THRESHOLD
+    {
+        // A fast failure means a broken connection rather than a timeout, so a retry is cheap.
+        result = provision().await;
+    }
+    metrics::provisioned(result.is_ok());
+    result.map_err(|error| {
+        tracing::warn!(%group, %error, "failed to provision shard streams");
+        let code = ErrorCode::ProvisioningFailed;
+        let context = format!("failed to create the streams of group {group}");
+        match &error {
+            ProvisionError::WrongType { .. } => {
+                CoordinatorError::new(code, format!("{context}: {error}")).with_source(error)
+            }
+            ProvisionError::Store(cause) if cause.is_permission_denied() => {
+                services.health.access.record_provision_denial(group);
+                let keys = rsc_protocol::shell_quote(&format!("{}:*", group.stream_prefix()));
+                let message = format!("{context}: the Redis user may not run XGROUP CREATE on {keys}");
+                CoordinatorError::new(code, message)
+                    .with_hint("the health report shows the command that grants this permission")
+                    .with_source(error)
+            }
+            ProvisionError::Store(cause @ StoreError::Unavailable(_)) => {
+                CoordinatorError::store(cause).context(ErrorCode::RedisUnavailable, &context)
+            }
+            ProvisionError::Store(cause) => CoordinatorError::store(cause).context(code, &context),
+        }
+    })
+}

@@ -1,0 +1,179 @@
+//! The client, which routes commands by key in any deployment mode.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use redis::{Cmd, Value};
+use tokio::time::Instant;
+
+use crate::connection::pool::{ConnectionRole, Node};
+use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
+use crate::error::{CommandError, RedisClientError};
+use crate::topology::cluster::Cluster;
+
+/// Sends commands to the server that owns their key.
+#[derive(Debug)]
+pub enum RedisClient {
+    /// A standalone server or the master behind sentinels.
+    Single(Arc<Node>),
+    /// The nodes of a cluster.
+    Cluster(Arc<Cluster>),
+}
+
+impl RedisClient {
+    /// Sends a pipeline on one key and returns one reply or server error per command.
+    pub async fn pipeline(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, CommandError> {
+        match self {
+            RedisClient::Single(node) => node.connection(role, key).pipeline(commands, deadline).await,
+            RedisClient::Cluster(cluster) => cluster.pipeline(role, key, commands, deadline).await,
+        }
+    }
+
+    /// Pipelines independent commands on one key and returns the result of each.
+    ///
+    /// A command is resent only if it and all later ones were certainly not executed, so the
+    /// execution order is preserved.
+    pub async fn send_independent(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        deadlines: Deadlines<'_>,
+    ) -> Vec<Result<Value, CommandError>> {
+        match self {
+            RedisClient::Single(node) => match node.connection(role, key).pipeline(commands, deadlines).await
+            {
+                Ok(replies) => pad_replies(replies, commands.len()),
+                Err(failure) => vec![Err(failure); commands.len()],
+            },
+            RedisClient::Cluster(cluster) => cluster.send_independent(role, key, commands, deadlines).await,
+        }
+    }
+
+    /// Sends one command and awaits its reply until `deadline`.
+    pub async fn command(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        command: &Cmd,
+        deadline: Instant,
+    ) -> Result<Value, CommandError> {
+        match self {
+            RedisClient::Single(node) => node.connection(role, key).command(command, deadline).await,
+            RedisClient::Cluster(cluster) => {
+                let replies =
+                    Box::pin(cluster.pipeline(role, key, std::slice::from_ref(command), deadline)).await?;
+                single_reply(replies)
+            }
+        }
+    }
+
+    /// Pipelines `(key, command)` pairs and returns the replies in the same order.
+    pub async fn multi_key_pipeline(
+        &self,
+        role: ConnectionRole,
+        commands: &[(String, Cmd)],
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, CommandError> {
+        match self {
+            RedisClient::Single(node) => {
+                let Some((key, _)) = commands.first() else { return Ok(Vec::new()) };
+                let all: Vec<Cmd> = commands.iter().map(|(_, command)| command.clone()).collect();
+                node.connection(role, key).pipeline(&all, deadline).await
+            }
+            RedisClient::Cluster(cluster) => cluster.multi_key_pipeline(role, commands, deadline).await,
+        }
+    }
+
+    /// Picks one of `keys` for each known master.
+    pub fn one_key_per_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
+        match self {
+            RedisClient::Single(_) => keys.take(1).collect(),
+            RedisClient::Cluster(cluster) => cluster.one_key_per_master(keys),
+        }
+    }
+
+    /// Returns whether too few replicas confirmed the last `WAIT` on the server that owns `key`.
+    pub fn replicas_lagging(&self, key: &str) -> bool {
+        self.cached_owner(key).is_some_and(|node| node.replicas_lagging.load(Ordering::Relaxed))
+    }
+
+    /// Records the result of a `WAIT` on the server that owns `key`.
+    pub fn set_replicas_lagging(&self, key: &str, lagging: bool) {
+        if let Some(node) = self.cached_owner(key) {
+            node.replicas_lagging.store(lagging, Ordering::Relaxed);
+        }
+    }
+
+    fn cached_owner(&self, key: &str) -> Option<Arc<Node>> {
+        match self {
+            RedisClient::Single(node) => Some(Arc::clone(node)),
+            RedisClient::Cluster(cluster) => cluster.cached_owner(key),
+        }
+    }
+
+    /// Interrupts the blocking command on `key` as if it had timed out.
+    ///
+    /// Returns `false` if no command is blocked, which includes one that is still in transit.
+    ///
+    /// # Errors
+    /// Fails if the server is unavailable or denies `CLIENT UNBLOCK`.
+    pub async fn unblock(&self, key: &str, deadline: Instant) -> Result<bool, CommandError> {
+        match self {
+            RedisClient::Single(node) => node.unblock(key, deadline).await,
+            RedisClient::Cluster(cluster) => {
+                // Try every node even if one is down.
+                let (mut unblocked, mut last_error) = (false, None);
+                for node in cluster.cached_nodes() {
+                    match node.unblock(key, deadline).await {
+                        Ok(ended) => unblocked |= ended,
+                        Err(failure) => last_error = Some(failure),
+                    }
+                }
+                if let Some(failure) = last_error.filter(|_| !unblocked) {
+                    return Err(failure);
+                }
+                Ok(unblocked)
+            }
+        }
+    }
+
+    /// Closes the blocking connection for `key` once its in-flight command completes.
+    pub fn close_blocking(&self, key: &str) {
+        match self {
+            RedisClient::Single(node) => node.close_blocking(key),
+            RedisClient::Cluster(cluster) => {
+                cluster.cached_nodes().iter().for_each(|node| node.close_blocking(key))
+            }
+        }
+    }
+
+    /// Lets the next requests reconnect immediately after failed attempts.
+    pub fn reset_backoff(&self) {
+        if let RedisClient::Single(node) = self {
+            node.connections().for_each(|connection| connection.reset_backoff());
+        }
+    }
+
+    /// Connects to every master.
+    pub async fn connect(&self, deadline: Instant) -> Result<(), RedisClientError> {
+        match self {
+            RedisClient::Single(node) => node.connection(ConnectionRole::Default, "").connect(deadline).await,
+            RedisClient::Cluster(cluster) => cluster.connect(deadline).await,
+        }
+    }
+}
+
+fn single_reply(replies: Vec<Reply>) -> Result<Value, CommandError> {
+    match replies.into_iter().next() {
+        Some(Ok(value)) => Ok(value),
+        Some(Err(server_error)) => Err(CommandError::Rejected(server_error)),
+        None => Err(CommandError::missing_reply()),
+    }
+}

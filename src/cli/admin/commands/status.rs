@@ -1,0 +1,344 @@
+//! `rsc groups`, `group`, `members`, `assignments`.
+
+use std::fmt;
+
+use clap::Args;
+use rsc_core::ShardSet;
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState};
+use rsc_protocol::instance::GroupList;
+use rsc_protocol::monitoring::OffsetsResponse;
+use rsc_protocol::resharding::MigrationsResponse;
+use rsc_protocol::{ErrorCode, Timestamp};
+
+use crate::cli::admin::api::client::{Client, monitoring_path};
+use crate::cli::admin::args::{CommonArguments, GroupArguments};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
+use crate::cli::admin::output::format::{
+    NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges, state,
+    wire_name,
+};
+use crate::cli::admin::output::screen::Screen;
+use crate::cli::admin::output::shell::shell_command;
+use crate::cli::admin::output::table::TableBuilder;
+use crate::diagnostics::{ago, due};
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct GroupsArguments {
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ShowGroupArguments {
+    #[command(flatten)]
+    pub(crate) group: GroupArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Returns whether the group's metadata was ever loaded. If not, its counts are placeholders.
+pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
+    group.healthy || group.metadata_version > 0
+}
+
+fn health(group: &GroupResponse) -> &'static str {
+    match (group.healthy, group.warnings.is_empty()) {
+        (false, _) => "no",
+        (true, false) => "warning",
+        (true, true) => "yes",
+    }
+}
+
+pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
+    let response = client.get(&["monitoring", "groups"], &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let list: GroupList = response.parse()?;
+    // HEALTHY is optional because unhealthy groups are also listed below the table.
+    let mut table =
+        TableBuilder::new(screen, &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
+            .optional(&["HEALTHY", "MIGRATION"])
+            .required_if_filled(&["MIGRATION"]);
+    for group in &list.groups {
+        let has_metadata = has_metadata(group);
+        table.row([
+            field(&group.stream_prefix),
+            field(&group.consumer_group),
+            if has_metadata { state(&wire_name(group.state)) } else { or_unknown(None::<u32>) },
+            or_unknown(has_metadata.then_some(group.shard_count)),
+            or_unknown(has_metadata.then_some(group.live_members)),
+            group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
+            state(health(group)),
+        ]);
+    }
+    if table.is_empty() {
+        screen.print("no groups; create one with rsc create STREAM")?;
+    } else {
+        table.print()?;
+    }
+    for group in list.groups.iter().filter(|group| !group.healthy) {
+        let reason = group.message.as_deref().unwrap_or("heartbeats are being rejected");
+        screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
+    }
+    for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
+        print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
+    }
+    for key in &list.missing {
+        screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let (stream, name) = (key.stream.as_str(), key.group.as_str());
+    let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let group: GroupResponse = response.parse()?;
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
+    let (undelivered, pending) = fetch_backlog(client, stream, name).await;
+    let migrations: MigrationsResponse =
+        client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
+    let live = members.live().count();
+    let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
+    let title = escaped(&format!("{stream}/{name}"));
+    let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
+    table.row([plain("state"), state(&wire_name(assignments.state))]);
+    table.row([plain("healthy"), state(health(&group))]);
+    let total = assignments.shards.len();
+    let shards = match total == assignments.shard_count as usize {
+        true => format!("{total}, {owned} of them owned"),
+        false => format!("{}, consumers read {total}, {owned} of them owned", assignments.shard_count),
+    };
+    table.row([plain("shards"), plain(shards)]);
+    table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
+    table.row([plain("group epoch"), plain(group.group_epoch)]);
+    table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
+    table.row([plain("metadata version"), plain(group.metadata_version)]);
+    table.row([plain("undelivered"), plain(undelivered)]);
+    table.row([plain("pending"), plain(pending)]);
+    let running = migrations
+        .migrations
+        .iter()
+        .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
+    let migration = running.map(|row| {
+        let state = migration_state(row.state);
+        format!("{}: {} -> {}, {state}", row.resharding_id, row.from_shard_count, row.to_shard_count)
+    });
+    table.row([plain("migration"), or_none(migration)]);
+    table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
+    table.print()?;
+    // A BLOCKED reason repeats `group.message`, which is printed below.
+    let is_distinct = |row: &&ReasonRow| row.reason != Reason::Blocked || group.message.is_none();
+    for row in assignments.reasons.iter().filter(is_distinct) {
+        let kind = if row.reason.is_warning() { "warning" } else { "waiting" };
+        let hint = row.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+        screen.print(&escaped(&format!("{kind}: {}{hint}", row.message)))?;
+    }
+    if let Some(message) = &group.message {
+        screen.print(&escaped(&format!("unhealthy: {message}")))?;
+    }
+    if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
+        screen.print(&escaped(&format!("migration is waiting: {}", running.waits_for)))?;
+    }
+    screen.print("")?;
+    member_table(screen, &members)
+}
+
+/// Describes a group's backlog, unless it is empty or unknown.
+pub(crate) async fn describe_backlog(client: &Client, stream: &str, group: &str) -> Option<String> {
+    let (undelivered, pending) = fetch_backlog(client, stream, group).await;
+    (undelivered.count > Some(0) || pending.count > Some(0))
+        .then(|| format!("- backlog: {undelivered} undelivered and {pending} pending messages"))
+}
+
+/// A message count over all consumed shards.
+#[derive(Default)]
+struct Total {
+    /// `None` if any shard's count is unknown.
+    count: Option<u64>,
+    is_lower_bound: bool,
+}
+
+impl fmt::Display for Total {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            Some(count) if self.is_lower_bound => write!(formatter, "at least {count}"),
+            Some(count) => write!(formatter, "{count}"),
+            None => formatter.write_str(UNKNOWN),
+        }
+    }
+}
+
+/// Fetches the undelivered and pending totals, which are unknown if Redis cannot be read.
+async fn fetch_backlog(client: &Client, stream: &str, group: &str) -> (Total, Total) {
+    let path = monitoring_path(stream, group, &["offsets"]);
+    let Ok(offsets) = client.fetch::<OffsetsResponse>(&path).await else { return Default::default() };
+    let shards = || offsets.shards.iter().filter(|shard| shard.consumed);
+    let add = |sum: u64, count: Option<u64>| Some(sum.saturating_add(count?));
+    let undelivered = shards().map(|shard| shard.undelivered).try_fold(0, add);
+    let pending = shards().map(|shard| shard.pending).try_fold(0, add);
+    let is_lower_bound = shards().any(|shard| shard.undelivered_is_at_least);
+    (Total { count: undelivered, is_lower_bound }, Total { count: pending, is_lower_bound: false })
+}
+
+pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let response = client.get(&monitoring_path(&key.stream, &key.group, &["members"]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let members: Members = response.parse()?;
+    member_table(screen, &members)?;
+    print_warnings(screen, &members.warnings)?;
+    print_blocked(screen, members.blocked.as_deref())
+}
+
+fn print_warnings(screen: &Screen, warnings: impl IntoIterator<Item: fmt::Display>) -> CommandResult {
+    warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
+}
+
+fn print_blocked(screen: &Screen, reason: Option<&str>) -> CommandResult {
+    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("unhealthy: {reason}"))))
+}
+
+fn member_table(screen: &Screen, members: &Members) -> CommandResult {
+    if members.members.is_empty() {
+        return screen.print("no member has joined yet");
+    }
+    let names = [
+        "MEMBER",
+        "STATE",
+        "EPOCH",
+        "ASSIGNED",
+        "PENDING",
+        "REVOKING",
+        "LEASE LEFT",
+        "LAST HEARTBEAT",
+        "NAME",
+    ];
+    let mut table = TableBuilder::new(screen, &names)
+        .abbreviated(&["MEMBER"])
+        .wrappable(&[("ASSIGNED", 16), ("PENDING", 16), ("REVOKING", 16)])
+        .optional(&["PENDING", "NAME", "LAST HEARTBEAT", "EPOCH"]);
+    let mut rows: Vec<_> = members.members.iter().collect();
+    rows.sort_by_key(|member| !member.state.is_live());
+    for member in rows {
+        let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
+        revoking.extend(member.ownership().iter().filter(|shard| !member.target_shards.contains(*shard)));
+        // Include revoked shards that the member still reports as owned.
+        let mut assigned = member.assigned_shards.minus(&member.unread_shards);
+        assigned.extend(member.current_shards.iter());
+        let is_live = member.state.is_live();
+        table.row([
+            field(&member.member_id),
+            state(&wire_name(member.state)),
+            plain(member.member_epoch),
+            plain(ranges(&assigned)),
+            plain(ranges(&member.pending_shards)),
+            plain(if is_live { ranges(&revoking) } else { NONE.to_owned() }),
+            plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
+            plain(ago(member.last_heartbeat_at, members.read_at)),
+            or_none(member.member_name.as_ref()),
+        ]);
+    }
+    table.print()?;
+    for member in members.live().filter(|member| member.idle) {
+        let (id, shards) = (&member.member_id, member.unread_shards.describe());
+        print_warnings(screen, [format!("member {id:?} has not started reading {shards}: see rsc explain")])?;
+    }
+    let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);
+    print_grace_period(screen, members.expiry_suspended_until.filter(delays_expiry), members.read_at)
+}
+
+fn print_grace_period(screen: &Screen, end: Option<Timestamp>, now: Timestamp) -> CommandResult {
+    let Some(end) = end else { return Ok(()) };
+    screen
+        .print(&format!("expiry grace period: this coordinator resumes expiry and fencing {}", due(end, now)))
+}
+
+pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let response = client.get(&monitoring_path(&key.stream, &key.group, &["assignments"]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let assignments: Assignments = response.parse()?;
+    let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
+    let now = assignments.read_at;
+    screen
+        .print(&format!("{}, group epoch {group}, assignment epoch {epoch}", wire_name(assignments.state)))?;
+    let names = ["SHARD", "TARGET", "OWNER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
+    let mut table = TableBuilder::new(screen, &names)
+        .abbreviated(&["TARGET", "OWNER"])
+        .wrappable(&[("WAITS FOR", 14)])
+        .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
+        .required_if_filled(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
+    for shard in &assignments.shards {
+        table.row([
+            plain(shard.shard_index),
+            or_none(shard.target_member_id.as_ref()),
+            or_none(shard.holder_member_id.as_ref()),
+            state(&wire_name(shard.state)),
+            or_none(waits_for(shard)),
+            if shard.state == ShardState::Draining { or_unknown(shard.in_flight) } else { plain(NONE) },
+            or_none(shard.until.map(|until| duration(until.since(now).max(0)))),
+        ]);
+    }
+    table.print()?;
+    if assignments.revoke_progress.iter().any(|shard| shard.until.is_some()) {
+        print_grace_period(screen, assignments.expiry_suspended_until, now)?;
+    }
+    print_blocked(screen, assignments.blocked.as_deref())?;
+    print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
+    for violation in &assignments.invariant_violations {
+        screen
+            .print(&escaped(&format!("invariant violated: {}: {}", violation.invariant, violation.detail)))?;
+    }
+    Ok(())
+}
+
+fn waits_for(shard: &ShardRow) -> Option<String> {
+    Some(match shard.reason? {
+        Reason::NoMember => "a member".to_owned(),
+        Reason::Draining => "release".to_owned(),
+        Reason::Hold => format!("hold on {}", shard.held_by.as_ref()?),
+        Reason::Heartbeat => "heartbeat".to_owned(),
+        Reason::NotConfirmed => "confirmation".to_owned(),
+        other => wire_name(other),
+    })
+}
+
+/// Looks up a member. The error includes warnings, because a process can outlive its membership.
+pub(crate) fn find_member<'a>(
+    members: &'a Members,
+    assignments: &Assignments,
+    id: &str,
+) -> CommandResult<&'a MemberRow> {
+    members.members.iter().find(|member| member.member_id == id).ok_or_else(|| {
+        let (stream, group) = (&members.stream_prefix, &members.consumer_group);
+        let (see, warnings) =
+            (shell_command("members", &[stream, group], ""), warning_suffix(assignments, id));
+        let message = format!("group {stream}/{group} has no member {id:?}: see {see}{warnings}");
+        api_error(ErrorCode::NotFound, &escaped(&message))
+    })
+}
+
+/// Returns the warnings about a member, each prefixed with "; ".
+pub(crate) fn warning_suffix(assignments: &Assignments, id: &str) -> String {
+    assignments.warnings().filter(|row| row.is_about(id)).map(|row| format!("; {}", row.message)).collect()
+}
+
+/// Fetches the names of a stream's groups.
+pub(crate) async fn groups_of(client: &Client, stream: &str) -> CommandResult<Vec<String>> {
+    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
+    let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
+    let names: Vec<String> = of_stream.map(|group| group.consumer_group).collect();
+    if names.is_empty() {
+        let message = format!("STREAM_NOT_FOUND: no group exists on stream {stream:?}: see rsc groups");
+        return Err(CommandError::new(Exit::NotFound, message));
+    }
+    Ok(names)
+}

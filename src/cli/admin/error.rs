@@ -1,0 +1,145 @@
+//! Errors and exit codes of the admin commands.
+
+use std::process::ExitCode;
+
+use rsc_protocol::{ErrorBody, ErrorCode};
+use thiserror::Error;
+
+/// Shown by `--help` and in the generated reference.
+pub(crate) const EXIT_CODES: &str = "Exit codes:
+  0  success
+  1  other failure: access denied (401, 403), server error (500), timeout, not confirmed
+  2  invalid arguments or request (400, 405, 413, 415)
+  3  not found (404)
+  4  conflict with the current state (409, 422)
+  5  coordinator unavailable or rate limited (429, 503)";
+
+/// Process exit codes; see [`EXIT_CODES`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Exit {
+    /// Standard output was closed, as in `rsc groups | head -1`. Not a failure.
+    BrokenPipe = 0,
+    Failed = 1,
+    Usage = 2,
+    NotFound = 3,
+    Conflict = 4,
+    Unreachable = 5,
+}
+
+pub(crate) type CommandResult<T = ()> = Result<T, CommandError>;
+
+/// A message for the user and the exit code for scripts.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{message}")]
+pub(crate) struct CommandError {
+    pub(crate) exit: Exit,
+    pub(crate) message: String,
+    /// The API error code, if the coordinator returned one.
+    pub(crate) code: Option<ErrorCode>,
+}
+
+impl CommandError {
+    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
+        CommandError { exit, message: message.into(), code: None }
+    }
+
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
+        CommandError::new(Exit::Failed, message)
+    }
+
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
+        CommandError::new(Exit::Usage, message)
+    }
+
+    /// Converts an error response. `body` is `None` if it was not in the API's error format.
+    pub(crate) fn from_response(status: u16, body: Option<&ErrorBody>) -> Self {
+        let message = match body {
+            Some(body) if body.in_doubt => {
+                format!("{}: {} (the change may have been applied)", body.error_code.as_str(), body.message)
+            }
+            Some(body) => format!("{}: {}", body.error_code.as_str(), body.message),
+            None => format!("unexpected response with HTTP status {status}; check --coordinator"),
+        };
+        CommandError {
+            code: body.map(|body| body.error_code),
+            ..CommandError::new(exit_for_status(status), message)
+        }
+    }
+
+    pub(crate) fn with_hint(mut self, hint: &str) -> Self {
+        self.message.push_str("; ");
+        self.message.push_str(hint);
+        self
+    }
+
+    pub(crate) fn exit_code(&self) -> ExitCode {
+        ExitCode::from(self.exit as u8)
+    }
+}
+
+fn exit_for_status(status: u16) -> Exit {
+    match status {
+        400 | 405 | 413 | 415 => Exit::Usage,
+        404 => Exit::NotFound,
+        409 | 422 => Exit::Conflict,
+        429 | 502..=504 => Exit::Unreachable,
+        _ => Exit::Failed,
+    }
+}
+
+/// Returns whether this instance is unavailable, so that another might succeed.
+pub(crate) fn should_try_next(status: u16, body: Option<&ErrorBody>) -> bool {
+    match body {
+        Some(body) => body.error_code == ErrorCode::CoordinatorTerminating,
+        // The response came from a proxy.
+        None => matches!(status, 502..=504),
+    }
+}
+
+/// Creates the error that an API response with this code would produce.
+pub(crate) fn api_error(code: ErrorCode, message: &str) -> CommandError {
+    CommandError::from_response(code.http_status(), Some(&ErrorBody::new(code, message)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maps_api_errors_to_exit_codes() {
+        for code in ErrorCode::ALL {
+            let body = ErrorBody::new(*code, "message");
+            let error = CommandError::from_response(code.http_status(), Some(&body));
+            let expected = match code.http_status() {
+                400 | 405 | 413 | 415 => 2,
+                404 => 3,
+                409 | 422 => 4,
+                429 | 503 => 5,
+                _ => 1,
+            };
+            assert_eq!(error.exit as u8, expected, "{code:?}");
+            assert!(error.message.starts_with(code.as_str()), "{error}");
+        }
+    }
+
+    #[test]
+    fn shows_api_message_verbatim() {
+        let message = r#"no member `"force": true`"#;
+        let error = CommandError::from_response(404, Some(&ErrorBody::new(ErrorCode::NotFound, message)));
+        assert_eq!(error.message, format!("NOT_FOUND: {message}"));
+    }
+
+    #[test]
+    fn reports_unknown_outcome() {
+        let body = ErrorBody { in_doubt: true, ..ErrorBody::new(ErrorCode::RedisUnavailable, "lost") };
+        assert!(CommandError::from_response(503, Some(&body)).message.contains("may have been applied"));
+    }
+
+    #[test]
+    fn fails_over_only_if_instance_is_unavailable() {
+        let body = |code| ErrorBody::new(code, "message");
+        assert!(should_try_next(503, Some(&body(ErrorCode::CoordinatorTerminating))));
+        assert!(!should_try_next(503, Some(&body(ErrorCode::RedisUnavailable))));
+        assert!(should_try_next(502, None) && !should_try_next(404, None));
+    }
+}
