@@ -68,6 +68,22 @@ fn protocol_references_resolve() {
     assert!(seen > 50, "only {seen} references found");
 }
 
+#[test]
+fn failure_modes_name_existing_tests_and_metrics() {
+    let path = files(&["failure-modes.md"]).pop().unwrap();
+    let (page, metrics) = (read(&path), read(files(&["metrics.md"]).pop().unwrap()));
+    let tests: Vec<_> =
+        after(&page, "[`").filter_map(|rest| rest.split(')').next()?.split_once("`](")).collect();
+    assert!(tests.len() > 20, "only {} tests found", tests.len());
+    for (name, file) in tests {
+        let source = read(path.parent().unwrap().join(file));
+        assert!(source.contains(&format!("fn {name}(")), "{file} has no test {name}");
+    }
+    for name in after(&page, "`rsc_").filter_map(|rest| rest.split('`').next()) {
+        assert!(metrics.contains(&format!("`rsc_{name}`")), "unknown metric rsc_{name}");
+    }
+}
+
 /// Returns the arguments of each `curl` command in the code blocks of `text`.
 fn curl_commands(text: &str) -> Vec<Vec<String>> {
     let blocks = text.split("```").skip(1).step_by(2).map(|block| block.replace("\\\n", " "));

@@ -21,7 +21,7 @@ fn variables(text: &str) -> Vec<(String, String)> {
 
 /// Returns the first value of `key` in the Deployment.
 fn deployment_value(key: &str) -> String {
-    let text = read(&format!("{BASE}/deployment.yaml"));
+    let text = read(format!("{BASE}/deployment.yaml"));
     let line = text.lines().map(|line| line.trim_start().trim_start_matches("- "));
     let found = line.filter_map(|line| line.strip_prefix(key)).next();
     found.unwrap_or_else(|| panic!("the Deployment has no {key}")).trim().to_owned()
@@ -29,7 +29,7 @@ fn deployment_value(key: &str) -> String {
 
 /// Returns the variables taken from the Secret, with the example values from the README.
 fn secrets() -> Vec<(String, String)> {
-    let (deployment, page) = (read(&format!("{BASE}/deployment.yaml")), read(PAGE));
+    let (deployment, page) = (read(format!("{BASE}/deployment.yaml")), read(PAGE));
     let secrets: Vec<(String, String)> = deployment
         .split("- name: RSC_")
         .skip(1)
@@ -47,8 +47,8 @@ fn secrets() -> Vec<(String, String)> {
 }
 
 fn effective_config(overlay: &str) -> toml::Table {
-    let own = variables(&read(&format!("deploy/kubernetes/overlays/{overlay}/kustomization.yaml")));
-    let base = variables(&read(&format!("{BASE}/rsc.env")));
+    let own = variables(&read(format!("deploy/kubernetes/overlays/{overlay}/kustomization.yaml")));
+    let base = variables(&read(format!("{BASE}/rsc.env")));
     assert!(base.len() > 5, "{base:?}");
     let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
     let output = command.args(["config", "show"]).env_clear().envs(secrets()).envs(base).envs(own);
@@ -88,7 +88,7 @@ async fn pod_configuration_serves_probes_and_logins() {
     let redis = RedisServer::start();
     redis.command::<()>(&["ACL", "SETUSER", "coordinator", "on", ">secret", "~*", "+@all"]).await;
     let mut daemon = Daemon::redis(&redis).secure("");
-    let settings = variables(&read(&format!("{BASE}/rsc.env"))).into_iter().chain(secrets());
+    let settings = variables(&read(format!("{BASE}/rsc.env"))).into_iter().chain(secrets());
     // `Daemon` reads the listen address from the text log format.
     for (name, value) in settings.filter(|(name, _)| name != "RSC_TELEMETRY__LOG_FORMAT") {
         let (section, key) = name.strip_prefix("RSC_").unwrap().split_once("__").unwrap();
@@ -96,7 +96,7 @@ async fn pod_configuration_serves_probes_and_logins() {
     }
     let daemon = daemon.start();
     let api = daemon.api();
-    let deployment = read(&format!("{BASE}/deployment.yaml"));
+    let deployment = read(format!("{BASE}/deployment.yaml"));
     let probes: Vec<&str> =
         deployment.lines().filter_map(|line| line.trim().strip_prefix("path: ")).collect();
     assert_eq!(probes, ["/livez", "/readyz"]);
