@@ -113,7 +113,7 @@ async fn dry_run_requires_write_permission() {
         let command = [arguments, &["--user", "eye"]].concat();
         let (planned, done) =
             (reader.run(&[&command[..], &["--dry-run"]].concat()).await, reader.run(&command).await);
-        let forbidden = "FORBIDDEN: user \"eye\" has READ, and this needs one of ADMIN, WRITE";
+        let forbidden = "FORBIDDEN: user \"eye\" has READ, but this operation requires one of ADMIN, WRITE";
         assert!(planned.code == 1 && planned.stderr.contains(forbidden), "{arguments:?} {planned:?}");
         assert_eq!((planned.code, &planned.stderr), (done.code, &done.stderr), "{arguments:?}");
     }

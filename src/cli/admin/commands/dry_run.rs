@@ -118,7 +118,9 @@ async fn check_permissions(client: &Client) -> CommandResult {
         return Ok(());
     }
     let (user, roles) = (session.user.unwrap_or_default(), session.roles.join(", "));
-    let message = format!("user {user:?} has {roles}, and this needs one of ADMIN, WRITE (security.users)");
+    let message = format!(
+        "user {user:?} has {roles}, but this operation requires one of ADMIN, WRITE (security.users)"
+    );
     Err(api_error(ErrorCode::Forbidden, &message))
 }
 
