@@ -53,7 +53,7 @@ async fn python_consumer_claims_rebalances_and_leaves() {
     let fixture = Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() };
     add_messages(&fixture.redis, 4, 0..40).await;
     // Leave one message pending, as a crashed consumer would.
-    let read = ["XREADGROUP", "GROUP", "g", "gone", "COUNT", "1", "STREAMS", "orders:0", ">"];
+    let read = ["XREADGROUP", "GROUP", "g", "crashed", "COUNT", "1", "STREAMS", "orders:0", ">"];
     fixture.redis.command::<redis::Value>(&read).await;
 
     let mut first = fixture.consume("a");

@@ -214,11 +214,11 @@ async fn documented_permissions_are_sufficient() {
         }
         let url = fixture.user(&permissions).await;
         // Simulate a crashed consumer with two pending messages, one of them deleted.
-        let gone = add_message(redis, 0, 100).await;
+        let deleted = add_message(redis, 0, 100).await;
         add_message(redis, 0, 0).await;
         let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"];
         let _: redis::Value = redis.command(&read).await;
-        redis.command::<i64>(&["XDEL", "orders:0", &gone]).await;
+        redis.command::<i64>(&["XDEL", "orders:0", &deleted]).await;
         redis.command::<()>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "unused"]).await;
         let seen = log.clone();
         let consumer = consumer_builder(&fixture.daemon, redis, log, "a")

@@ -252,8 +252,8 @@ async fn logs_deleted_stream_once() {
         .await;
     fixture.redis.command::<i64>(&["DEL", "orders:0"]).await;
     wait_until("several reads have failed", async || {
-        let refused = info("errorstats", "errorstat_NOGROUP").await;
-        refused.rsplit('=').next().and_then(|count| count.parse().ok()).unwrap_or(0) >= 3
+        let errors = info("errorstats", "errorstat_NOGROUP").await;
+        errors.rsplit('=').next().and_then(|count| count.parse().ok()).unwrap_or(0) >= 3
     })
     .await;
     running.signal(Signal::TERM);

@@ -185,8 +185,9 @@ async fn releases_prefetched_messages_without_counting_delivery() {
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(20).await;
     assert_eq!(log.numbers(), (0..20).collect::<Vec<_>>());
-    let again = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries > 1);
-    assert!(!log.all().iter().any(again), "{:?}", log.all());
+    let is_redelivery =
+        |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries: 2.., .. });
+    assert!(!log.all().iter().any(is_redelivery), "{:?}", log.all());
     b.stop().await;
 }
 

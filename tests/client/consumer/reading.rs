@@ -244,8 +244,8 @@ async fn claims_previous_owners_messages_first_and_removes_its_name() {
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), (0..300).collect::<Vec<_>>(), "in the order of the stream, no duplicates");
     let deliveries = |wanted: u64| {
-        let is = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries == wanted);
-        log.all().iter().filter(|event| is(event)).count()
+        let has_count = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries: n, .. } if *n == wanted);
+        log.all().iter().filter(|event| has_count(event)).count()
     };
     assert_eq!((deliveries(1), deliveries(2)), (100, 200));
     wait_until("only its own name is left", async || {

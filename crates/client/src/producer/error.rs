@@ -4,6 +4,7 @@ use rsc_redis::{RedisClientError, ServerError};
 use thiserror::Error;
 
 use crate::error::RequestError;
+use crate::transport::redis::is_transient_code;
 
 /// An error publishing a message.
 ///
@@ -134,7 +135,7 @@ impl PublishError {
             | PublishError::OutOfMemory { .. }
             | PublishError::Unavailable { .. }
             | PublishError::Indeterminate { .. } => true,
-            PublishError::Rejected { cause, .. } => is_transient(&cause.code),
+            PublishError::Rejected { cause, .. } => is_transient_code(&cause.code),
             PublishError::Misconfigured { .. }
             | PublishError::RoutingRejected { .. }
             | PublishError::NoShards { .. }
@@ -162,20 +163,4 @@ impl PublishError {
             PublishError::Closed => "closed",
         }
     }
-}
-
-/// Returns whether a Redis error code indicates a condition that clears on its own.
-pub(super) fn is_transient(code: &str) -> bool {
-    matches!(
-        code,
-        "LOADING"
-            | "READONLY"
-            | "MASTERDOWN"
-            | "CLUSTERDOWN"
-            | "TRYAGAIN"
-            | "NOREPLICAS"
-            | "BUSY"
-            | "MOVED"
-            | "ASK"
-    )
 }

@@ -11,10 +11,10 @@ use rsc_redis::{CommandError, RedisClientError};
 use tokio::time::{Instant, sleep};
 
 use super::command::{XaddReply, rejected};
-use super::error::{PublishError, is_transient};
+use super::error::PublishError;
 use super::message::{Message, Published};
 use super::shared::{InFlightGuard, Route, Shared};
-use crate::transport::redis::Redis;
+use crate::transport::redis::{Redis, is_transient_code};
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
@@ -202,7 +202,7 @@ fn classify(shared: &Shared, shard: u32, stream_key: &str, reply: Result<Value, 
             XaddReply::Failed(error) => Attempt::Final(Err(error)),
         },
         Err(CommandError::Rejected(server_error)) => {
-            let transient = is_transient(&server_error.code);
+            let transient = is_transient_code(&server_error.code);
             let error = rejected(&stream_key, server_error);
             if transient { Attempt::Transient(error) } else { Attempt::Final(Err(error)) }
         }

@@ -209,8 +209,8 @@ impl Shared {
         self.metrics.refreshed(refresh_error.is_none());
         let mut state = self.state.lock();
         match (&state.refresh_error, &refresh_error) {
-            (None, Some(refresh_error)) => {
-                tracing::warn!(group = %self.group, error = %refresh_error, "routing refresh failed; using cached routing until it expires");
+            (None, Some(error)) => {
+                tracing::warn!(group = %self.group, %error, "routing refresh failed; using cached routing");
             }
             (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
             _ => {}

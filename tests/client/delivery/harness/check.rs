@@ -271,9 +271,9 @@ fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findi
         let is_lost = |session: &&Session| session.end.is_some_and(|(end, _)| end == SessionEnd::Lost);
         let losses = u64::try_from(history.sessions.iter().filter(is_lost).count()).unwrap();
         if repeated > history.unacknowledged + losses {
-            let refused = history.unacknowledged;
+            let unacked = history.unacknowledged;
             findings.violations.push(format!(
-                "{}: {repeated} were redelivered after {losses} losses, and {refused} were not acknowledged",
+                "{}: {repeated} were redelivered after {losses} losses, and {unacked} were not acknowledged",
                 history.name
             ));
         }

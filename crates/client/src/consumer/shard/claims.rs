@@ -14,6 +14,7 @@ use super::entries::{self, Entry, MessageId, PendingEntry};
 use super::session::{Delivery, ShardSession};
 use crate::consumer::metrics;
 use crate::consumer::options::FailureMode;
+use crate::transport::redis::is_transient_code;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -79,11 +80,11 @@ pub(crate) async fn claim(
         .then(|| rows.last().map(|row| PendingScan { from: format!("({}", row.id), ..scan.clone() }))
         .flatten();
     let seen_up_to = rows.last().map(|row| MessageId::parse(&row.id)).unwrap_or_default();
-    let min = i64::try_from(scan.min_idle.as_millis()).unwrap_or(i64::MAX);
+    let min_idle_ms = i64::try_from(scan.min_idle.as_millis()).unwrap_or(i64::MAX);
     let candidates: Vec<&PendingEntry> = rows
         .iter()
         .filter(|row| {
-            (row.idle >= min || row.consumer.is_empty())
+            (row.idle >= min_idle_ms || row.consumer.is_empty())
                 && !session.is_in_flight(&row.id)
                 && !session.is_backing_off(&row.id)
         })
@@ -101,11 +102,7 @@ pub(crate) async fn claim(
     let mut claimed = Vec::with_capacity(candidates.len());
     for (count, ids) in by_count {
         let mut claim = command("XCLAIM", session);
-        claim.arg(&session.consumer_name).arg(0);
-        for id in ids {
-            claim.arg(id);
-        }
-        claim.arg("RETRYCOUNT").arg(count);
+        claim.arg(&session.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count);
         claimed.extend(entries::parse_entries(send(session, &claim).await?).map_err(CommandError::Unknown)?);
     }
     claimed.sort_by_key(|entry| candidates.iter().position(|row| row.id == entry.id));
@@ -144,9 +141,7 @@ async fn ack_deleted(
             id = row.id,
             "pending message was trimmed or deleted before it was handled"
         );
-        let mut remove = command("XACK", session);
-        remove.arg(&row.id);
-        send(session, &remove).await?;
+        send(session, command("XACK", session).arg(&row.id)).await?;
     }
     Ok(())
 }
@@ -179,20 +174,9 @@ pub(crate) async fn count_delivery(session: &ShardSession, delivery: &Delivery) 
 fn is_transient(failure: &CommandError) -> bool {
     match failure {
         CommandError::NotSent(_) | CommandError::Unknown(_) => true,
-        CommandError::Rejected(server_error) => matches!(
-            server_error.code.as_str(),
-            "LOADING"
-                | "READONLY"
-                | "MASTERDOWN"
-                | "CLUSTERDOWN"
-                | "TRYAGAIN"
-                | "MOVED"
-                | "ASK"
-                | "BUSY"
-                | "OOM"
-                | "NOREPLICAS"
-                | "MISCONF"
-        ),
+        CommandError::Rejected(error) => {
+            is_transient_code(&error.code) || matches!(error.code.as_str(), "OOM" | "MISCONF")
+        }
     }
 }
 
@@ -222,7 +206,8 @@ pub(crate) fn counts_deliveries(session: &ShardSession) -> bool {
 /// Reverts the delivery count of a message that the handler declined.
 pub(crate) async fn undo_delivery(session: &ShardSession, id: &str, count: u64) {
     if let Err(failure) = set_count(session, stored_count(session, count.saturating_sub(1)), &[id]).await {
-        tracing::debug!(stream = session.key(), id, error = %failure.into_error(), "failed to revert delivery count");
+        let error = failure.into_error();
+        tracing::debug!(stream = session.key(), id, %error, "failed to revert delivery count");
     }
 }
 
@@ -238,17 +223,14 @@ pub(crate) async fn reset_counts(session: &ShardSession, read: &[&str]) {
         return;
     }
     if let Err(failure) = set_count(session, 0, read).await {
-        tracing::debug!(stream = session.key(), error = %failure.into_error(), "failed to reset delivery counts");
+        let error = failure.into_error();
+        tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
     }
 }
 
 async fn set_count(session: &ShardSession, count: u64, ids: &[&str]) -> Result<(), CommandError> {
     let mut claim = command("XCLAIM", session);
-    claim.arg(&session.consumer_name).arg(0);
-    for id in ids {
-        claim.arg(id);
-    }
-    claim.arg("RETRYCOUNT").arg(count).arg("JUSTID");
+    claim.arg(&session.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count).arg("JUSTID");
     send(session, &claim).await.map(|_| ())
 }
 
@@ -256,14 +238,13 @@ async fn set_count(session: &ShardSession, count: u64, ids: &[&str]) -> Result<(
 pub(crate) async fn remove_idle_consumers(
     session: &ShardSession,
     min_idle: Duration,
-) -> Result<usize, CommandError> {
+) -> Result<(), CommandError> {
     let mut query = ::redis::cmd("XINFO");
     query.arg("CONSUMERS").arg(session.key()).arg(session.context.group.consumer_group());
-    let names = entries::parse_consumers(send(session, &query).await?).map_err(CommandError::Unknown)?;
-    let min = u64::try_from(min_idle.as_millis()).unwrap_or(u64::MAX);
-    let mut removed = 0;
-    for name in names {
-        if name.pending > 0 || name.idle < min || name.name == session.consumer_name {
+    let consumers = entries::parse_consumers(send(session, &query).await?).map_err(CommandError::Unknown)?;
+    let min_idle_ms = u64::try_from(min_idle.as_millis()).unwrap_or(u64::MAX);
+    for consumer in consumers {
+        if consumer.pending > 0 || consumer.idle < min_idle_ms || consumer.name == session.consumer_name {
             continue;
         }
         let mut remove = ::redis::cmd("EVAL");
@@ -272,13 +253,12 @@ pub(crate) async fn remove_idle_consumers(
             .arg(1)
             .arg(session.key())
             .arg(session.context.group.consumer_group())
-            .arg(&name.name);
+            .arg(&consumer.name);
         if send(session, &remove).await? == Value::Int(1) {
-            removed += 1;
-            tracing::debug!(stream = session.key(), name = name.name, "removed idle consumer name");
+            tracing::debug!(stream = session.key(), name = consumer.name, "removed idle consumer name");
         }
     }
-    Ok(removed)
+    Ok(())
 }
 
 /// Starts a command of the form `NAME key group`.
