@@ -28,6 +28,10 @@ try('TYPE', key)
 try('GET', key)
 try('PTTL', key)
 try('PERSIST', key)
+if created then
+  -- If DEL was denied, the key still exists and has just lost its TTL.
+  redis.pcall('SET', key, '', 'PX', '1000', 'XX')
+end
 try('HGETALL', key)
 try('HMGET', key, 'field')
 try('HDEL', key, 'field')
