@@ -1,13 +1,14 @@
 //! Starts Redis and the servers under test on loopback ports.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use rsc_testkit::{RedisServer, free_port};
 use tempfile::TempDir;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -16,7 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Deployment {
     directory: TempDir,
     children: Vec<Child>,
-    pub(crate) redis_port: u16,
+    /// `None` for the HTTP-only baseline.
+    redis: Option<RedisServer>,
     /// The ports that serve heartbeats.
     pub(crate) ports: Vec<u16>,
 }
@@ -37,16 +39,9 @@ impl Deployment {
         let mut deployment = Deployment {
             directory: TempDir::new()?,
             children: Vec::new(),
-            redis_port: free_port()?,
+            redis: (server != Server::HttpOnly).then(RedisServer::start),
             ports: Vec::new(),
         };
-        let redis_port = deployment.redis_port.to_string();
-        if server != Server::HttpOnly {
-            let directory = deployment.directory.path().to_owned();
-            let mut redis = Command::new("redis-server");
-            redis.args(["--port", &redis_port, "--bind", "127.0.0.1", "--save", "", "--dir"]).arg(directory);
-            deployment.spawn(redis, deployment.redis_port)?;
-        }
         let current_exe = std::env::current_exe()?;
         match server {
             Server::Coordinators(rsc, count) => {
@@ -56,12 +51,14 @@ impl Deployment {
             }
             Server::HttpOnly => deployment.start_baseline(&current_exe, &["http-only"])?,
             Server::PersistOnly => {
+                let redis_port = deployment.redis()?.port().to_string();
                 deployment.start_baseline(
                     &current_exe.with_file_name("rsc-persist-only"),
                     &["--redis-port", &redis_port],
                 )?;
             }
             Server::Naive(members) => {
+                let redis_port = deployment.redis()?.port().to_string();
                 let members = members.to_string();
                 deployment.start_baseline(
                     &current_exe,
@@ -73,7 +70,7 @@ impl Deployment {
     }
 
     fn start_baseline(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
-        let port = free_port()?;
+        let port = free_port();
         let mut command = Command::new(program);
         command.args(arguments).args(["--port", &port.to_string()]);
         self.spawn(command, port)?;
@@ -82,7 +79,7 @@ impl Deployment {
     }
 
     pub(crate) fn start_coordinator(&mut self, rsc: &Path) -> Result<()> {
-        let port = free_port()?;
+        let port = free_port();
         let mut command = Command::new(rsc);
         command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--config"]);
         command.arg(self.configuration()?);
@@ -114,7 +111,7 @@ authenticate-member-api = true
 [security.rate-limit]
 mutations-per-minute = 0
 "#,
-            self.redis_port
+            self.redis()?.port()
         );
         fs::write(&path, text)?;
         Ok(path)
@@ -136,30 +133,27 @@ mutations-per-minute = 0
         Ok(())
     }
 
-    pub(crate) fn pids(&self) -> Vec<u32> {
+    pub(crate) fn redis_pid(&self) -> Option<u32> {
+        self.redis.as_ref().map(RedisServer::pid)
+    }
+
+    pub(crate) fn server_pids(&self) -> Vec<u32> {
         self.children.iter().map(Child::id).collect()
     }
 
     /// Returns the number of script calls so far.
     pub(crate) fn scripts(&self) -> Result<u64> {
-        let stats = self.info("commandstats")?;
-        let calls = stats
-            .lines()
-            .filter(|line| line.starts_with("cmdstat_eval"))
-            .filter_map(|line| line.split_once("calls=")?.1.split(',').next()?.parse::<u64>().ok());
-        Ok(calls.sum())
+        let redis = self.redis()?; Ok(redis.call_count("eval") + redis.call_count("evalsha"))
     }
 
     /// Returns a counter from `INFO stats`.
     pub(crate) fn stat(&self, name: &str) -> Result<u64> {
-        let stats = self.info("stats")?;
-        let value = stats.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        Ok(value.with_context(|| format!("INFO stats has no field {name}"))?.trim().parse()?)
+        let stats = self.redis()?.info("stats")?;
+Ok(stats.get(name).with_context(|| format!("INFO stats has no field {name}"))?.parse()?)
     }
 
-    fn info(&self, section: &str) -> Result<String> {
-        let mut redis = redis::Client::open(("127.0.0.1", self.redis_port))?.get_connection()?;
-        Ok(redis::cmd("INFO").arg(section).query(&mut redis)?)
+    fn redis(&self) -> Result<&RedisServer> {
+        self.redis.as_ref().context("this deployment has no Redis")
     }
 }
 
@@ -171,8 +165,4 @@ impl Drop for Deployment {
             let _code = child.wait();
         }
     }
-}
-
-fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port())
 }

@@ -77,7 +77,8 @@ pub(crate) fn run(program: &Program) -> Result<()> {
 }
 
 async fn settle(testbed: &mut Testbed, leaver: Option<LoadConnection>) -> Result<Cost> {
-    let pids = testbed.deployment.pids();
+    let mut pids = testbed.deployment.server_pids();
+    pids.extend(testbed.deployment.redis_pid());
     let (cpu, bytes) = (total_cpu(&pids)?, testbed.deployment.stat("total_net_input_bytes")?);
     if let Some(leaver) = leaver {
         leaver.leave().await?;

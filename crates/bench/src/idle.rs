@@ -44,5 +44,5 @@ pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
 }
 
 fn pid(deployment: &Deployment) -> Option<u32> {
-    deployment.pids().get(1).copied()
+    deployment.server_pids().first().copied()
 }

@@ -211,11 +211,10 @@ impl Testbed {
     }
 
     async fn send(&mut self, duration: Duration, pace: Pace, changing: f64) -> Result<Usage> {
-        let pids = self.deployment.pids();
-        let (redis, servers) =
-            if pids.len() > self.deployment.ports.len() { pids.split_at(1) } else { pids.split_at(0) };
-        let times = || anyhow::Ok([cpu(std::process::id())?, total_cpu(servers)?, total_cpu(redis)?]);
-        let scripts = || if redis.is_empty() { Ok(0) } else { self.deployment.scripts() };
+        let (redis, servers) = (self.deployment.redis_pid(), self.deployment.server_pids());
+        let times =
+            || anyhow::Ok([cpu(std::process::id())?, total_cpu(&servers)?, total_cpu(redis.as_slice())?]);
+        let scripts = || if redis.is_none() { Ok(0) } else { self.deployment.scripts() };
         let (before, scripts_before) = (times()?, scripts()?);
         let (connections, outcome) =
             load::send(std::mem::take(&mut self.connections), duration, pace, changing).await?;
