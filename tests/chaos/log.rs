@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use rsc_protocol::Status;
+use rsc_protocol::{FencingToken, MetadataVersion, Status};
 
 /// A metadata version and its token, which together identify a state even after lost writes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Transition {
-    pub(crate) version: u64,
+    pub(crate) version: MetadataVersion,
     pub(crate) token: String,
 }
 
@@ -16,7 +16,7 @@ pub(crate) struct Transition {
 #[derive(Clone, Debug)]
 pub(crate) struct Grant {
     pub(crate) transition: Transition,
-    pub(crate) fencing_token: u64,
+    pub(crate) fencing_token: FencingToken,
     pub(crate) sent_us: u64,
     pub(crate) received_us: u64,
 }

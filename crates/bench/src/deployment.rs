@@ -143,13 +143,14 @@ mutations-per-minute = 0
 
     /// Returns the number of script calls so far.
     pub(crate) fn scripts(&self) -> Result<u64> {
-        let redis = self.redis()?; Ok(redis.call_count("eval") + redis.call_count("evalsha"))
+        let redis = self.redis()?;
+        Ok(redis.call_count("eval") + redis.call_count("evalsha"))
     }
 
     /// Returns a counter from `INFO stats`.
     pub(crate) fn stat(&self, name: &str) -> Result<u64> {
         let stats = self.redis()?.info("stats")?;
-Ok(stats.get(name).with_context(|| format!("INFO stats has no field {name}"))?.parse()?)
+        Ok(stats.get(name).with_context(|| format!("INFO stats has no field {name}"))?.parse()?)
     }
 
     fn redis(&self) -> Result<&RedisServer> {

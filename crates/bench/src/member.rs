@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use rsc_protocol::heartbeat::{CapacityReport, RevokingReport, RevokingState, ShardRef};
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -39,7 +39,7 @@ impl Member {
 
     /// Makes the next heartbeat a leave request.
     pub(crate) fn leave(&mut self) {
-        self.state.member_epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
+        self.state.member_epoch = HeartbeatEpoch::LEAVE;
         self.state.owned_shards.clear();
     }
 

@@ -23,6 +23,7 @@ pub mod state;
 mod transport;
 
 pub use error::StartError;
+pub use rsc_protocol::FencingToken;
 pub use rsc_redis::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
 #[cfg(feature = "https")]
 pub use transport::crypto::install_crypto_provider;

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{
-    AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, RevokingState, Status,
+    AssignedShard, Assignment, CapacityReport, Epoch, FencingToken, HeartbeatEpoch, HeartbeatRequest,
+    HeartbeatResponse, MetadataVersion, RevokingState, Status,
 };
 
 const LEASE_MS: u64 = 15_000;
@@ -38,20 +39,21 @@ fn sent(actions: &[Action]) -> Option<HeartbeatRequest> {
 }
 
 fn respond(request: &HeartbeatRequest, status: Status, epoch: i64, version: u64, shards: &[u32]) -> Event {
-    let assigned = |shard: &u32| AssignedShard { shard_index: *shard, fencing_token: Some(version) };
+    let assigned =
+        |shard: &u32| AssignedShard { shard_index: *shard, fencing_token: Some(FencingToken(version)) };
     Event::Response(Box::new(HeartbeatResponse {
         response_to: request.request_id.clone(),
         status,
         member_id: "m".to_owned(),
-        member_epoch: epoch,
+        member_epoch: HeartbeatEpoch(epoch),
         heartbeat_interval_ms: 3_000,
         rebalance_timeout_ms: 60_000,
-        group_epoch: 1,
-        assignment_epoch: 1,
-        metadata_version: version,
+        group_epoch: Epoch(1),
+        assignment_epoch: Epoch(1),
+        metadata_version: MetadataVersion(version),
         assignment: Assignment {
             assigned_shards: shards.iter().map(assigned).collect(),
-            metadata_version: version,
+            metadata_version: MetadataVersion(version),
             ..Assignment::default()
         },
         assignment_lease_ms: LEASE_MS,
@@ -69,7 +71,7 @@ fn member(shards: &[u32]) -> ConsumerState {
 fn member_of(instance_id: &str, shards: &[u32]) -> ConsumerState {
     let mut consumer = consumer_of(instance_id);
     let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
-    assert_eq!((join.member_epoch, join.metadata_version), (0, 0));
+    assert_eq!((join.member_epoch, join.metadata_version), (HeartbeatEpoch::JOIN, MetadataVersion(0)));
     let actions = consumer.handle(at(0.1), respond(&join, Status::Ok, 5, 10, shards));
     assert_eq!(started(&actions), shards);
     consumer
@@ -135,7 +137,10 @@ fn first_heartbeat_joins_with_identity() {
 fn reports_assignment_with_increasing_sequence() {
     let mut consumer = member(&[1, 2]);
     let one = due_heartbeat(&mut consumer, 3.0);
-    assert_eq!((one.member_epoch, one.metadata_version, owned(&one)), (5, 10, vec![1, 2]));
+    assert_eq!(
+        (one.member_epoch, one.metadata_version, owned(&one)),
+        (HeartbeatEpoch(5), MetadataVersion(10), vec![1, 2])
+    );
     assert_eq!(one.metadata_token.as_deref(), Some("token-10"));
     assert_eq!(consumer.handle(at(3.1), respond(&one, Status::Ok, 5, 10, &[1, 2])), []);
     let two = due_heartbeat(&mut consumer, 6.0);
@@ -221,8 +226,8 @@ fn abandons_shards_and_rejoins_after_lease_expiry() {
     let actions = consumer.handle(at(30.0), Event::Tick);
     assert_eq!(abandoned(&actions), [1, 2], "draining shards are abandoned too");
     let join = sent(&actions).expect("rejoins");
-    assert_eq!((join.member_epoch, owned(&join), revoking(&join)), (0, vec![], vec![]));
-    assert_eq!(join.metadata_version, 11, "keeps the last version seen");
+    assert_eq!((join.member_epoch, owned(&join), revoking(&join)), (HeartbeatEpoch::JOIN, vec![], vec![]));
+    assert_eq!(join.metadata_version, MetadataVersion(11), "keeps the last version seen");
     assert_eq!(consumer.shards().count(), 0);
 }
 
@@ -233,7 +238,7 @@ fn ignores_response_after_lease_expiry() {
     let actions = consumer.handle(at(15.5), respond(&request, Status::Ok, 5, 10, &[1]));
     assert_eq!(abandoned(&actions), [1]);
     assert_eq!(started(&actions), [0_u32; 0]);
-    assert_eq!(sent(&actions).expect("rejoins").member_epoch, 0);
+    assert_eq!(sent(&actions).expect("rejoins").member_epoch, HeartbeatEpoch::JOIN);
 }
 
 #[test]
@@ -297,7 +302,10 @@ fn sync_metadata_adopts_older_version_and_starts_no_shard() {
     let actions = consumer.handle(at(3.1), respond(&request, Status::SyncMetadata, 4, 7, &[2, 3]));
     assert_eq!((drained(&actions), started(&actions)), (vec![1], vec![]));
     let next = due_heartbeat(&mut consumer, 6.0);
-    assert_eq!((next.member_epoch, next.metadata_version, owned(&next)), (4, 7, vec![2]));
+    assert_eq!(
+        (next.member_epoch, next.metadata_version, owned(&next)),
+        (HeartbeatEpoch(4), MetadataVersion(7), vec![2])
+    );
     assert_eq!(next.metadata_token.as_deref(), Some("token-7"));
 }
 
@@ -310,11 +318,14 @@ fn rejoins_when_unknown_or_fenced() {
         assert_eq!(abandoned(&actions), [1, 2]);
         assert!(matches!(actions.last(), Some(Action::Send(_))), "abandons shards before rejoining");
         let join = sent(&actions).expect("rejoins at once");
-        assert_eq!((join.member_epoch, owned(&join), join.metadata_version), (0, vec![], 30));
+        assert_eq!(
+            (join.member_epoch, owned(&join), join.metadata_version),
+            (HeartbeatEpoch::JOIN, vec![], MetadataVersion(30))
+        );
         assert!(!consumer.may_read(at(3.2)));
         // A rejected join is retried after a full interval.
         assert_eq!(sent(&consumer.handle(at(3.2), respond(&join, status, 0, 30, &[]))), None);
-        assert_eq!(due_heartbeat(&mut consumer, 6.2).member_epoch, 0);
+        assert_eq!(due_heartbeat(&mut consumer, 6.2).member_epoch, HeartbeatEpoch::JOIN);
     }
 }
 
@@ -338,7 +349,10 @@ fn sends_leave_epoch_until_drained() {
     let actions = consumer.handle(at(1.0), Event::Leave);
     assert_eq!(drained(&actions), [1, 2]);
     let leave = sent(&actions).expect("at once");
-    assert_eq!((leave.member_epoch, owned(&leave), leave.revoking_shards.len()), (-1, vec![], 2));
+    assert_eq!(
+        (leave.member_epoch, owned(&leave), leave.revoking_shards.len()),
+        (HeartbeatEpoch::LEAVE, vec![], 2)
+    );
     let _ = consumer.handle(at(1.1), Event::Drain { shard: 1, in_flight: 0 });
     let actions = consumer.handle(at(1.2), respond(&leave, Status::Ok, -1, 11, &[2]));
     assert_eq!(started(&actions), [0_u32; 0]);
@@ -358,7 +372,7 @@ fn leaving_during_join_starts_no_shard() {
     assert_eq!(consumer.handle(at(0.1), Event::Leave), []);
     let actions = consumer.handle(at(0.2), respond(&join, Status::Ok, 5, 10, &[1]));
     assert_eq!(started(&actions), [0_u32; 0]);
-    assert_eq!(sent(&actions).expect("leaves").member_epoch, -1);
+    assert_eq!(sent(&actions).expect("leaves").member_epoch, HeartbeatEpoch::LEAVE);
 }
 
 #[test]
@@ -460,7 +474,10 @@ fn retry_status_changes_no_state() {
     let actions = consumer.handle(at(3.1), respond(&request, Status::Retry, 99, 99, &[2]));
     assert_eq!(actions, []);
     let again = due_heartbeat(&mut consumer, 3.86);
-    assert_eq!((again.member_epoch, again.metadata_version, owned(&again)), (5, 10, vec![1]));
+    assert_eq!(
+        (again.member_epoch, again.metadata_version, owned(&again)),
+        (HeartbeatEpoch(5), MetadataVersion(10), vec![1])
+    );
 }
 
 #[test]

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
-use rsc_protocol::GroupKey;
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{GroupKey, MetadataVersion};
 
 fn at(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
@@ -16,7 +16,7 @@ fn at(seconds: f64) -> Duration {
 
 fn routing(request: u64, shards: u32, version: u64, token: &str) -> ProducerEvent {
     let group = GroupKey::new("orders", "billing").expect("plain names");
-    let routing = ProducerRouting::new(&group, shards, version, token, 30_000);
+    let routing = ProducerRouting::new(&group, shards, MetadataVersion(version), token, 30_000);
     ProducerEvent::Routing { request, routing: Box::new(routing), etag: Some(format!("{version}-{token}")) }
 }
 

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings};
 use rsc_protocol::heartbeat::ShardRef;
-use rsc_protocol::{AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{
+    AssignedShard, Assignment, CapacityReport, Epoch, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse,
+    MetadataVersion, Status,
+};
 
 fn at(seconds: f64) -> Duration {
     Duration::from_secs_f64(seconds)
@@ -45,13 +48,17 @@ fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
         response_to: request.request_id.clone(),
         status: Status::Ok,
         member_id: "m".to_owned(),
-        member_epoch: 5,
+        member_epoch: HeartbeatEpoch(5),
         heartbeat_interval_ms: 3_000,
         rebalance_timeout_ms: 60_000,
-        group_epoch: 1,
-        assignment_epoch: 1,
-        metadata_version: 10,
-        assignment: Assignment { assigned_shards, metadata_version: 10, ..Assignment::default() },
+        group_epoch: Epoch(1),
+        assignment_epoch: Epoch(1),
+        metadata_version: MetadataVersion(10),
+        assignment: Assignment {
+            assigned_shards,
+            metadata_version: MetadataVersion(10),
+            ..Assignment::default()
+        },
         assignment_lease_ms: 15_000,
         metadata_token: String::new(),
         max_wait_ms,
@@ -127,7 +134,7 @@ fn state_change_replaces_open_long_poll() {
     // The response to the replaced request is ignored.
     assert_eq!(consumer.handle(at(1.3), ok(&next, &[1, 2, 3], 2_000)), []);
     let leave = sent(&consumer.handle(at(1.4), Event::Leave)).expect("at once");
-    assert_eq!((leave.member_epoch, leave.wait_ms), (-1, None));
+    assert_eq!((leave.member_epoch, leave.wait_ms), (HeartbeatEpoch::LEAVE, None));
 }
 
 #[test]
@@ -210,7 +217,7 @@ fn unconfirmed_member_leaves_after_first_failure() {
     let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins at once");
     let _ = consumer.handle(at(0.1), Event::Failed { request_id: join.request_id, retry_after: None });
     let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("leaves");
-    assert_eq!(leave.member_epoch, -1);
+    assert_eq!(leave.member_epoch, HeartbeatEpoch::LEAVE);
     let actions = consumer.handle(at(0.3), Event::Failed { request_id: leave.request_id, retry_after: None });
     assert_eq!(actions, [Action::Terminated(rsc_client::state::Termination::Left)]);
 }

@@ -1,6 +1,7 @@
 //! The sticky, balanced shard assignor (protocol: "Assignment").
 
 use foldhash::HashSet;
+use rsc_protocol::MetadataVersion;
 
 use crate::model::group::Group;
 use crate::model::member_map::Targets;
@@ -12,7 +13,7 @@ use crate::model::shard_set::ShardSet;
 /// The result is deterministic, and empty if there are no members.
 #[must_use]
 pub fn assign(previous: &Targets, members: &[&str], shards: impl Into<ShardSet>) -> Targets {
-    assign_with_history(previous, members, shards, |_, _| Some(0), &Targets::default())
+    assign_with_history(previous, members, shards, |_, _| Some(MetadataVersion(0)), &Targets::default())
 }
 
 /// Calls [`assign_with_history`] with the grant history of `group`.
@@ -44,7 +45,7 @@ pub fn assign_with_history(
     previous: &Targets,
     members: &[&str],
     shards: impl Into<ShardSet>,
-    granted_at: impl Fn(&str, u32) -> Option<u64>,
+    granted_at: impl Fn(&str, u32) -> Option<MetadataVersion>,
     returning: &Targets,
 ) -> Targets {
     let shards = shards.into();

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use rsc_protocol::Timestamp;
+use rsc_protocol::{Epoch, StoreRevision, Timestamp};
 
 use crate::codec::write::Write;
 use crate::model::group::Group;
@@ -51,7 +51,7 @@ pub const INVARIANTS: &[&str] = &[
 #[derive(Debug, Default)]
 pub struct Validator {
     /// `storeRevision` of the last group that was checked, if it was valid.
-    valid_revision: Option<u64>,
+    valid_revision: Option<StoreRevision>,
 }
 
 impl Validator {
@@ -329,7 +329,7 @@ fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut
 }
 
 type Observable<'g> =
-    ((u64, u64, u32), &'g Targets, Vec<(&'g String, bool, ShardSet)>, &'g BTreeMap<String, Migration>);
+    ((Epoch, Epoch, u32), &'g Targets, Vec<(&'g String, bool, ShardSet)>, &'g BTreeMap<String, Migration>);
 
 /// Returns the client-visible state, which must not change without a new metadata version.
 fn observable(group: &Group) -> Observable<'_> {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::ShardRef;
 use crate::time::Timestamp;
+use crate::{Epoch, MetadataVersion, StoreRevision};
 
 /// Body of `POST /streams/{p}`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -35,7 +36,8 @@ pub struct CreateStreamResponse {
     /// The stream's shard count.
     pub shard_count: u32,
     /// The highest initial metadata version among the new groups.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// The groups created (extension).
     #[serde(default)]
     pub consumer_groups: Vec<String>,
@@ -162,11 +164,14 @@ pub struct GroupResponse {
     /// The group's state.
     pub state: GroupState,
     /// The group's epoch.
-    pub group_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub group_epoch: Epoch,
     /// The group epoch for which the target was computed.
-    pub assignment_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub assignment_epoch: Epoch,
     /// The group's metadata version.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// The shard count used for producer routing.
     pub shard_count: u32,
     /// ID of the running migration, if any.
@@ -180,7 +185,8 @@ pub struct GroupResponse {
     pub metadata_token: String,
     /// Number of metadata writes so far, excluding lease renewals (extension).
     #[serde(default)]
-    pub store_revision: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub store_revision: StoreRevision,
     /// Number of active members (extension).
     #[serde(default)]
     pub live_members: usize,

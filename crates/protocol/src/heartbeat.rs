@@ -5,11 +5,8 @@ use thiserror::Error;
 
 use crate::names::{MAX_NAME_BYTES, NameError, check_member_id};
 use crate::time::Timestamp;
+use crate::{Epoch, FencingToken, HeartbeatEpoch, MetadataVersion};
 
-/// Epoch of a member that joins or rejoins.
-pub const EPOCH_JOIN: i64 = 0;
-/// Epoch of a member that leaves.
-pub const EPOCH_LEAVE: i64 = -1;
 /// Maximum length of `requestId`, in characters.
 pub const MAX_REQUEST_ID_CHARACTERS: usize = 128;
 /// Maximum shard index. Other implementations store it in a signed 32-bit integer.
@@ -33,9 +30,11 @@ pub struct HeartbeatRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member_name: Option<String>,
     /// 0 to join or rejoin, −1 to leave, else the last epoch received.
-    pub member_epoch: i64,
+    #[cfg_attr(feature = "openapi", schema(value_type = i64))]
+    pub member_epoch: HeartbeatEpoch,
     /// The last metadata version received, or 0.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// The member's processing capacity.
     pub runtime_consumer_capacity: CapacityReport,
     /// Shards the member reads.
@@ -243,8 +242,8 @@ impl HeartbeatRequest {
 
     fn check_counters(&self) -> Result<(), HeartbeatError> {
         let counters = [
-            ("memberEpoch", self.member_epoch.unsigned_abs()),
-            ("metadataVersion", self.metadata_version),
+            ("memberEpoch", self.member_epoch.0.unsigned_abs()),
+            ("metadataVersion", self.metadata_version.0),
             ("sequence", self.sequence.unwrap_or(0)),
             ("waitMs", self.wait_ms.unwrap_or(0)),
         ];
@@ -324,7 +323,8 @@ pub struct AssignedShard {
     /// Increases with every grant of the shard. Handlers can use it to fence their writes
     /// (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub fencing_token: Option<u64>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub fencing_token: Option<FencingToken>,
 }
 
 /// A member's view of its assignment.
@@ -340,7 +340,8 @@ pub struct Assignment {
     #[serde(default)]
     pub revoking_shards: Vec<ShardRef>,
     /// Equal to the response's `metadataVersion`.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
 }
 
 /// The response to a heartbeat. Every field is always present (protocol: "Heartbeats").
@@ -355,17 +356,21 @@ pub struct HeartbeatResponse {
     /// The member.
     pub member_id: String,
     /// The epoch to send next.
-    pub member_epoch: i64,
+    #[cfg_attr(feature = "openapi", schema(value_type = i64))]
+    pub member_epoch: HeartbeatEpoch,
     /// Milliseconds between heartbeats.
     pub heartbeat_interval_ms: u64,
     /// Milliseconds a member has to release revoked shards.
     pub rebalance_timeout_ms: u64,
     /// The group's epoch.
-    pub group_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub group_epoch: Epoch,
     /// The group epoch for which the target was computed.
-    pub assignment_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub assignment_epoch: Epoch,
     /// The group's metadata version.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// The member's assignment.
     pub assignment: Assignment,
     /// Milliseconds the member may keep reading, measured from when it sent the request

@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod audit;
 pub mod auth;
+mod counters;
 pub mod error;
 pub mod hash;
 pub mod heartbeat;
@@ -19,6 +20,7 @@ pub mod resharding;
 pub mod routing;
 pub mod time;
 
+pub use counters::{Epoch, FencingToken, HeartbeatEpoch, LiveRevision, MetadataVersion, StoreRevision};
 pub use error::{ClientAction, ErrorBody, ErrorCode};
 pub use heartbeat::{
     AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, RevokingReport,

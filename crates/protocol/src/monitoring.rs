@@ -12,6 +12,7 @@ use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use thiserror::Error;
 
+use crate::MetadataVersion;
 use crate::admin::{GroupState, MemberState};
 use crate::heartbeat::ShardRef;
 use crate::resharding::DrainWait;
@@ -134,7 +135,8 @@ pub struct OffsetsResponse {
     /// The consumer group.
     pub consumer_group: String,
     /// The metadata version from which shards and owners were read.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// The shard count used for producer routing.
     pub shard_count: u32,
     /// Removed shards that still contain messages unread by some consumer group.
@@ -227,7 +229,8 @@ pub struct ConsumptionResponse {
     /// The group's state.
     pub state: GroupState,
     /// The group's metadata version.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// When the group metadata was last written, by the store's clock.
     pub updated_at: Timestamp,
     /// Active members, sorted by ID.

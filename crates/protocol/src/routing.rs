@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::MetadataVersion;
 use crate::hash::redis_slot;
 use crate::keys::{shard_key, stream_key_pattern};
 use crate::names::GroupKey;
@@ -19,7 +20,8 @@ pub struct ProducerRouting {
     /// The consumer group.
     pub consumer_group: String,
     /// The group's metadata version.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// Number of shards producers route to. Publishing fails if it is 0.
     pub shard_count: u32,
     /// `{prefix}:{shardIndex}` with the prefix filled in.
@@ -57,7 +59,7 @@ impl ProducerRouting {
     pub fn new(
         group: &GroupKey,
         shard_count: u32,
-        metadata_version: u64,
+        metadata_version: MetadataVersion,
         metadata_token: &str,
         routing_cache_ttl_ms: u64,
     ) -> Self {

@@ -1,7 +1,7 @@
 //! Encoding of the metadata and tombstone hashes, shared by both stores (protocol: "Redis layout").
 
 use rsc_core::{Field, RawFields, StoreVersion, Tombstone, Write};
-use rsc_protocol::Timestamp;
+use rsc_protocol::{Epoch, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use serde::Deserialize;
 use serde::de::IntoDeserializer;
 use serde::de::value::Error as ValueError;
@@ -34,7 +34,7 @@ impl<'a> HashUpdate<'a> {
     pub(crate) fn new(expected: &StoreVersion, write: &'a Write) -> Self {
         let version = StoreVersion {
             revision: write.revision().unwrap_or(expected.revision),
-            live_revision: expected.live_revision.saturating_add(1),
+            live_revision: expected.live_revision + 1,
             write_id: uuid::Uuid::new_v4().simple().to_string(),
         };
         let mut set = write.group_fields();
@@ -68,7 +68,7 @@ pub(crate) const TOMBSTONE_IDENTITY_LEN: usize = 6;
 /// never decreases for a given name.
 pub(crate) fn initial_version(tombstone: Option<&Tombstone>) -> StoreVersion {
     StoreVersion {
-        live_revision: tombstone.map_or(0, |tombstone| tombstone.live_revision),
+        live_revision: tombstone.map_or(LiveRevision(0), |tombstone| tombstone.live_revision),
         ..StoreVersion::default()
     }
 }
@@ -90,10 +90,10 @@ pub(crate) fn parse_tombstone(fields: &RawFields) -> Option<Tombstone> {
     Some(Tombstone {
         stream_prefix: text("streamPrefix").into_owned(),
         consumer_group: text("consumerGroup").into_owned(),
-        group_epoch: number("groupEpoch"),
-        metadata_version: number("metadataVersion"),
-        store_revision: number("storeRevision"),
-        live_revision: number("liveRevision"),
+        group_epoch: Epoch(number("groupEpoch")),
+        metadata_version: MetadataVersion(number("metadataVersion")),
+        store_revision: StoreRevision(number("storeRevision")),
+        live_revision: LiveRevision(number("liveRevision")),
         deleted_at: parse_timestamp(&text("deletedAt")).unwrap_or_default(),
         reading_until: parse_timestamp(&text("readingUntil")).unwrap_or_default(),
     })
@@ -135,10 +135,10 @@ mod tests {
         let tombstone = Tombstone {
             stream_prefix: "주문🙂".into(),
             consumer_group: "a:b%c".into(),
-            group_epoch: 1 << 53,
-            metadata_version: 9_999_999_999_999_999_999,
-            store_revision: 0,
-            live_revision: 7,
+            group_epoch: Epoch(1 << 53),
+            metadata_version: MetadataVersion(9_999_999_999_999_999_999),
+            store_revision: StoreRevision(0),
+            live_revision: LiveRevision(7),
             deleted_at: Timestamp::from_millis(1_700_000_000_123),
             reading_until: Timestamp::from_millis(1_700_000_015_123),
         };
@@ -165,7 +165,8 @@ mod tests {
 
     #[test]
     fn lease_only_write_keeps_snapshot_and_revision() {
-        let expected = StoreVersion { revision: 4, live_revision: 9, write_id: "w".into() };
+        let expected =
+            StoreVersion { revision: StoreRevision(4), live_revision: LiveRevision(9), write_id: "w".into() };
         let write = Write {
             leases: vec![("m".into(), "{}".into())],
             removed_leases: vec!["gone".into()],
@@ -175,7 +176,10 @@ mod tests {
         let names: Vec<_> = update.set.iter().map(|(name, _)| name.as_ref()).collect();
         assert_eq!(names, ["layoutVersion", "updatedAt", "liveRevision", "writeId", "live:m"]);
         assert_eq!(update.remove, ["live:gone"]);
-        assert_eq!((update.version.revision, update.version.live_revision), (4, 10));
+        assert_eq!(
+            (update.version.revision, update.version.live_revision),
+            (StoreRevision(4), LiveRevision(10))
+        );
         assert_ne!(update.version.write_id, HashUpdate::new(&expected, &write).version.write_id);
     }
 }

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingState, Status};
+use rsc_protocol::{
+    ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, RevokingState, Status,
+};
 use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RawConnection, RedisServer, group_path, heartbeat_and_disconnect,
     heartbeat_until_stable, wait_until,
@@ -130,7 +132,7 @@ async fn wakes_when_pending_shards_change() {
     let (own, others) = (a.owned.clone(), b.owned.clone());
     let poll = start_long_poll(&redis, a).await;
     // `b` starts leaving with messages in flight.
-    b.epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
+    b.epoch = HeartbeatEpoch::LEAVE;
     b.draining = std::mem::take(&mut b.owned).into_iter().map(|it| (it, RevokingState::Draining)).collect();
     let request = b.request();
     daemon.api().heartbeat(b.group(), &request).await;
@@ -308,7 +310,7 @@ async fn skips_ineligible_polls_and_rejects_invalid_wait() {
     let mut newcomer = Member::new(&api, &group, "c");
     let join = HeartbeatRequest { wait_ms: Some(180_000), ..newcomer.request() };
     assert_eq!(newcomer.send(&join).await.status, Status::Ok);
-    newcomer.epoch = rsc_protocol::heartbeat::EPOCH_LEAVE;
+    newcomer.epoch = HeartbeatEpoch::LEAVE;
     let leave = HeartbeatRequest { wait_ms: Some(180_000), ..newcomer.request() };
     assert_eq!(api.heartbeat(&group, &leave).await.status, Status::Ok);
     let path = format!("{}/members/b/heartbeat", group_path(&group));

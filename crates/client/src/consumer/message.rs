@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rsc_protocol::FencingToken;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
@@ -95,7 +96,7 @@ impl Message {
     /// The token increases each time the shard is granted (protocol: "Shard handoff"). To block
     /// writes from a previous owner, store it with your data and reject lower tokens.
     #[must_use]
-    pub fn fencing_token(&self) -> Option<u64> {
+    pub fn fencing_token(&self) -> Option<FencingToken> {
         self.session.fencing_token()
     }
 

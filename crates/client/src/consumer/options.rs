@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use rsc_protocol::FencingToken;
 
 use super::Consumer;
 use super::message::Message;
@@ -42,7 +43,7 @@ pub enum FailureMode {
 pub struct Shard {
     pub(crate) index: u32,
     pub(crate) stream_key: String,
-    pub(crate) fencing_token: Option<u64>,
+    pub(crate) fencing_token: Option<FencingToken>,
     pub(crate) member_id: String,
     pub(crate) consumer: Option<Consumer>,
 }
@@ -62,7 +63,7 @@ impl Shard {
 
     /// See [`Message::fencing_token`].
     #[must_use]
-    pub fn fencing_token(&self) -> Option<u64> {
+    pub fn fencing_token(&self) -> Option<FencingToken> {
         self.fencing_token
     }
 

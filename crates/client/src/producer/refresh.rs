@@ -119,17 +119,17 @@ fn unusable(routing: &ProducerRouting) -> Option<String> {
 #[cfg(test)]
 mod tests {
 
-    use rsc_protocol::GroupKey;
+    use rsc_protocol::{GroupKey, MetadataVersion};
 
     use super::*;
 
     #[test]
     fn rejects_incomplete_routing_and_unknown_hash() {
         let group = GroupKey::new("orders", "billing").unwrap();
-        let valid = ProducerRouting::new(&group, 4, 1, "a", 30_000);
+        let valid = ProducerRouting::new(&group, 4, MetadataVersion(1), "a", 30_000);
         assert_eq!(unusable(&valid), None);
         assert_eq!(unusable(&ProducerRouting { hash: String::new(), ..valid.clone() }), None);
-        assert_eq!(unusable(&ProducerRouting::new(&group, 0, 1, "a", 30_000)), None);
+        assert_eq!(unusable(&ProducerRouting::new(&group, 0, MetadataVersion(1), "a", 30_000)), None);
         assert!(unusable(&ProducerRouting { hash: "crc32".to_owned(), ..valid.clone() }).is_some());
         assert!(unusable(&ProducerRouting { shard_count: 5, ..valid.clone() }).is_some());
         let mut twice = valid;

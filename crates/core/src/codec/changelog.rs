@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
+use rsc_protocol::{LAYOUT_VERSION, LiveRevision, SCHEMA_VERSION};
 
 use super::types::{GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
 use super::version::StoreVersion;
@@ -30,8 +30,8 @@ pub struct Changes {
     pub removed: Vec<String>,
 }
 
-fn slot(live_revision: u64) -> String {
-    format!("write:{}", live_revision % CHANGELOG_LEN)
+fn slot(live_revision: LiveRevision) -> String {
+    format!("write:{}", live_revision.0 % CHANGELOG_LEN)
 }
 
 /// Returns whether `fields` contains a changelog entry.
@@ -42,7 +42,7 @@ pub fn has_changelog(fields: &RawFields) -> bool {
 
 /// Returns the names of all changelog fields.
 pub fn changelog_fields() -> impl Iterator<Item = String> {
-    (0..CHANGELOG_LEN).map(slot)
+    (0..CHANGELOG_LEN).map(LiveRevision).map(slot)
 }
 
 /// Encodes the changelog entry for a write from version `before` to `after`.
@@ -85,13 +85,13 @@ fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String,
 #[must_use]
 pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Changes> {
     let now = load::read_version(fields).ok()?;
-    let writes = now.live_revision.checked_sub(cached.live_revision)?;
+    let writes = now.live_revision.0.checked_sub(cached.live_revision.0)?;
     if writes == 0 || writes > CHANGELOG_LEN {
         return None;
     }
     let mut names: BTreeSet<&str> = ALWAYS_FETCHED.into();
     let mut write_id = cached.write_id.as_str();
-    for live_revision in cached.live_revision + 1..=now.live_revision {
+    for live_revision in (1..=writes).map(|step| cached.live_revision + step) {
         let mut lines = std::str::from_utf8(fields.get(&slot(live_revision))?).ok()?.split('\n');
         let own = lines.next()?;
         if lines.next()? != write_id {

@@ -7,6 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
+use rsc_protocol::StoreRevision;
 use serde::{Deserialize, Serialize};
 
 use super::error::{LoadError, parse_field};
@@ -25,7 +26,7 @@ use crate::model::shard_set::ShardSet;
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MemberField {
-    store_revision: u64,
+    store_revision: StoreRevision,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member: Option<StoredMember>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -165,8 +166,8 @@ fn differs_only_in_lease(before: &Member, now: &Member) -> bool {
     } = before;
     let order = |lease: &LeaseState| {
         [
-            lease.member_epoch,
-            lease.confirmed_member_epoch,
+            lease.member_epoch.0,
+            lease.confirmed_member_epoch.0,
             lease.sequence.unwrap_or(0),
             u64::try_from(lease.last_heartbeat_at.as_millis()).unwrap_or(0),
             u64::try_from(lease.member_lease_expires_at.as_millis()).unwrap_or(0),

@@ -1,6 +1,6 @@
 //! Errors from decoding stored metadata.
 
-use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
+use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, StoreRevision};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -20,7 +20,7 @@ pub enum LoadError {
     #[error("layoutVersion {found} is not supported; this coordinator reads up to {LAYOUT_VERSION}")]
     Layout { found: u64 },
     #[error("field revision is {revision} but the stored storeRevision is {store_revision}")]
-    RevisionMismatch { revision: u64, store_revision: u64 },
+    RevisionMismatch { revision: StoreRevision, store_revision: StoreRevision },
     #[error("field {0} is missing")]
     MissingField(&'static str),
     #[error("field {field} is not UTF-8")]

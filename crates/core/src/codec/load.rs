@@ -2,7 +2,9 @@
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
+use rsc_protocol::{
+    GroupKey, LAYOUT_VERSION, LiveRevision, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp,
+};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -41,8 +43,10 @@ fn number(fields: &RawFields, field: &'static str) -> Result<Option<u64>, LoadEr
 /// Fails if `revision` is missing or a version field is malformed.
 pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     Ok(StoreVersion {
-        revision: number(fields, "revision")?.ok_or(LoadError::MissingField("revision"))?,
-        live_revision: number(fields, "liveRevision")?.unwrap_or(0),
+        revision: number(fields, "revision")?
+            .map(StoreRevision)
+            .ok_or(LoadError::MissingField("revision"))?,
+        live_revision: LiveRevision(number(fields, "liveRevision")?.unwrap_or(0)),
         write_id: text(fields, "writeId")?.unwrap_or_default().to_owned(),
     })
 }
@@ -71,8 +75,8 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     let store_version = read_version(fields)?;
     let stored: StoredGroup<'_> = parse_field("aggregate", snapshot.as_bytes())?;
     stored.check_bounds()?;
-    if store_version.live_revision > MAX_COUNTER {
-        return Err(out_of_range("liveRevision", store_version.live_revision));
+    if store_version.live_revision.0 > MAX_COUNTER {
+        return Err(out_of_range("liveRevision", store_version.live_revision.0));
     }
     let mut group = stored.into_group(group.clone(), settings)?;
     let mut delta = None;
@@ -133,7 +137,7 @@ pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields) -> Vec<String>
         };
         // Invalid epochs would make the next snapshot unreadable, or mask later lease writes.
         let is_bounded = |lease: &LeaseState| {
-            lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch <= MAX_COUNTER
+            lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch.0 <= MAX_COUNTER
         };
         let lease = serde_json::from_slice::<LeaseState>(value).ok().filter(is_bounded);
         match (group.members.get_mut(member_id), lease) {

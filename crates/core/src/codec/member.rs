@@ -2,7 +2,7 @@
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{RevokingState, ShardRef, Timestamp};
+use rsc_protocol::{Epoch, MetadataVersion, RevokingState, ShardRef, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -21,11 +21,11 @@ pub(crate) struct StoredMember {
     #[serde(default)]
     member_name: Option<String>,
     pub(crate) state: MemberState,
-    pub(crate) member_epoch: u64,
+    pub(crate) member_epoch: Epoch,
     #[serde(default)]
-    confirmed_member_epoch: Option<u64>,
+    confirmed_member_epoch: Option<Epoch>,
     #[serde(default)]
-    metadata_version: Option<u64>,
+    metadata_version: Option<MetadataVersion>,
     #[serde(default)]
     runtime_max_concurrency: Option<u32>,
     #[serde(default)]
@@ -57,7 +57,7 @@ pub(crate) struct StoredMember {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     join_request_id: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    join_metadata_version: Option<u64>,
+    join_metadata_version: Option<MetadataVersion>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     heard: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -79,7 +79,7 @@ pub(crate) struct StoredMember {
 pub(crate) struct StoredGrant {
     shard_index: u32,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    metadata_version: Option<u64>,
+    metadata_version: Option<MetadataVersion>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     left_out: bool,
 }
@@ -111,8 +111,8 @@ impl StoredMember {
                 member_id: self.member_id.clone(),
             });
         }
-        if self.member_epoch > MAX_COUNTER {
-            return Err(out_of_range("memberEpoch", self.member_epoch));
+        if self.member_epoch.0 > MAX_COUNTER {
+            return Err(out_of_range("memberEpoch", self.member_epoch.0));
         }
         Ok(())
     }
@@ -136,7 +136,7 @@ impl StoredMember {
             instance_id: self.instance_id,
             superseded: self.superseded,
             join_request_id: self.join_request_id.unwrap_or_default(),
-            join_metadata_version: self.join_metadata_version.unwrap_or(0),
+            join_metadata_version: self.join_metadata_version.unwrap_or_default(),
             has_heartbeat: heard,
             reported_ownership: self.reported_ownership.unwrap_or(heard),
             granted: granted.collect(),
@@ -158,7 +158,7 @@ impl StoredMember {
                 member_lease_expires_at: lease,
                 member_lease_ttl_ms: ttl,
                 sequence: self.sequence,
-                metadata_version: self.metadata_version.unwrap_or(0),
+                metadata_version: self.metadata_version.unwrap_or_default(),
                 runtime_max_concurrency: self.runtime_max_concurrency.unwrap_or(0),
                 active_consumer_workers: self.active_consumer_workers.unwrap_or(0),
                 shard_progress: progress.collect(),

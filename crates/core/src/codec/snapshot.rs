@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{GroupKey, SCHEMA_VERSION, Timestamp};
+use rsc_protocol::{
+    Epoch, FencingToken, GroupKey, MetadataVersion, SCHEMA_VERSION, StoreRevision, Timestamp,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
@@ -33,12 +35,12 @@ pub(crate) struct StoredGroup<'g> {
     stream_prefix: String,
     consumer_group: String,
     schema_version: u64,
-    pub(crate) store_revision: u64,
-    group_epoch: u64,
-    metadata_version: u64,
+    pub(crate) store_revision: StoreRevision,
+    group_epoch: Epoch,
+    metadata_version: MetadataVersion,
     #[serde(default, deserialize_with = "null_is_default")]
     metadata_token: String,
-    assignment_epoch: u64,
+    assignment_epoch: Epoch,
     #[serde(default, deserialize_with = "derived")]
     state: GroupState,
     shard_count: u32,
@@ -84,7 +86,7 @@ pub(crate) struct StoredGroup<'g> {
 #[serde(rename_all = "camelCase")]
 struct StoredToken {
     shard_index: u32,
-    token: u64,
+    token: FencingToken,
 }
 
 /// Ignores the stored group state, which is recomputed after loading.
@@ -129,13 +131,13 @@ impl StoredGroup<'_> {
         }
         check_targets(self.target_assignments.values())?;
         let counters = [
-            ("storeRevision", self.store_revision),
-            ("groupEpoch", self.group_epoch),
-            ("assignmentEpoch", self.assignment_epoch),
-            ("metadataVersion", self.metadata_version),
+            ("storeRevision", self.store_revision.0),
+            ("groupEpoch", self.group_epoch.0),
+            ("assignmentEpoch", self.assignment_epoch.0),
+            ("metadataVersion", self.metadata_version.0),
         ];
-        let member_epochs = self.members.values().map(|member| ("memberEpoch", member.member_epoch));
-        let tokens = self.fencing_tokens.iter().map(|row| ("fencingToken", row.token));
+        let member_epochs = self.members.values().map(|member| ("memberEpoch", member.member_epoch.0));
+        let tokens = self.fencing_tokens.iter().map(|row| ("fencingToken", row.token.0));
         match counters.into_iter().chain(member_epochs).chain(tokens).find(|(_, value)| *value > MAX_COUNTER)
         {
             Some((field, found)) => Err(out_of_range(field, found)),
@@ -258,7 +260,7 @@ pub(crate) fn encode_group_field(
 
 fn group_level_fields<'g>(
     group: &'g Group,
-    tokens: impl Iterator<Item = (&'g u32, &'g u64)>,
+    tokens: impl Iterator<Item = (&'g u32, &'g FencingToken)>,
 ) -> StoredGroup<'g> {
     StoredGroup {
         stream_prefix: group.key.stream_prefix().to_owned(),

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+use rsc_protocol::StoreRevision;
 use serde::{Deserialize, Serialize};
 
 use super::version::StoreVersion;
@@ -50,13 +51,13 @@ impl Loaded {
 pub struct Delta {
     pub(super) checksum: Checksum,
     /// The revision at which each `member:<memberId>` was written.
-    pub(super) members: BTreeMap<String, u64>,
+    pub(super) members: BTreeMap<String, StoreRevision>,
     /// The shards with new fencing tokens.
     pub(super) tokens: BTreeSet<u32>,
 }
 
 impl Delta {
-    pub(super) fn new(aggregate_revision: u64) -> Self {
+    pub(super) fn new(aggregate_revision: StoreRevision) -> Self {
         Delta { checksum: Checksum { aggregate_revision, member_revisions: 0 }, ..Delta::default() }
     }
 
@@ -78,14 +79,14 @@ impl Delta {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Checksum {
     /// The store revision of the underlying snapshot.
-    pub(super) aggregate_revision: u64,
+    pub(super) aggregate_revision: StoreRevision,
     /// The sum of all member fields' revisions. Detects missing, stale and extra fields.
     pub(super) member_revisions: u64,
 }
 
 impl Checksum {
-    pub(super) fn replace(&mut self, former: Option<u64>, revision: u64) {
+    pub(super) fn replace(&mut self, former: Option<StoreRevision>, revision: StoreRevision) {
         self.member_revisions =
-            self.member_revisions.wrapping_sub(former.unwrap_or(0)).wrapping_add(revision);
+            self.member_revisions.wrapping_sub(former.unwrap_or_default().0).wrapping_add(revision.0);
     }
 }

@@ -1,14 +1,16 @@
 //! Store versions, used for compare-and-set and to detect lost writes.
 
+use rsc_protocol::{LiveRevision, StoreRevision};
+
 /// Identifies one state of a group's hash.
 ///
 /// All three fields must match, because revision numbers are reused after Redis loses writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreVersion {
     /// The `revision` field, which counts metadata changes.
-    pub revision: u64,
+    pub revision: StoreRevision,
     /// The `liveRevision` field, which counts all writes. Zero if absent.
-    pub live_revision: u64,
+    pub live_revision: LiveRevision,
     /// The field `writeId`, random per write; empty when absent.
     pub write_id: String,
 }
@@ -34,7 +36,11 @@ mod tests {
     use super::*;
 
     fn store_version(revision: u64, live_revision: u64, write_id: &str) -> StoreVersion {
-        StoreVersion { revision, live_revision, write_id: write_id.to_owned() }
+        StoreVersion {
+            revision: StoreRevision(revision),
+            live_revision: LiveRevision(live_revision),
+            write_id: write_id.to_owned(),
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Describes writes for the store to execute.
 
-use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, Timestamp};
+use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp};
 
 use super::types::{Delta, Field, GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
 use super::version::StoreVersion;
@@ -14,7 +14,7 @@ pub enum WriteKind {
         /// The snapshot JSON.
         snapshot: String,
         /// The new store revision.
-        revision: u64,
+        revision: StoreRevision,
     },
     /// Extends the delta and keeps the snapshot.
     Partial {
@@ -23,7 +23,7 @@ pub enum WriteKind {
         /// `member:<memberId>` fields to set: member id and JSON.
         members: Vec<(String, String)>,
         /// The new store revision.
-        revision: u64,
+        revision: StoreRevision,
         /// This write's addition to the delta.
         delta: Delta,
     },
@@ -76,7 +76,7 @@ impl Write {
 
     /// Returns the new store revision, or `None` for a lease-only write.
     #[must_use]
-    pub fn revision(&self) -> Option<u64> {
+    pub fn revision(&self) -> Option<StoreRevision> {
         match &self.kind {
             WriteKind::Full { revision, .. } | WriteKind::Partial { revision, .. } => Some(*revision),
             WriteKind::LeaseOnly => None,
@@ -132,7 +132,7 @@ impl Write {
     pub fn apply(&self, fields: &mut RawFields, before: &StoreVersion, write_id: &str) -> StoreVersion {
         let store_version = StoreVersion {
             revision: self.revision().unwrap_or(before.revision),
-            live_revision: before.live_revision.saturating_add(1),
+            live_revision: before.live_revision + 1,
             write_id: write_id.to_owned(),
         };
         let version_fields = [

@@ -4,7 +4,7 @@
 //! [`AnomalyTracker`] counts these in memory and promotes persistent ones to a stored [`Warning`],
 //! which every instance can report.
 
-use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest};
 
 use super::event::Transition;
 use super::ownership;
@@ -75,7 +75,7 @@ impl Warning {
 #[derive(Debug, Default)]
 pub struct AnomalyTracker {
     /// Zombie epoch and accumulated warning, oldest first. `times` counts unreported occurrences.
-    seen: Vec<(Option<i64>, Warning)>,
+    seen: Vec<(Option<HeartbeatEpoch>, Warning)>,
     due: Vec<Warning>,
 }
 

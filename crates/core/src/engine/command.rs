@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, MetadataVersion, Status, Timestamp};
 
 use super::error::CommandError;
 use super::event::{DecisionStats, Transition};
@@ -29,7 +29,7 @@ pub enum Command {
     /// The coordinator found stored metadata older than its own last commit.
     LostWrites {
         /// The metadata version of that commit.
-        observed_metadata_version: u64,
+        observed_metadata_version: MetadataVersion,
     },
     /// All shard streams have been created, so members may join.
     Provisioned,

@@ -1,5 +1,6 @@
 //! Events and counters for logs, the group history and metrics.
 
+use rsc_protocol::MetadataVersion;
 use rsc_protocol::resharding::MigrationState;
 use serde::Serialize;
 
@@ -69,7 +70,7 @@ pub enum Transition {
     /// A metadata correction started.
     CorrectionBegun {
         /// The highest version seen from a client or coordinator.
-        observed_metadata_version: u64,
+        observed_metadata_version: MetadataVersion,
         /// Whether this restarted an active correction.
         again: bool,
     },

@@ -1,7 +1,6 @@
 //! The checks on one heartbeat, in the prescribed order (protocol: "Heartbeat processing").
 
-use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
-use rsc_protocol::{HeartbeatRequest, PROTOCOL_VERSION, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, PROTOCOL_VERSION, Status};
 
 use super::command::Outcome;
 use super::correction::claims;
@@ -30,7 +29,7 @@ fn check_and_apply(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &Heart
     if path_member_id != id {
         return Outcome::Status(Status::InvalidRequest, "memberId in path and body differ".to_owned());
     }
-    if request.member_epoch < EPOCH_LEAVE {
+    if request.member_epoch < HeartbeatEpoch::LEAVE {
         let reason = format!("invalid memberEpoch {}: send 0 to join or -1 to leave", request.member_epoch);
         return Outcome::Status(Status::InvalidRequest, reason);
     }
@@ -58,14 +57,14 @@ fn check_and_apply(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &Heart
         claims::hold_non_member_claims(txn, request);
         return membership::handle_terminated(txn, request);
     }
-    if request.member_epoch == EPOCH_JOIN {
+    if request.member_epoch == HeartbeatEpoch::JOIN {
         let outcome = membership::handle_live_member_join(txn, request);
         if matches!(outcome, Outcome::Assignment) {
             anomalies::report(txn, WarningKind::KeepsJoining, request);
         }
         return outcome;
     }
-    if request.member_epoch == EPOCH_LEAVE {
+    if request.member_epoch == HeartbeatEpoch::LEAVE {
         return membership::leave(txn, request);
     }
     if let Some(outcome) = membership::check_epoch(txn, request) {

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::HeartbeatRequest;
-use rsc_protocol::heartbeat::EPOCH_JOIN;
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest};
 
 use super::txn::GroupTxn;
 use crate::config::millis;
@@ -71,7 +70,7 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     let (Some(instance), Some(sequence)) = (&request.instance_id, request.sequence) else {
         return;
     };
-    let stopped_all = request.member_epoch == EPOCH_JOIN;
+    let stopped_all = request.member_epoch == HeartbeatEpoch::JOIN;
     let revoked: ShardSet = request
         .revoking_shards
         .iter()

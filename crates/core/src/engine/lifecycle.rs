@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, MetadataVersion, Timestamp};
 
 use super::command::Context;
 use super::commit::finish;
@@ -50,10 +50,10 @@ pub fn create(
     let mut previous = tombstone.cloned().unwrap_or_default();
     // A corrupt tombstone must not produce a group that fails to load.
     for number in [
-        &mut previous.group_epoch,
-        &mut previous.metadata_version,
-        &mut previous.store_revision,
-        &mut previous.live_revision,
+        &mut previous.group_epoch.0,
+        &mut previous.metadata_version.0,
+        &mut previous.store_revision.0,
+        &mut previous.live_revision.0,
     ] {
         if *number > MAX_COUNTER / 2 {
             *number = 0;
@@ -148,7 +148,7 @@ pub fn delete(
 /// expiry are then suspended on every instance before any client reports. Members, targets, leases
 /// and the metadata version stay as in the backup.
 #[must_use]
-pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: u64) -> Creation {
+pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: MetadataVersion) -> Creation {
     let context = Context {
         now,
         // Unused: restoring runs no expiry, grants nothing and keeps the version.

@@ -6,7 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, ShardRef, Status, Timestamp};
+use rsc_protocol::{
+    HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardRef, Status, StoreRevision, Timestamp,
+};
 
 use super::command::Outcome;
 use super::reconcile::MemberView;
@@ -40,7 +42,7 @@ impl ParkedHeartbeat {
         response: &HeartbeatResponse,
     ) -> Option<ParkedHeartbeat> {
         if request.wait_ms.is_none_or(|wait| wait == 0)
-            || request.member_epoch <= 0
+            || request.member_epoch <= HeartbeatEpoch::JOIN
             || response.status != Status::Ok
         {
             return None;
@@ -70,7 +72,7 @@ pub struct LongPolls {
     /// Polls that are due or have pending shards, and so can complete without a metadata change.
     always_checked: BTreeSet<String>,
     /// The store revision at which all polls were last checked.
-    revision: u64,
+    revision: StoreRevision,
 }
 
 impl LongPolls {

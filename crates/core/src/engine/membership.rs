@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
-use rsc_protocol::{HeartbeatRequest, Status};
+use rsc_protocol::{Epoch, HeartbeatEpoch, HeartbeatRequest, Status};
 
 use super::command::{Outcome, Reply};
 use super::correction::claims;
@@ -43,7 +42,7 @@ pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
         renew_lease(txn, &request.member_id);
         return Some(Outcome::Assignment);
     }
-    if request.member_epoch == EPOCH_LEAVE && member.has_left() {
+    if request.member_epoch == HeartbeatEpoch::LEAVE && member.has_left() {
         return Some(Outcome::Assignment);
     }
     Some(Outcome::fenced("the membership has ended: rejoin with epoch 0"))
@@ -54,22 +53,22 @@ pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
 /// A member stored without an instance id adopts the first one sent with its current epoch.
 pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
     let member = txn.member(&request.member_id)?;
-    if request.member_epoch == EPOCH_JOIN || member.instance_id == request.instance_id {
+    if request.member_epoch == HeartbeatEpoch::JOIN || member.instance_id == request.instance_id {
         return None;
     }
-    if (mutant!(AnyIncarnationLeaves) && request.member_epoch == EPOCH_LEAVE)
+    if (mutant!(AnyIncarnationLeaves) && request.member_epoch == HeartbeatEpoch::LEAVE)
         || (mutant!(ZombieSynchronised) && txn.group.is_correcting())
     {
         return None;
     }
-    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    let epoch = request.member_epoch.to_epoch();
     // Epochs repeat after lost writes, so a superseded incarnation may match by chance.
     let was_superseded =
         member.superseded.iter().any(|former| Some(&former.instance_id) == request.instance_id.as_ref());
     let adopts = member.is_live()
         && member.instance_id.is_none()
         && epoch == member.lease.member_epoch
-        && epoch > 0
+        && epoch > Epoch(0)
         && !was_superseded;
     if !adopts {
         return Some(Outcome::fenced(
@@ -84,7 +83,7 @@ pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
 
 /// Admits an unknown member if it is joining. Shards reported in a join are ignored.
 pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
-    if request.member_epoch != EPOCH_JOIN {
+    if request.member_epoch != HeartbeatEpoch::JOIN {
         return Outcome::Status(Status::UnknownMemberId, "unknown member: join with epoch 0".to_owned());
     }
     if let Some(rejection) = check_member_limit(txn) {
@@ -99,7 +98,7 @@ pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
 pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let left = txn.member(&request.member_id).is_some_and(Member::has_left);
     match request.member_epoch {
-        EPOCH_JOIN => {
+        HeartbeatEpoch::JOIN => {
             if let Some(rejection) = check_member_limit(txn) {
                 return rejection;
             }
@@ -107,7 +106,7 @@ pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
             txn.emit(Transition::MemberRejoined { member_id: request.member_id.clone() });
             Outcome::Assignment
         }
-        EPOCH_LEAVE if left => Outcome::Assignment,
+        HeartbeatEpoch::LEAVE if left => Outcome::Assignment,
         _ => {
             let cause = txn.member(&request.member_id).and_then(|member| member.termination);
             Outcome::fenced(format!("{}: stop reading; rejoin with epoch 0", termination_reason(cause)))
@@ -381,11 +380,11 @@ pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, ca
 /// Accepts any epoch from the last confirmed to the last issued, since responses can be lost.
 pub(crate) fn check_epoch(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
     let member = txn.member(&request.member_id)?;
-    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    let epoch = request.member_epoch.to_epoch();
     let lowest = if mutant!(OnlyTheNewestEpoch) {
         member.lease.member_epoch
     } else if mutant!(AnyLowerEpoch) {
-        0
+        Epoch(0)
     } else {
         member.lease.confirmed_member_epoch
     };

@@ -1,6 +1,6 @@
 //! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
-use rsc_protocol::{AssignedShard, Timestamp};
+use rsc_protocol::{AssignedShard, FencingToken, Timestamp};
 
 use super::correction::claims;
 use super::event::Transition;
@@ -199,8 +199,8 @@ fn record_grants(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
 
 /// Issues `max(previous + 1, now in ms)`, which increases even if Redis lost the previous token.
 fn issue_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
-    let at_least = u64::try_from(now.as_millis()).unwrap_or(0);
-    let token = group.fencing_tokens.get(&shard).map_or(at_least, |previous| at_least.max(previous + 1));
+    let at_least = FencingToken(u64::try_from(now.as_millis()).unwrap_or(0));
+    let token = group.fencing_tokens.get(&shard).map_or(at_least, |previous| at_least.max(*previous + 1));
     group.fencing_tokens.insert(shard, token);
 }
 

@@ -1,7 +1,8 @@
 //! Builds heartbeat responses (protocol: "Heartbeats").
 
-use rsc_protocol::heartbeat::EPOCH_LEAVE;
-use rsc_protocol::{Assignment, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
+use rsc_protocol::{
+    Assignment, Epoch, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, ShardRef, Status,
+};
 
 use super::txn::GroupTxn;
 use super::{correction, reconcile};
@@ -37,11 +38,10 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     {
         member.lease.member_epoch = assignment_epoch;
     }
-    response.member_epoch = if request.member_epoch == EPOCH_LEAVE {
-        EPOCH_LEAVE
+    response.member_epoch = if request.member_epoch == HeartbeatEpoch::LEAVE {
+        HeartbeatEpoch::LEAVE
     } else {
-        let epoch = txn.member(id).map_or(0, |member| member.lease.member_epoch);
-        i64::try_from(epoch).unwrap_or(i64::MAX)
+        txn.member(id).map_or(HeartbeatEpoch::JOIN, |member| member.lease.member_epoch.into())
     };
     response.assignment = Assignment {
         assigned_shards: entitlement.assigned,
@@ -102,12 +102,12 @@ pub fn response_without_group(
         response_to: request.request_id.clone(),
         status,
         member_id: request.member_id.clone(),
-        member_epoch: 0,
+        member_epoch: HeartbeatEpoch::JOIN,
         heartbeat_interval_ms: settings.heartbeat_interval_ms,
         rebalance_timeout_ms: settings.rebalance_timeout_ms,
-        group_epoch: 0,
-        assignment_epoch: 0,
-        metadata_version: 0,
+        group_epoch: Epoch(0),
+        assignment_epoch: Epoch(0),
+        metadata_version: MetadataVersion(0),
         assignment: Assignment::default(),
         assignment_lease_ms: 0,
         metadata_token: String::new(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rsc_protocol::Timestamp;
+use rsc_protocol::{Epoch, MetadataVersion, Timestamp};
 
 use super::command::Context;
 use super::event::{DecisionStats, Transition};
@@ -18,7 +18,7 @@ pub(crate) struct GroupTxn<'c> {
     /// `context.now`, clamped to the group's last write.
     pub(crate) now: Timestamp,
     /// The metadata version before this transaction: the newest a client can have seen.
-    pub(crate) stored_version: u64,
+    pub(crate) stored_version: MetadataVersion,
     pub(crate) stored_token: String,
     pub(crate) metadata_changed: bool,
     pub(crate) version_bumped: bool,
@@ -74,7 +74,7 @@ impl<'c> GroupTxn<'c> {
     }
 
     /// Schedules a reassignment and returns the new group epoch.
-    pub(crate) fn change_membership(&mut self) -> u64 {
+    pub(crate) fn change_membership(&mut self) -> Epoch {
         self.membership_changed = true;
         self.group.group_epoch += 1;
         self.bump_version();

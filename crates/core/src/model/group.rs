@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{Epoch, FencingToken, GroupKey, MetadataVersion, StoreRevision, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::member::Member;
@@ -22,13 +22,13 @@ pub struct Group {
     /// The stream prefix and group name.
     pub key: GroupKey,
     /// Incremented by every write that changes more than leases.
-    pub store_revision: u64,
+    pub store_revision: StoreRevision,
     /// Incremented when the membership or the read set changes.
-    pub group_epoch: u64,
+    pub group_epoch: Epoch,
     /// The group epoch for which the target was computed.
-    pub assignment_epoch: u64,
+    pub assignment_epoch: Epoch,
     /// Incremented by every change that a client can observe.
-    pub metadata_version: u64,
+    pub metadata_version: MetadataVersion,
     /// A random value that changes with `metadata_version`. Empty if another implementation wrote
     /// the group.
     pub metadata_token: String,
@@ -43,7 +43,7 @@ pub struct Group {
     /// Shards that cannot be granted because a former owner may still read them.
     pub holds: Vec<Hold>,
     /// The last fencing token issued for each shard.
-    pub fencing_tokens: foldhash::HashMap<u32, u64>,
+    pub fencing_tokens: foldhash::HashMap<u32, FencingToken>,
     /// Blocks grants until the leases of a deleted group with the same name have expired.
     pub grants_from: Option<Timestamp>,
     /// Whether shard streams are still being created. Members cannot join until then.
@@ -140,10 +140,12 @@ pub enum HoldCause {
 pub struct Correction {
     /// The stored version when the correction started.
     #[serde(default)]
-    pub target_metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub target_metadata_version: MetadataVersion,
     /// The highest version seen from a client or coordinator.
     #[serde(default)]
-    pub observed_metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub observed_metadata_version: MetadataVersion,
     /// When the correction last started or restarted. Also identifies it.
     #[serde(default)]
     pub requested_at: Timestamp,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{RevokingState, ShardProgress, Timestamp};
+use rsc_protocol::{Epoch, MetadataVersion, RevokingState, ShardProgress, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::Correction;
@@ -26,7 +26,7 @@ pub struct Member {
     pub join_request_id: String,
     /// The metadata version after the join. Requests with an older version predate this
     /// incarnation.
-    pub join_metadata_version: u64,
+    pub join_metadata_version: MetadataVersion,
     /// Whether this incarnation has sent a heartbeat since joining.
     pub has_heartbeat: bool,
     /// Whether this incarnation has ever reported an owned or revoking shard.
@@ -72,7 +72,7 @@ pub struct LeaseState {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
     /// The version the member last reported.
-    pub metadata_version: u64,
+    pub metadata_version: MetadataVersion,
     /// The member's total number of workers.
     pub runtime_max_concurrency: u32,
     /// The number of busy workers.
@@ -81,15 +81,15 @@ pub struct LeaseState {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shard_progress: Vec<ShardProgress>,
     /// The assignment epoch last sent to the member.
-    pub member_epoch: u64,
+    pub member_epoch: Epoch,
     /// The highest issued epoch that this incarnation has reported back.
-    pub confirmed_member_epoch: u64,
+    pub confirmed_member_epoch: Epoch,
     /// The `requestedAt` of the last correction in which the member synchronised.
     #[serde(rename = "synchronisedAtRound", skip_serializing_if = "Option::is_none")]
     pub synchronised_in_correction: Option<Timestamp>,
     /// The metadata version last sent to the member during a correction.
     #[serde(rename = "answeredVersion", skip_serializing_if = "Option::is_none")]
-    pub sent_version: Option<u64>,
+    pub sent_version: Option<MetadataVersion>,
     /// The token sent with `sent_version`.
     #[serde(rename = "answeredToken", skip_serializing_if = "Option::is_none")]
     pub sent_token: Option<String>,
@@ -114,7 +114,7 @@ impl LeaseState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant {
     /// The version at which the shard was granted. Older reports cannot release it.
-    pub metadata_version: u64,
+    pub metadata_version: MetadataVersion,
     /// Whether a later response omitted the shard, which instructs the member to release it.
     pub revoked: bool,
 }
@@ -193,9 +193,9 @@ impl Member {
 
     /// Returns the grant version of an owned shard, or `Some(0)` if it is owned without a grant.
     #[must_use]
-    pub fn granted_at_version(&self, shard: u32) -> Option<u64> {
+    pub fn granted_at_version(&self, shard: u32) -> Option<MetadataVersion> {
         let granted = self.granted.get(&shard).map(|grant| grant.metadata_version);
-        granted.or_else(|| self.owns(shard).then_some(0))
+        granted.or_else(|| self.owns(shard).then_some(MetadataVersion(0)))
     }
 
     /// Returns whether the member owns no shards.

@@ -1,6 +1,6 @@
 //! The marker left by a deleted group (protocol: "Group lifecycle").
 
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// The final counters of a deleted group. A new group with the same name starts above them.
@@ -12,13 +12,13 @@ pub struct Tombstone {
     /// The consumer group of the deleted group; empty when unknown.
     pub consumer_group: String,
     /// Its last group epoch.
-    pub group_epoch: u64,
+    pub group_epoch: Epoch,
     /// Its last metadata version.
-    pub metadata_version: u64,
+    pub metadata_version: MetadataVersion,
     /// Its last store revision.
-    pub store_revision: u64,
+    pub store_revision: StoreRevision,
     /// Its last live revision.
-    pub live_revision: u64,
+    pub live_revision: LiveRevision,
     /// When it was deleted.
     pub deleted_at: Timestamp,
     /// When the last lease or hold ends. A recreated group grants nothing before then.

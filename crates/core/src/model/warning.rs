@@ -1,6 +1,6 @@
 //! Warnings about misbehaving consumers (ADR 0030). No protocol rule depends on them.
 
-use rsc_protocol::Timestamp;
+use rsc_protocol::{HeartbeatEpoch, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::{Group, Hold, HoldCause};
@@ -159,5 +159,5 @@ impl Group {
 pub struct Anomaly {
     pub(crate) occurrence: Warning,
     /// A zombie's epoch. A client that rejoins properly has a different one each time.
-    pub(crate) epoch: Option<i64>,
+    pub(crate) epoch: Option<HeartbeatEpoch>,
 }

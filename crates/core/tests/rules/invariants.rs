@@ -8,6 +8,7 @@ use rsc_core::{
     Grant, Group, Hold, HoldCause, INVARIANTS, Migration, Superseded, Validator, Write, WriteKind,
     validate_transition,
 };
+use rsc_protocol::StoreRevision;
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::resharding::MigrationState;
 
@@ -66,7 +67,12 @@ fn partial_write(before: &Group, now: &Group) -> Write {
     let differs =
         |id: &&String| (before.members.get(*id), before.target(id)) != (now.members.get(*id), now.target(id));
     let members = now.members.keys().filter(differs).map(|id| (id.clone(), String::new())).collect();
-    let kind = WriteKind::Partial { group: String::new(), members, revision: 0, delta: Default::default() };
+    let kind = WriteKind::Partial {
+        group: String::new(),
+        members,
+        revision: StoreRevision(0),
+        delta: Default::default(),
+    };
     Write::new(kind, None, now.updated_at)
 }
 
@@ -112,8 +118,8 @@ fn detects_each_violation() {
         }),
     ];
     let transition_cases: [(&str, Break); 6] = [
-        ("version-monotonic", |group| group.metadata_version -= 1),
-        ("epoch-monotonic", |group| group.members.get_mut("p").unwrap().lease.member_epoch -= 1),
+        ("version-monotonic", |group| group.metadata_version.0 -= 1),
+        ("epoch-monotonic", |group| group.members.get_mut("p").unwrap().lease.member_epoch.0 -= 1),
         ("lease-monotonic", |group| {
             let live = &mut group.members.get_mut("p").unwrap().lease;
             live.member_lease_expires_at = live.member_lease_expires_at.plus(-1);

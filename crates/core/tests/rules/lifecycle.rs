@@ -4,7 +4,10 @@ use crate::support::*;
 use rsc_core::lifecycle::{Creation, create, delete};
 use rsc_core::{Command, Settings, StoreVersion, Tombstone, WriteKind};
 use rsc_protocol::admin::GroupState;
-use rsc_protocol::{ErrorCode, GroupKey, Status, Timestamp};
+use rsc_protocol::{
+    Epoch, ErrorCode, GroupKey, HeartbeatEpoch, LiveRevision, MetadataVersion, Status, StoreRevision,
+    Timestamp,
+};
 use serde_json::{Value, json};
 
 fn key() -> GroupKey {
@@ -25,8 +28,8 @@ fn creates_empty_group_with_full_write() {
     let Creation { group, write } = create_after(None);
     assert_eq!((group.state, group.shard_count), (GroupState::Empty, 4));
     assert!(group.members.is_empty() && group.targets.is_empty() && group.holds.is_empty());
-    assert_eq!((group.group_epoch, group.assignment_epoch), (1, 1));
-    assert_eq!((group.metadata_version, group.metadata_token.as_str()), (1, "token"));
+    assert_eq!((group.group_epoch, group.assignment_epoch), (Epoch(1), Epoch(1)));
+    assert_eq!((group.metadata_version, group.metadata_token.as_str()), (MetadataVersion(1), "token"));
     assert_eq!((group.created_at, group.updated_at), (Timestamp::from_millis(START), group.created_at));
     assert_eq!(group.max_routing_cache_ttl_ms, Settings::default().routing_cache_ttl_ms);
     assert_eq!(group.validate(), []);
@@ -70,16 +73,16 @@ fn recreated_group_starts_above_tombstone() {
     let tombstone = Tombstone {
         stream_prefix: "orders".to_owned(),
         consumer_group: "billing".to_owned(),
-        group_epoch: 40,
-        metadata_version: 70,
-        store_revision: 90,
-        live_revision: 500,
+        group_epoch: Epoch(40),
+        metadata_version: MetadataVersion(70),
+        store_revision: StoreRevision(90),
+        live_revision: LiveRevision(500),
         deleted_at: Timestamp::from_millis(START + 5_000),
         reading_until: Timestamp::MIN,
     };
     let group = create_after(Some(&tombstone)).group;
-    assert!(group.group_epoch > 40 && group.assignment_epoch == group.group_epoch);
-    assert!(group.metadata_version > 70 && group.store_revision > 90);
+    assert!(group.group_epoch > Epoch(40) && group.assignment_epoch == group.group_epoch);
+    assert!(group.metadata_version > MetadataVersion(70) && group.store_revision > StoreRevision(90));
     // The clock is behind the deletion time, so the creation time is clamped.
     assert_eq!((group.created_at, group.updated_at), (tombstone.deleted_at, tombstone.deleted_at));
 }
@@ -103,7 +106,7 @@ fn member_of_deleted_group_does_not_trigger_correction() {
     assert!(response.metadata_version > p.version);
     assert_eq!(again.stats.last().unwrap().evidence_of_loss, 0);
     p.apply(&response);
-    assert!(p.heartbeat(&mut again).member_epoch > i64::try_from(old.group_epoch).unwrap());
+    assert!(p.heartbeat(&mut again).member_epoch > HeartbeatEpoch::from(old.group_epoch));
 }
 
 #[test]
@@ -111,10 +114,10 @@ fn tombstone_keeps_final_counters() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    let leave = p.request(&mut fixture, true).epoch(-1).owned(&[]);
+    let leave = p.request(&mut fixture, true).epoch(HeartbeatEpoch::LEAVE).owned(&[]);
     fixture.send(leave);
     let (group, stamp) = (fixture.group(), store_version(&fixture));
-    assert!(stamp.live_revision > 0);
+    assert!(stamp.live_revision > LiveRevision(0));
     let tombstone = delete(&group, &stamp, fixture.now.plus(7), false).unwrap();
     assert_eq!(
         tombstone,
@@ -149,7 +152,7 @@ fn deleting_with_live_members_requires_force() {
     let error = attempt(&fixture, false).unwrap_err();
     assert_eq!(error.code(), ErrorCode::GroupHasActiveMembers);
     assert!(error.to_string().contains("1 live member") && error.hint().unwrap().contains("force"));
-    let leave = p.request(&mut fixture, true).epoch(-1);
+    let leave = p.request(&mut fixture, true).epoch(HeartbeatEpoch::LEAVE);
     fixture.send(leave);
     assert!(attempt(&fixture, false).is_err(), "LEAVING is live");
     assert!(attempt(&fixture, true).is_ok());
@@ -205,10 +208,10 @@ fn recreated_group_grants_immediately_without_old_leases() {
 fn sanitises_corrupt_tombstone() {
     let far = Timestamp::from_millis(i64::MAX);
     let tombstone = Tombstone {
-        group_epoch: 1 << 62,
-        metadata_version: u64::MAX,
-        store_revision: 1 << 62,
-        live_revision: u64::MAX,
+        group_epoch: Epoch(1 << 62),
+        metadata_version: MetadataVersion(u64::MAX),
+        store_revision: StoreRevision(1 << 62),
+        live_revision: LiveRevision(u64::MAX),
         deleted_at: far,
         reading_until: far,
         ..Tombstone::default()
@@ -218,5 +221,5 @@ fn sanitises_corrupt_tombstone() {
     let group = again.group();
     assert!(group.updated_at <= fixture.now.plus(3_600_000), "an hour ahead at most");
     assert!(group.grants_from.is_none_or(|from| from <= fixture.now.plus(3_600_000)));
-    assert_eq!((group.group_epoch, group.metadata_version), (1, 1));
+    assert_eq!((group.group_epoch, group.metadata_version), (Epoch(1), MetadataVersion(1)));
 }

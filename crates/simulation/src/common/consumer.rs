@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
-use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 use super::legacy_client::{ClientMutants, LegacyClient};
 use super::plan::Timing;
@@ -297,7 +297,7 @@ impl Process {
 
     /// Adapts a request to this kind of client.
     fn adapt_request(&mut self, request: &mut HeartbeatRequest) {
-        if request.member_epoch == 0 {
+        if request.member_epoch == HeartbeatEpoch::JOIN {
             self.has_joined = true;
             self.is_ambiguous = false;
         }
@@ -309,7 +309,7 @@ impl Process {
                 request.instance_id = None;
                 request.metadata_token = None;
             }
-            ClientKind::Broken if request.member_epoch > 0 => {
+            ClientKind::Broken if request.member_epoch > HeartbeatEpoch::JOIN => {
                 self.version_offset += 1_000;
                 request.metadata_version += self.version_offset;
             }

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use rsc_protocol::{CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardRef, Status};
+use rsc_protocol::{
+    CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, ShardRef, Status,
+};
 
 use super::plan::Timing;
 
@@ -23,8 +25,8 @@ pub(crate) struct LegacyClient {
     member_id: String,
     name: String,
     requests: u64,
-    epoch: i64,
-    version: u64,
+    epoch: HeartbeatEpoch,
+    version: MetadataVersion,
     reading: BTreeSet<u32>,
     lease_until: Option<i64>,
     in_flight: Option<(String, i64)>,
@@ -45,8 +47,8 @@ impl LegacyClient {
             member_id: member_id.to_owned(),
             name,
             requests: 0,
-            epoch: 0,
-            version: 0,
+            epoch: HeartbeatEpoch::JOIN,
+            version: MetadataVersion(0),
             reading: BTreeSet::new(),
             lease_until: None,
             in_flight: None,
@@ -91,7 +93,7 @@ impl LegacyClient {
         self.reading.clear();
         self.lease_until = None;
         self.in_flight = None;
-        self.epoch = 0;
+        self.epoch = HeartbeatEpoch::JOIN;
         self.due_at = now;
         self.ended |= self.leaving;
     }
@@ -117,7 +119,7 @@ impl LegacyClient {
             request_id,
             member_id: self.member_id.clone(),
             member_name: None,
-            member_epoch: if self.leaving { -1 } else { self.epoch },
+            member_epoch: if self.leaving { HeartbeatEpoch::LEAVE } else { self.epoch },
             metadata_version: self.version,
             runtime_consumer_capacity: CapacityReport {
                 runtime_max_concurrency: 1,
@@ -138,7 +140,7 @@ impl LegacyClient {
         self.check_lease(now);
         // Without `instanceId`, a leave sent before the join succeeds could remove another process
         // with the same member ID.
-        if self.epoch == 0 {
+        if self.epoch == HeartbeatEpoch::JOIN {
             self.ended = true;
             return;
         }
@@ -163,7 +165,7 @@ impl LegacyClient {
         match response.status {
             Status::Ok if self.leaving => {
                 self.reading.clear();
-                self.ended = response.member_epoch == -1;
+                self.ended = response.member_epoch == HeartbeatEpoch::LEAVE;
                 self.due_at = now;
             }
             Status::Ok => {
@@ -177,7 +179,7 @@ impl LegacyClient {
             Status::Retry => self.due_at = now + self.heartbeat / 4,
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
                 self.version = response.metadata_version;
-                let was_a_join = self.epoch == 0;
+                let was_a_join = self.epoch == HeartbeatEpoch::JOIN;
                 self.reset(now);
                 if was_a_join {
                     self.due_at = now + self.heartbeat;

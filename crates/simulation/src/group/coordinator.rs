@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use rsc_core::{Command, Decision, Group, Loaded, StoreVersion};
-use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::{HeartbeatRequest, MetadataVersion};
 
 use super::long_poll::LongPolls;
 use crate::common::grace::GraceTracker;
@@ -78,7 +78,7 @@ pub(crate) struct Coordinator {
     /// No member deadline in the cached group is earlier than this.
     pub(crate) next_member_deadline: Option<rsc_protocol::Timestamp>,
     /// The highest metadata version seen.
-    pub(crate) seen_version: u64,
+    pub(crate) seen_version: MetadataVersion,
     /// Tokens of timed-out calls, which may still hold the mutex.
     pub(crate) stale_tokens: Vec<String>,
     pub(crate) grace: GraceTracker,
@@ -104,7 +104,7 @@ impl Coordinator {
             evictions: Vec::new(),
             cached: None,
             next_member_deadline: None,
-            seen_version: 0,
+            seen_version: MetadataVersion(0),
             stale_tokens: Vec::new(),
             grace: GraceTracker::new(timing.lease, now),
             loss_to_report: false,

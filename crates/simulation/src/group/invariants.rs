@@ -4,7 +4,7 @@
 
 use rsc_core::{Decision, Group, Member, Reply, Termination, Transition};
 use rsc_protocol::admin::GroupState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
 use crate::common::consumer::Process;
 
@@ -54,7 +54,9 @@ fn no_spurious_rejection(
             (member.is_live() && is_accepted && is_newest && is_its_own && untouched)
                 .then(|| format!("no-spurious-fencing: {} {:?}", request.request_id, response.status))
         }
-        Status::InvalidRequest if request.member_epoch == 0 && member.is_live() && !member.has_heartbeat => {
+        Status::InvalidRequest
+            if request.member_epoch == HeartbeatEpoch::JOIN && member.is_live() && !member.has_heartbeat =>
+        {
             Some(format!(
                 "no-spurious-rejection: {} was rejected although its successor is unconfirmed",
                 request.request_id
@@ -79,7 +81,7 @@ fn is_evidence(before: &Group, request: &HeartbeatRequest, member: &Member) -> b
     let token = request.metadata_token.as_deref().filter(|token| !token.is_empty());
     let is_fork = request.metadata_version == before.metadata_version
         && token.is_some_and(|token| token != before.metadata_token);
-    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    let epoch = request.member_epoch.to_epoch();
     request.metadata_version > before.metadata_version || is_fork || epoch > member.lease.member_epoch
 }
 
@@ -158,7 +160,7 @@ fn other_incarnation_is_fenced(
     let member = before.members.get(&request.member_id).filter(|member| member.is_live())?;
     let is_other_incarnation = member.instance_id.is_some()
         && member.instance_id != request.instance_id
-        && request.member_epoch != 0;
+        && request.member_epoch != HeartbeatEpoch::JOIN;
     let is_accepted = matches!(response.status, Status::Ok | Status::SyncMetadata | Status::RevokePending);
     (is_other_incarnation && is_accepted)
         .then(|| format!("other-incarnation-is-fenced: {} {:?}", request.request_id, response.status))

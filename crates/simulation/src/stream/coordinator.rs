@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use rsc_core::{Command, Decision, Loaded, MigrationStep, StoreVersion};
-use rsc_protocol::{HeartbeatRequest, Timestamp};
+use rsc_protocol::{HeartbeatRequest, MetadataVersion, Timestamp};
 
 use super::driver::Driver;
 use super::world::GROUPS;
@@ -98,7 +98,7 @@ pub(crate) struct Actor {
     pub(crate) queue: VecDeque<Job>,
     pub(crate) txn: Option<Txn>,
     pub(crate) cached: Option<Loaded>,
-    pub(crate) seen_version: u64,
+    pub(crate) seen_version: MetadataVersion,
     /// Tokens of timed-out calls, which may still hold the mutex.
     pub(crate) stale_tokens: Vec<String>,
     pub(crate) grace: GraceTracker,
@@ -126,7 +126,7 @@ impl Coordinator {
             queue: VecDeque::new(),
             txn: None,
             cached: None,
-            seen_version: 0,
+            seen_version: MetadataVersion(0),
             stale_tokens: Vec::new(),
             grace: GraceTracker::new(timing.lease, now),
             loss_to_report: false,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::support::stores::settings;
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_core::ShardSet;
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::{
     Conflict, DrainStatus, GroupStore, LockResult, ReadResult, RedisMode, RedisSettings, RedisStore,
     ShardDeletion, StoreError, StreamReads, WriteOutcome,
@@ -58,7 +58,7 @@ async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u6
 }
 
 async fn revision(store: &RedisStore, group: &GroupKey) -> Option<u64> {
-    store.read_version(group).await.unwrap().map(|version| version.revision)
+    store.read_version(group).await.unwrap().map(|version| version.revision.0)
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn routes_groups_and_shards_to_every_master() {
         let version = expect_applied(
             store.commit(&group, &holder, &version, &full_write("{\"storeRevision\":2}", 2)).await,
         );
-        assert_eq!(version.revision, 2);
+        assert_eq!(version.revision, StoreRevision(2));
         assert!(matches!(store.read(&group).await.unwrap(), ReadResult::Metadata { .. }));
         assert_eq!(cluster.command_for::<u64>(&key(&group), &["HGET", &key(&group), "revision"]), 2);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{GroupStore, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
 use rsc_testkit::{Proxy, RedisServer, free_port};
 
@@ -272,11 +272,11 @@ async fn mutex_serialises_concurrent_instances() {
                                 String::from_utf8(fields[name].clone()).unwrap().parse::<u64>().unwrap()
                             };
                             let version = rsc_core::StoreVersion {
-                                revision: number("revision"),
-                                live_revision: number("liveRevision"),
+                                revision: StoreRevision(number("revision")),
+                                live_revision: LiveRevision(number("liveRevision")),
                                 write_id: String::from_utf8(fields["writeId"].clone()).unwrap(),
                             };
-                            let write = full_write("{}", version.revision + 1);
+                            let write = full_write("{}", version.revision.0 + 1);
                             expect_applied(store.commit(&group, &token, &version, &write).await);
                             written += 1;
                         }

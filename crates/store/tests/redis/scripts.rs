@@ -8,7 +8,7 @@ use crate::support::{
     create_group, eventually, expect_applied, full_write, group, lease_write, lock_and_load, token,
 };
 use rsc_core::{ShardSet, StoreVersion, Tombstone};
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     DrainStatus, GroupStore, LockResult, ProvisionError, RedisMode, RedisStore, ShardDeletion, StoreError,
     StreamReads,
@@ -134,7 +134,7 @@ async fn survives_script_flush_under_load() {
         .collect();
     for worker in workers {
         let version: StoreVersion = worker.await.unwrap();
-        assert_eq!((version.revision, version.live_revision), (150, 150));
+        assert_eq!((version.revision, version.live_revision), (StoreRevision(150), LiveRevision(150)));
     }
     done.store(true, Ordering::SeqCst);
     assert!(flushing.join().unwrap() > 10);

@@ -8,7 +8,7 @@ use crate::support::stores::{
 };
 use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
 use rsc_core::{StoreVersion, Tombstone};
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{Conflict, GroupStore, LockResult, MutexToken, RedisStore, StoreError, WriteOutcome};
 use rsc_testkit::{Proxy, RedisServer, free_port};
 
@@ -258,7 +258,7 @@ async fn disconnect_before_reply_yields_unknown() {
     let outcome = store.create(&group, &creator, None, &largest_write(1)).await;
     assert!(matches!(outcome, WriteOutcome::Unknown(StoreError::Unavailable(_))), "{outcome:?}");
     let write_id = String::from_utf8(stored_fields(&server)["writeId"].clone()).unwrap();
-    let version = StoreVersion { revision: 1, live_revision: 1, write_id };
+    let version = StoreVersion { revision: StoreRevision(1), live_revision: LiveRevision(1), write_id };
 
     proxy.disconnect_on_next_reply();
     store.lock_and_load(&group, &creator, None, None).await.unwrap_err();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use reqwest::{Method, StatusCode};
 use rsc_protocol::admin::{GroupResponse, GroupState};
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -281,7 +281,7 @@ impl ConsumerTask {
         };
         let accepted = response.as_ref().filter(|response| response.status == Status::Ok);
         if let (Some(versions), Some(accepted)) = (&self.factory.versions, accepted) {
-            versions.record(accepted.metadata_version, &accepted.metadata_token);
+            versions.record(accepted.metadata_version.0, &accepted.metadata_token);
         }
         let mut stats = self.stats.lock();
         *stats.responses.entry(name).or_default() += 1;
@@ -294,7 +294,7 @@ impl ConsumerTask {
 
     /// Drops all shards and prepares to rejoin if the lease has expired. Returns whether it has.
     fn expire_lease(&mut self) -> bool {
-        let has_joined = self.member.epoch != 0;
+        let has_joined = self.member.epoch != HeartbeatEpoch::JOIN;
         if !has_joined || monotonic_us() < self.lease_until_us {
             return false;
         }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_protocol::heartbeat::EPOCH_LEAVE;
 use rsc_protocol::{
-    CapacityReport, HeartbeatRequest, HeartbeatResponse, RevokingReport, RevokingState, ShardRef, Status,
+    CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, RevokingReport,
+    RevokingState, ShardRef, Status,
 };
 
 /// Builds a member's first heartbeat, without any optional field.
@@ -14,8 +14,8 @@ pub fn join_request(member_id: &str) -> HeartbeatRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         member_id: member_id.to_owned(),
         member_name: None,
-        member_epoch: 0,
-        metadata_version: 0,
+        member_epoch: HeartbeatEpoch::JOIN,
+        metadata_version: MetadataVersion(0),
         runtime_consumer_capacity: CapacityReport { runtime_max_concurrency: 4, available_concurrency: 4 },
         owned_shards: Vec::new(),
         revoking_shards: Vec::new(),
@@ -35,9 +35,9 @@ pub struct MemberState {
     /// The incarnation. `None` simulates a client that sends no `instanceId` or `sequence`.
     pub instance_id: Option<String>,
     /// The member epoch to report.
-    pub epoch: i64,
+    pub epoch: HeartbeatEpoch,
     /// The last metadata version received.
-    pub metadata_version: u64,
+    pub metadata_version: MetadataVersion,
     /// The last metadata token received.
     pub metadata_token: Option<String>,
     /// The sequence number of the last request.
@@ -130,14 +130,14 @@ impl MemberState {
     pub fn start_leaving(&mut self) {
         self.draining.extend(self.owned.iter().map(|&shard| (shard, RevokingState::Revoked)));
         self.owned.clear();
-        self.epoch = EPOCH_LEAVE;
+        self.epoch = HeartbeatEpoch::LEAVE;
     }
 
     /// Drops all shards and makes the next request a join.
     pub(super) fn reset(&mut self) {
         self.owned.clear();
         self.draining.clear();
-        self.epoch = 0;
+        self.epoch = HeartbeatEpoch::JOIN;
     }
 
     /// Returns the shards that are owned or still have work in flight.

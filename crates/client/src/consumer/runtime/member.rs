@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rsc_protocol::heartbeat::EPOCH_JOIN;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{
-    AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardProgress, ShardRef, Status,
+    AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardProgress,
+    ShardRef, Status,
 };
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -411,7 +411,7 @@ impl<'a> HeartbeatLoop<'a> {
         let call: ResponseFuture = Box::pin(async move {
             // The coordinator frees at once what a member had that joins anew (protocol 4.1 rule 6): not before this one's
             // reads have ended and its handler has let go. If that takes longer, the decisions try again.
-            if request.member_epoch == EPOCH_JOIN {
+            if request.member_epoch == HeartbeatEpoch::JOIN {
                 member.stops().await;
             }
             member.core.coordinator.heartbeat(&member.core.group, &request, timeout).await

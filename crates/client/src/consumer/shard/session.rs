@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use rsc_protocol::AssignedShard;
+use rsc_protocol::{AssignedShard, FencingToken};
 use tokio::sync::{Notify, watch};
 
 use crate::consumer::message::Fields;
@@ -54,7 +54,7 @@ struct State {
     acknowledging: Vec<String>,
     last_delivered: Option<String>,
     last_acknowledged: Option<String>,
-    fencing_token: Option<u64>,
+    fencing_token: Option<FencingToken>,
     /// The time of the last successful read, including empty reads.
     read_at: Duration,
     handled_at: Duration,
@@ -116,7 +116,7 @@ impl ShardSession {
         self.index
     }
 
-    pub(crate) fn fencing_token(&self) -> Option<u64> {
+    pub(crate) fn fencing_token(&self) -> Option<FencingToken> {
         self.state().fencing_token
     }
 

@@ -13,9 +13,9 @@ mod shards;
 
 use std::time::Duration;
 
-use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
 use rsc_protocol::{
-    AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, PROTOCOL_VERSION, Status,
+    AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
+    PROTOCOL_VERSION, Status,
 };
 
 use self::lease::Lease;
@@ -142,8 +142,8 @@ pub struct ConsumerState {
     phase: Phase,
     sequence: u64,
     /// The epoch to send as a member.
-    epoch: i64,
-    version: u64,
+    epoch: HeartbeatEpoch,
+    version: MetadataVersion,
     token: String,
     capacity: CapacityReport,
     lease: Lease,
@@ -172,8 +172,8 @@ impl ConsumerState {
             identity,
             settings,
             phase: Phase::Joining,
-            epoch: EPOCH_JOIN,
-            version: 0,
+            epoch: HeartbeatEpoch::JOIN,
+            version: MetadataVersion(0),
             token: String::new(),
             capacity,
             lease: Lease::default(),
@@ -275,7 +275,7 @@ impl ConsumerState {
                     self.shards.retain_assigned(&response.assignment.assigned_shards, &request.reported);
                 self.restart_long_poll(now, &request, response, &changes);
                 push_actions(&changes, actions);
-                if self.phase == Phase::Leaving && request.epoch != EPOCH_LEAVE {
+                if self.phase == Phase::Leaving && request.epoch != HeartbeatEpoch::LEAVE {
                     self.requests.schedule(now);
                 }
             }
@@ -284,7 +284,7 @@ impl ConsumerState {
                 self.version = response.metadata_version;
                 self.token.clone_from(&response.metadata_token);
                 self.lose_membership(now, actions);
-                if request.epoch == EPOCH_JOIN {
+                if request.epoch == HeartbeatEpoch::JOIN {
                     // The group probably does not exist yet, so do not retry immediately.
                     self.requests.schedule(now + self.interval);
                 }
@@ -317,7 +317,7 @@ impl ConsumerState {
         // Shards granted to a join that was in flight when leaving began are released unread.
         let changes = self.shards.retain_assigned(&[], &request.reported);
         push_actions(&changes, actions);
-        if request.epoch != EPOCH_LEAVE {
+        if request.epoch != HeartbeatEpoch::LEAVE {
             self.requests.schedule(now);
         } else if self.shards.is_empty() {
             self.terminate(Termination::Left, actions);
@@ -332,12 +332,12 @@ impl ConsumerState {
         if !advertised_ttl.is_zero() {
             self.lease_ttl = advertised_ttl;
             self.lease.extend(request.sent_at, advertised_ttl);
-        } else if request.epoch != EPOCH_LEAVE {
+        } else if request.epoch != HeartbeatEpoch::LEAVE {
             self.lease.extend(request.sent_at, self.settings.assumed_lease);
         }
         self.version = response.metadata_version;
         self.token.clone_from(&response.metadata_token);
-        if response.member_epoch > 0 {
+        if response.member_epoch > HeartbeatEpoch::JOIN {
             self.epoch = response.member_epoch;
         }
         self.requests.schedule(now.max(request.sent_at + self.interval));
@@ -423,7 +423,7 @@ impl ConsumerState {
         actions.extend(self.shards.abandon().into_iter().map(Action::Abandon));
         self.lease.clear();
         self.requests.clear();
-        self.epoch = EPOCH_JOIN;
+        self.epoch = HeartbeatEpoch::JOIN;
         self.may_be_known = false;
     }
 
@@ -465,8 +465,8 @@ impl ConsumerState {
     fn build_request(&mut self, now: Duration) -> HeartbeatRequest {
         self.sequence += 1;
         let member_epoch = match self.phase {
-            Phase::Leaving => EPOCH_LEAVE,
-            Phase::Joining => EPOCH_JOIN,
+            Phase::Leaving => HeartbeatEpoch::LEAVE,
+            Phase::Joining => HeartbeatEpoch::JOIN,
             Phase::Member | Phase::Terminated => self.epoch,
         };
         // A long poll must leave enough of the lease for its own timeout and one retry.

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rsc_protocol::HeartbeatEpoch;
+
 /// A heartbeat awaiting its response.
 #[derive(Clone, Debug)]
 pub(crate) struct InFlight {
     pub(crate) request_id: String,
     pub(crate) sent_at: Duration,
     /// The `memberEpoch` sent.
-    pub(crate) epoch: i64,
+    pub(crate) epoch: HeartbeatEpoch,
     /// The shards reported as revoked.
     pub(crate) reported: BTreeSet<u32>,
     /// The requested long-poll duration.

@@ -1,7 +1,6 @@
 //! Holds on shards that clients claim on the basis of lost writes.
 
-use rsc_protocol::heartbeat::EPOCH_JOIN;
-use rsc_protocol::{HeartbeatRequest, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, Timestamp};
 
 use super::has_implausible_version;
 use crate::config::millis;
@@ -19,7 +18,7 @@ const MAX_EXTRA_HOLDS: usize = 4_096;
 /// Holds the claims of a divergent unknown, terminated or superseded sender for one lease.
 pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let is_ahead = request.metadata_version > txn.stored_version && !has_implausible_version(txn, request);
-    if !txn.group.is_correcting() || !is_ahead || request.member_epoch == EPOCH_JOIN {
+    if !txn.group.is_correcting() || !is_ahead || request.member_epoch == HeartbeatEpoch::JOIN {
         return;
     }
     let claims = ownership::claimed_shards(request);

@@ -10,8 +10,7 @@
 pub(crate) mod claims;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::heartbeat::{EPOCH_JOIN, EPOCH_LEAVE};
-use rsc_protocol::{HeartbeatRequest, PROTOCOL_VERSION, Status, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, MetadataVersion, PROTOCOL_VERSION, Status, Timestamp};
 
 use super::command::{Command, Outcome};
 use super::event::Transition;
@@ -36,7 +35,7 @@ pub(crate) fn is_divergent(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bo
     let Some(member) = txn.member(&request.member_id) else { return false };
     let token_differs =
         request.metadata_version == txn.stored_version && !token_matches(request, &txn.stored_token);
-    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    let epoch = request.member_epoch.to_epoch();
     (token_differs && !mutant!(TokenIgnored)) || epoch > member.lease.member_epoch
 }
 
@@ -47,7 +46,7 @@ fn token_matches(request: &HeartbeatRequest, token: &str) -> bool {
 
 pub(crate) fn has_implausible_version(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     txn.member(&request.member_id).is_none()
-        && request.metadata_version > txn.stored_version.saturating_add(MAX_PLAUSIBLE_VERSION_LEAD)
+        && request.metadata_version > txn.stored_version + MAX_PLAUSIBLE_VERSION_LEAD
 }
 
 /// Starts or restarts a correction for a divergent request, if its sender is allowed to.
@@ -113,7 +112,7 @@ fn exceeds_start_limit(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
 }
 
 /// Starts a correction, or resets the age, acknowledgements and hold setters of the active one.
-pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
+pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
     if mutant!(SecondLossIgnored) && txn.group.is_correcting() {
         return;
     }
@@ -122,8 +121,10 @@ pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: u64) {
     let again = running.is_some();
     // The start time identifies the correction, so a restart needs a different one.
     let requested_at = running.as_ref().map_or(now, |correction| now.max(correction.requested_at.plus(1)));
-    let observed =
-        running.as_ref().map_or(0, |correction| correction.observed_metadata_version).max(observed);
+    let observed = running
+        .as_ref()
+        .map_or(MetadataVersion(0), |correction| correction.observed_metadata_version)
+        .max(observed);
     txn.group.metadata_correction = Some(Correction {
         target_metadata_version: version,
         observed_metadata_version: observed.max(version),
@@ -152,7 +153,7 @@ pub(crate) fn status(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Status {
         return Status::Ok;
     };
     match request.member_epoch {
-        EPOCH_JOIN | EPOCH_LEAVE => Status::Ok,
+        HeartbeatEpoch::JOIN | HeartbeatEpoch::LEAVE => Status::Ok,
         _ if member.has_synchronised(correction) && !is_divergent(txn, request) => Status::RevokePending,
         _ => Status::SyncMetadata,
     }
@@ -186,7 +187,7 @@ pub(crate) fn clear_starter(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
 /// Its epoch must have been issued, and its version must be the current one or the one last sent to
 /// the member in this correction.
 fn is_in_sync(txn: &GroupTxn<'_>, request: &HeartbeatRequest, member: &Member) -> bool {
-    let epoch = u64::try_from(request.member_epoch).unwrap_or(0);
+    let epoch = request.member_epoch.to_epoch();
     if epoch > member.lease.member_epoch {
         return false;
     }

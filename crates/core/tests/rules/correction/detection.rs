@@ -3,7 +3,7 @@
 use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::Command;
-use rsc_protocol::{HeartbeatRequest, Status};
+use rsc_protocol::{Epoch, HeartbeatEpoch, HeartbeatRequest, MetadataVersion, Status};
 
 fn evidence(fixture: &Fixture) -> u64 {
     fixture.stats.last().unwrap().evidence_of_loss
@@ -15,7 +15,7 @@ fn with_token(mut request: HeartbeatRequest, token: &str) -> HeartbeatRequest {
 }
 
 /// Returns the version, token and epochs.
-fn numbers(fixture: &Fixture) -> (u64, String, u64, u64) {
+fn numbers(fixture: &Fixture) -> (MetadataVersion, String, Epoch, Epoch) {
     let group = fixture.group();
     (group.metadata_version, group.metadata_token, group.group_epoch, group.assignment_epoch)
 }
@@ -44,7 +44,7 @@ fn higher_version_starts_correction() {
 #[test]
 fn huge_version_from_member_starts_correction() {
     let (mut fixture, mut p, _) = two_members();
-    let request = p.request(&mut fixture, true).version(1 << 53);
+    let request = p.request(&mut fixture, true).version(MetadataVersion(1 << 53));
     assert_eq!((fixture.send(request).status, is_correcting(&fixture)), (Status::SyncMetadata, true));
 }
 
@@ -58,7 +58,7 @@ fn unissued_epoch_starts_correction() {
     assert_eq!((response.member_epoch, evidence(&fixture)), (p.epoch, 1));
     assert!(is_correcting(&fixture));
     assert_eq!(numbers(&fixture), before);
-    assert_eq!(fixture.group().members["p"].lease.confirmed_member_epoch, u64::try_from(p.epoch).unwrap());
+    assert_eq!(fixture.group().members["p"].lease.confirmed_member_epoch, p.epoch.to_epoch());
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn ignores_older_version_and_matching_or_absent_token() {
 fn unknown_member_with_higher_version_starts_correction() {
     let (mut fixture, _, _) = two_members();
     let ahead = fixture.group().metadata_version + 5;
-    let request = fixture.request("unknown").epoch(7).version(ahead).owned(&[2]);
+    let request = fixture.request("unknown").epoch(HeartbeatEpoch(7)).version(ahead).owned(&[2]);
     let response = fixture.send(request);
     assert_eq!(
         (response.status, evidence(&fixture)),
@@ -113,8 +113,9 @@ fn join_with_higher_version_starts_correction() {
 #[test]
 fn ignores_unknown_member_at_stored_version() {
     let (mut fixture, p, _) = two_members();
-    for version in [0, p.version - 1, p.version] {
-        let request = with_token(fixture.request("unknown").epoch(3).version(version), "whatever");
+    for version in [MetadataVersion(0), p.version - 1, p.version] {
+        let request =
+            with_token(fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(version), "whatever");
         assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 0));
     }
     assert!(!is_correcting(&fixture));
@@ -125,8 +126,8 @@ fn only_counts_implausible_version() {
     let (mut fixture, _, _) = two_members();
     let stored = fixture.group().metadata_version;
     let before = fixture.fields.clone();
-    for (epoch, version) in [(3, stored + 2_000_000), (-1, 1 << 53)] {
-        let request = fixture.request("unknown").epoch(epoch).version(version).owned(&[1]);
+    for (epoch, version) in [(3, stored + 2_000_000), (-1, MetadataVersion(1 << 53))] {
+        let request = fixture.request("unknown").epoch(HeartbeatEpoch(epoch)).version(version).owned(&[1]);
         assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
         assert_eq!(fixture.last_write(), None);
     }
@@ -137,7 +138,7 @@ fn only_counts_implausible_version() {
 fn implausible_version_sets_no_holds() {
     let (mut fixture, _, _) = in_correction();
     let ahead = fixture.group().metadata_version + 2_000_000;
-    let request = fixture.request("unknown").epoch(3).version(ahead).owned(&[1]);
+    let request = fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(ahead).owned(&[1]);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
     assert_eq!(fixture.group().holds, []);
 }
@@ -181,16 +182,17 @@ fn fenced_and_leaving_senders_start_correction() {
     // Another incarnation.
     let zombie = fixture.request("p").epoch(p.epoch).version(ahead).owned(&[2]).instance("p-0", 1);
     let response = fixture.send(zombie);
-    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN));
     assert!(is_correcting(&fixture));
     assert_eq!(correction_holds(&fixture, 2).len(), 1, "its claim is held");
     // An epoch below the confirmed one.
-    let stale = m.request(&mut fixture, true).epoch(1).version(ahead);
-    assert!(m.epoch > 1);
+    let stale = m.request(&mut fixture, true).epoch(HeartbeatEpoch(1)).version(ahead);
+    assert!(m.epoch > HeartbeatEpoch(1));
     assert_eq!(fixture.send(stale).status, Status::FencedMemberEpoch);
     assert_eq!(corrections_started(&fixture), 2, "the correction restarts");
     // A leave.
-    let leave = fixture.request("p").epoch(-1).version(ahead).instance("p-1", p.sequence + 1);
+    let leave =
+        fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(ahead).instance("p-1", p.sequence + 1);
     assert_eq!((fixture.send(leave).status, corrections_started(&fixture)), (Status::Ok, 3));
 }
 
@@ -242,7 +244,7 @@ fn rejoin_does_not_clear_starter() {
     let (mut fixture, mut p, _) = two_members();
     let request = p.request(&mut fixture, true).version(p.version + 1);
     fixture.send(request);
-    let rejoin = p.request(&mut fixture, true).epoch(0).owned(&[]).version(p.version + 1);
+    let rejoin = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]).version(p.version + 1);
     assert_eq!(fixture.send(rejoin).status, Status::Ok);
     assert!(has_synchronised(&fixture, "p"), "a join counts as synchronised");
     assert_eq!(fixture.group().correction_starters.len(), 1);
@@ -273,7 +275,7 @@ fn starters_expire_after_retention() {
     let (mut fixture, mut p, mut m) = two_members();
     let ahead = p.version + 5;
     let non_member = |fixture: &mut Fixture| {
-        let request = fixture.request("unknown").epoch(3).version(ahead);
+        let request = fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(ahead);
         fixture.send(request);
     };
     non_member(&mut fixture);
@@ -297,7 +299,12 @@ fn starters_are_pruned_with_member() {
     let (mut p, mut m) = (Client::with_token("p", "p-1"), Client::with_token("m", "m-1"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
     // p leaves, then starts a correction halfway through its retention period.
-    let leave = fixture.request("p").epoch(-1).version(p.version).revoked(&p.owned).instance("p-1", 9_000);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .revoked(&p.owned)
+        .instance("p-1", 9_000);
     fixture.send(leave);
     let left_at = fixture.now;
     heartbeat_for(&mut fixture, RETENTION / 2, &mut [&mut m]);
@@ -318,7 +325,7 @@ fn evidence_affects_earlier_requests_in_batch() {
     // m's report matches the stored metadata.
     m.version = fixture.group().metadata_version;
     m.token = fixture.group().metadata_token;
-    m.epoch = i64::try_from(fixture.group().members["m"].lease.member_epoch).unwrap();
+    m.epoch = HeartbeatEpoch::from(fixture.group().members["m"].lease.member_epoch);
     m.owned = vec![2, 3];
     let commands = [m.request(&mut fixture, true), p.request(&mut fixture, true)].map(heartbeat);
     for reply in fixture.run(&commands) {
@@ -336,8 +343,11 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let claims: Vec<u32> = (0..600).collect();
     let mut started = 0;
     for non_member in 0..60 {
-        let request =
-            fixture.request(&format!("unknown-{non_member}")).epoch(5).version(ahead).owned(&claims);
+        let request = fixture
+            .request(&format!("unknown-{non_member}"))
+            .epoch(HeartbeatEpoch(5))
+            .version(ahead)
+            .owned(&claims);
         fixture.send(request);
         started += fixture.stats.last().unwrap().corrections_started;
     }
@@ -346,7 +356,11 @@ fn limits_corrections_and_holds_from_changing_ids() {
     assert!(rows <= 4 * 4 + 4_096, "{rows}");
     // One member id with changing instance ids.
     for incarnation in 0..40 {
-        let request = fixture.request("p").epoch(1).version(ahead).instance(&format!("p-x{incarnation}"), 1);
+        let request = fixture
+            .request("p")
+            .epoch(HeartbeatEpoch(1))
+            .version(ahead)
+            .instance(&format!("p-x{incarnation}"), 1);
         fixture.send(request);
         started += fixture.stats.last().unwrap().corrections_started;
     }
@@ -356,7 +370,7 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let bound = fixture.now.plus(2 * LEASE + REBALANCE);
     while fixture.group().metadata_correction.is_some() {
         assert!(fixture.now < bound, "the correction never ends");
-        let request = fixture.request("unknown-new").epoch(5).version(ahead).owned(&claims);
+        let request = fixture.request("unknown-new").epoch(HeartbeatEpoch(5)).version(ahead).owned(&claims);
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(1_000);

@@ -3,8 +3,8 @@
 use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Hold, HoldCause};
-use rsc_protocol::Status;
 use rsc_protocol::admin::MemberState;
+use rsc_protocol::{HeartbeatEpoch, MetadataVersion, Status};
 
 /// Returns the only correction hold on `shard`.
 fn hold(fixture: &Fixture, shard: u32) -> Hold {
@@ -146,7 +146,7 @@ fn unsynchronised_report_neither_lifts_nor_extends_hold() {
     assert_eq!(hold_end(&fixture, 2), end);
     // A delayed report omits it.
     fixture.advance(8_000);
-    let delayed = fixture.request("p").epoch(p.epoch).version(1).owned(&[0, 1]);
+    let delayed = fixture.request("p").epoch(p.epoch).version(MetadataVersion(1)).owned(&[0, 1]);
     assert_eq!(fixture.send(delayed).status, Status::SyncMetadata);
     assert_eq!(hold_end(&fixture, 2), end);
     fixture.now = end.plus(-1);
@@ -182,7 +182,7 @@ fn newer_revocation_of_same_incarnation_lifts_hold() {
 fn newer_join_of_same_incarnation_lifts_hold() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert!(fixture.group().holds.is_empty());
@@ -286,7 +286,7 @@ fn restart_extends_holds_without_duplicates() {
 #[test]
 fn holds_draining_shards_of_unknown_leaver() {
     let (mut fixture, _, _, c) = lost_join();
-    let leave = fixture.request("c").epoch(-1).version(c.version).draining(&c.owned);
+    let leave = fixture.request("c").epoch(HeartbeatEpoch::LEAVE).version(c.version).draining(&c.owned);
     assert_eq!(fixture.send(leave).status, Status::UnknownMemberId);
     assert!(is_on_hold(&fixture, c.owned[0]));
 }
@@ -294,8 +294,8 @@ fn holds_draining_shards_of_unknown_leaver() {
 #[test]
 fn ignores_claims_of_non_divergent_non_member() {
     let (mut fixture, p, _) = in_correction();
-    for version in [0, p.version - 1, p.version] {
-        let non_member = fixture.request("s").epoch(4).version(version).owned(&[3]);
+    for version in [MetadataVersion(0), p.version - 1, p.version] {
+        let non_member = fixture.request("s").epoch(HeartbeatEpoch(4)).version(version).owned(&[3]);
         assert_eq!(fixture.send(non_member).status, Status::UnknownMemberId);
     }
     assert!(fixture.group().holds.is_empty());
@@ -342,7 +342,7 @@ fn new_synchronised_claim_is_violation() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned.push(2);
     let response = p.heartbeat_losing_response(&mut fixture);
-    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN));
     let group = fixture.group();
     assert!(group.holds.iter().all(|hold| hold.cause == HoldCause::OwnershipViolation));
     assert_eq!(group.holds.iter().map(|hold| hold.shard_index).collect::<Vec<_>>(), [0, 1, 2]);
@@ -398,8 +398,12 @@ fn holds_shards_above_stored_count() {
 #[test]
 fn hold_outlasts_leave() {
     let (mut fixture, p, _) = lost_leave();
-    let leave =
-        fixture.request("p").epoch(-1).version(p.version).draining(&[2]).instance("p-1", p.sequence + 1);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .draining(&[2])
+        .instance("p-1", p.sequence + 1);
     fixture.send(leave);
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired, "p released all stored grants");
     assert_eq!(hold(&fixture, 2).until, fixture.now.plus(LEASE));

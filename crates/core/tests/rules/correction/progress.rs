@@ -4,7 +4,7 @@ use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Command, WriteKind, load};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{ErrorCode, Status};
+use rsc_protocol::{ErrorCode, HeartbeatEpoch, MetadataVersion, Status};
 use serde_json::{Value, json};
 
 /// Edits the stored snapshot.
@@ -73,7 +73,7 @@ fn current_version_synchronises_unless_token_differs() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let current = fixture.group().metadata_version;
-    let epoch = i64::try_from(fixture.group().members["p"].lease.member_epoch).unwrap();
+    let epoch = HeartbeatEpoch::from(fixture.group().members["p"].lease.member_epoch);
     let mut other = p.request(&mut fixture, true).version(current).epoch(epoch);
     other.metadata_token = Some("of-another-history".to_owned());
     assert_eq!(fixture.send(other).status, Status::SyncMetadata);
@@ -157,7 +157,7 @@ fn joins_count_as_synchronised() {
     let join = fixture.request("q").instance("q-1", 1);
     fixture.send(join.clone());
     assert!(has_synchronised(&fixture, "q"), "a join");
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     p.heartbeat(&mut fixture);
     assert!(has_synchronised(&fixture, "p"), "a rejoin of the same process");
@@ -176,7 +176,7 @@ fn joins_count_as_synchronised() {
     fixture.tick();
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
     detect_loss(&mut fixture);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert!(has_synchronised(&fixture, "p"));
@@ -219,7 +219,7 @@ fn ends_before_request_is_processed() {
     let at = fixture.now.plus(LEASE);
     heartbeat_until(&mut fixture, at, &mut [&mut p, &mut m]);
     assert!(is_correcting(&fixture));
-    former.epoch = 0;
+    former.epoch = HeartbeatEpoch::JOIN;
     former.owned.clear();
     let response = former.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::InvalidRequest, "a correction would yield RETRY");
@@ -293,7 +293,7 @@ fn uses_timeout_from_members_join() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.settings.rebalance_timeout_ms = 20_000;
     for _ in 0..10 {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         assert_eq!(fixture.send(request).status, Status::SyncMetadata);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -315,7 +315,7 @@ fn correction_hold_blocks_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     heartbeat_for(&mut fixture, 6_000, &mut [&mut p, &mut m]);
     // The first request makes this client a starter, so its later claim causes no restart.
-    let non_member = fixture.request("s").epoch(9).version(p.version + 5);
+    let non_member = fixture.request("s").epoch(HeartbeatEpoch(9)).version(p.version + 5);
     fixture.send(non_member.clone());
     let old_enough = correction(&fixture).requested_at.plus(LEASE);
     heartbeat_until(&mut fixture, old_enough.plus(-1_000), &mut [&mut p, &mut m]);
@@ -372,7 +372,7 @@ fn later_revocation_does_not_block_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     let at = fixture.now.plus(LEASE);
     while fixture.now <= at {
-        let older = m.request(&mut fixture, true).version(1);
+        let older = m.request(&mut fixture, true).version(MetadataVersion(1));
         assert_eq!(fixture.send(older).status, Status::SyncMetadata);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -440,7 +440,7 @@ fn expiry_grace_period_suspends_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.may_expire = false;
     for _ in 0..30 {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -461,7 +461,7 @@ fn next_deadline_includes_grace_period_and_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     let started = fixture.now;
     while fixture.now.plus(3_000) < started.plus(REBALANCE) {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -559,7 +559,7 @@ fn starts_in_middle_of_batch() {
     let (mut fixture, mut p, mut m) = two_members();
     let commands = [
         heartbeat(p.request(&mut fixture, true)),
-        Command::LostWrites { observed_metadata_version: 0 },
+        Command::LostWrites { observed_metadata_version: MetadataVersion(0) },
         heartbeat(m.request(&mut fixture, true)),
     ];
     let statuses: Vec<Status> = fixture

@@ -3,8 +3,8 @@
 use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{HoldCause, RawFields};
-use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
+use rsc_protocol::{HeartbeatEpoch, MetadataVersion, Status};
 
 #[test]
 fn superseded_incarnation_is_never_synchronised() {
@@ -17,7 +17,7 @@ fn superseded_incarnation_is_never_synchronised() {
         zombie.version = fixture.group().metadata_version + ahead;
         let response = zombie.heartbeat_losing_response(&mut fixture);
         assert_eq!(response.status, Status::FencedMemberEpoch, "never SYNC_METADATA");
-        assert_eq!(response.member_epoch, 0, "it must not learn its successor's epoch");
+        assert_eq!(response.member_epoch, HeartbeatEpoch::JOIN, "it must not learn its successor's epoch");
         assert_eq!(response.assignment_lease_ms, 0);
     }
     assert_ne!(status_of(&mut living, &mut fixture), Status::FencedMemberEpoch);
@@ -85,9 +85,9 @@ fn broken_client_starts_only_one_correction() {
         let mut last_active_at = fixture.now;
         while fixture.now < end {
             let mut request = m.request(&mut fixture, true);
-            if m.epoch > 0 {
+            if m.epoch > HeartbeatEpoch::JOIN {
                 match kind {
-                    0 => request.metadata_version = 1 << 50,
+                    0 => request.metadata_version = MetadataVersion(1 << 50),
                     1 => request.metadata_version = fixture.group().metadata_version + 1,
                     2 => request.metadata_token = Some("wrong-token".to_owned()),
                     _ => request.member_epoch += 7,
@@ -124,7 +124,12 @@ fn second_loss_restarts_restored_correction() {
     // The correction ends and p takes over from m. Redis then reverts to a state during the
     // correction.
     heartbeat_until(&mut fixture, started_at.plus(LEASE), &mut [&mut p, &mut m]);
-    let leave = fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", 9_000);
+    let leave = fixture
+        .request("m")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(m.version)
+        .revoked(&m.owned)
+        .instance("m-1", 9_000);
     fixture.send(leave);
     heartbeat_for(&mut fixture, LEASE, &mut [&mut p]);
     assert_eq!(p.owned, [0, 1, 2, 3]);
@@ -196,7 +201,12 @@ fn token_detects_reused_version() {
     // Redis loses a version that p received, then reaches the same number again.
     let (mut fixture, mut p, mut m) = two_members();
     let checkpoint = fixture.checkpoint();
-    let leave = fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", 9_000);
+    let leave = fixture
+        .request("m")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(m.version)
+        .revoked(&m.owned)
+        .instance("m-1", 9_000);
     fixture.send(leave);
     p.heartbeat(&mut fixture);
     assert_eq!(p.owned, [0, 1, 2, 3]);
@@ -206,7 +216,7 @@ fn token_detects_reused_version() {
     let mut q = Client::with_token("q", "q-1");
     while fixture.group().metadata_version < p.version {
         q.id = format!("q{}", fixture.group().metadata_version);
-        q.epoch = 0;
+        q.epoch = HeartbeatEpoch::JOIN;
         q.heartbeat(&mut fixture);
     }
     assert_eq!(fixture.group().metadata_version, p.version);
@@ -224,7 +234,7 @@ fn ownership_check_catches_reused_version_without_token() {
     let (mut p, mut m) = (Client::without_instance("p"), Client::without_instance("m"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
     let checkpoint = fixture.checkpoint();
-    let leave = fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned);
+    let leave = fixture.request("m").epoch(HeartbeatEpoch::LEAVE).version(m.version).revoked(&m.owned);
     fixture.send(leave);
     p.heartbeat(&mut fixture);
     assert_eq!(p.owned, [0, 1, 2, 3]);
@@ -236,7 +246,7 @@ fn ownership_check_catches_reused_version_without_token() {
         Client::without_instance(&format!("q{number}")).heartbeat(&mut fixture);
     }
     // Make the epochs match too.
-    p.epoch = i64::try_from(fixture.group().members["p"].lease.member_epoch).unwrap();
+    p.epoch = HeartbeatEpoch::from(fixture.group().members["p"].lease.member_epoch);
     assert_eq!(fixture.group().metadata_version, p.version);
     assert_eq!(p.heartbeat(&mut fixture).status, Status::FencedMemberEpoch);
     let group = fixture.group();
@@ -327,7 +337,7 @@ fn successor_without_instance_does_not_lift_holds() {
     let (mut p, mut m) = (Client::without_instance("p"), Client::without_instance("m"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
     let checkpoint = fixture.checkpoint();
-    let leave = fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned);
+    let leave = fixture.request("m").epoch(HeartbeatEpoch::LEAVE).version(m.version).revoked(&m.owned);
     fixture.send(leave);
     settle(&mut fixture, &mut [&mut p]);
     fixture.lose_writes_since(checkpoint);
@@ -365,7 +375,8 @@ fn live_starter_outlasts_retention() {
     while fixture.now < until {
         let request = broken.request(&mut fixture, true);
         let version = request.metadata_version + 1_000;
-        let request = if request.member_epoch == 0 { request } else { request.version(version) };
+        let request =
+            if request.member_epoch == HeartbeatEpoch::JOIN { request } else { request.version(version) };
         let response = fixture.send(request);
         started += fixture.last.as_ref().map_or(0, |decision| decision.stats.corrections_started);
         match response.status {
@@ -393,9 +404,15 @@ fn superseded_incarnation_with_matching_epoch_is_ignored() {
     assert_eq!(reader.heartbeat(&mut fixture).status, Status::FencedMemberEpoch);
     reader.heartbeat(&mut fixture);
     assert_eq!(reader.owned, [0, 1, 2, 3]);
-    let stale = fixture.request("p").epoch(reader.epoch).version(1).owned(&[0]).instance("p-1", 9_000);
+    let stale = fixture
+        .request("p")
+        .epoch(reader.epoch)
+        .version(MetadataVersion(1))
+        .owned(&[0])
+        .instance("p-1", 9_000);
     assert_eq!(fixture.send(stale).status, Status::FencedMemberEpoch);
-    let stale = fixture.request("p").epoch(0).version(1).instance("p-1", 9_001);
+    let stale =
+        fixture.request("p").epoch(HeartbeatEpoch::JOIN).version(MetadataVersion(1)).instance("p-1", 9_001);
     assert_eq!(fixture.send(stale).status, Status::Retry);
     assert!(fixture.group().members["p"].is_live());
     let mut newcomer = Client::new("p", "p-3");
@@ -438,7 +455,7 @@ fn hold_defers_grant_of_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
     let ahead = p.version + 1;
     let taken = p.request(&mut fixture, true);
-    let non_member = fixture.request("unknown").epoch(3).version(ahead).owned(&[2]);
+    let non_member = fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(ahead).owned(&[2]);
     fixture.run(&[heartbeat(taken), heartbeat(non_member)]);
     let member = &fixture.group().members["p"];
     assert_eq!(member.ownership(), [0, 1, 2, 3].into());

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_protocol::admin::GroupState;
-use rsc_protocol::{Status, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, Status, Timestamp};
 
 const SHARDS: u32 = 6;
 
@@ -75,7 +75,7 @@ impl World {
         let Some(index) = self.processes.iter().position(|process| process.client.id == id) else { return };
         let mut leaver = self.processes.remove(index).client;
         leaver.draining.append(&mut leaver.owned);
-        let request = leaver.request(&mut self.fixture, true).epoch(-1);
+        let request = leaver.request(&mut self.fixture, true).epoch(HeartbeatEpoch::LEAVE);
         self.fixture.send(request);
     }
 

@@ -4,7 +4,7 @@ use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Group, Settings};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatResponse, MetadataVersion, Status};
 
 fn grants(fixture: &Fixture) -> u64 {
     fixture.stats.iter().map(|counts| counts.grants).sum()
@@ -31,7 +31,7 @@ fn sync_metadata_carries_stored_state_and_renews_lease() {
         (group.metadata_version, &group.metadata_token)
     );
     assert_eq!(response.assignment.metadata_version, group.metadata_version);
-    assert_eq!(response.member_epoch, i64::try_from(group.members["p"].lease.member_epoch).unwrap());
+    assert_eq!(response.member_epoch, HeartbeatEpoch::from(group.members["p"].lease.member_epoch));
     assert_eq!(
         (response.group_epoch, response.assignment_epoch),
         (group.group_epoch, group.assignment_epoch)
@@ -49,7 +49,7 @@ fn sync_metadata_assigns_only_reported_shards() {
     fixture.stats.clear();
     // The client stopped reading shard 1 and may not resume during the correction.
     p.owned = vec![0];
-    p.version -= 1;
+    p.version.0 -= 1;
     let response = p.heartbeat_losing_response(&mut fixture);
     assert_eq!(view(&response), (Status::SyncMetadata, vec![0], vec![1], vec![]));
     p.owned = vec![];
@@ -64,7 +64,7 @@ fn draining_shard_is_not_assigned() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned = vec![0];
     p.draining = vec![1];
-    p.version -= 1;
+    p.version.0 -= 1;
     let response = p.heartbeat_draining(&mut fixture);
     assert_eq!(view(&response), (Status::SyncMetadata, vec![0], vec![1], vec![]));
     let response = p.heartbeat_draining(&mut fixture);
@@ -138,7 +138,7 @@ fn does_not_adopt_shard_of_other_member() {
 fn does_not_adopt_shard_held_for_another_client() {
     let (mut fixture, mut p) = lost_grant();
     let ahead = p.version;
-    let non_member = fixture.request("s").epoch(4).version(ahead).owned(&[3]);
+    let non_member = fixture.request("s").epoch(HeartbeatEpoch(4)).version(ahead).owned(&[3]);
     fixture.send(non_member);
     let response = p.heartbeat(&mut fixture);
     assert_eq!(view(&response), (Status::SyncMetadata, vec![0, 1, 2], vec![3], vec![]));
@@ -173,7 +173,8 @@ fn later_claim_does_not_revoke_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
     // An incarnation of m also claims shard 3, based on a later lost grant.
     p.heartbeat(&mut fixture);
-    let zombie = fixture.request("m").epoch(9).version(p.version + 5).owned(&[3]).instance("m-9", 1);
+    let zombie =
+        fixture.request("m").epoch(HeartbeatEpoch(9)).version(p.version + 5).owned(&[3]).instance("m-9", 1);
     assert_eq!(fixture.send(zombie).status, Status::FencedMemberEpoch);
     assert_eq!(correction_holds(&fixture, 3).len(), 1);
     assert!(assigned(&p.heartbeat(&mut fixture)).contains(&3), "the hold does not affect the owner");
@@ -207,7 +208,7 @@ fn grants_nothing_until_correction_ends() {
     p.heartbeat(&mut fixture);
     heartbeat_until(&mut fixture, end.plus(-1_000), &mut [&mut p, &mut q]);
     let ahead = p.version + 9;
-    let starter = fixture.request("s").epoch(4).version(ahead);
+    let starter = fixture.request("s").epoch(HeartbeatEpoch(4)).version(ahead);
     fixture.send(starter.clone());
     let end = fixture.now.plus(LEASE);
     heartbeat_until(&mut fixture, end.plus(-1_000), &mut [&mut p, &mut q]);
@@ -243,8 +244,12 @@ fn synchronised_report_releases_omitted_shard() {
 fn synchronised_report_releases_unseen_grant() {
     // The response granting 2 and 3 is lost, then a correction starts.
     let (mut fixture, mut p, m) = two_members();
-    let leave =
-        fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", m.sequence + 1);
+    let leave = fixture
+        .request("m")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(m.version)
+        .revoked(&m.owned)
+        .instance("m-1", m.sequence + 1);
     fixture.send(leave);
     assert_eq!(assigned(&p.heartbeat_losing_response(&mut fixture)), [0, 1, 2, 3]);
     detect_loss(&mut fixture);
@@ -277,7 +282,7 @@ fn unsynchronised_revocation_releases_nothing() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned = vec![0];
     p.draining = vec![1];
-    p.version -= 1;
+    p.version.0 -= 1;
     let request = p.clone().request(&mut fixture, true);
     assert_eq!(fixture.send(request).status, Status::SyncMetadata);
     assert_eq!(ownership(&fixture.group(), "p"), [0, 1]);
@@ -313,7 +318,7 @@ fn epochs_advance_during_correction() {
     );
     assert!(p.epoch > before);
     p.heartbeat_draining(&mut fixture);
-    assert_eq!(fixture.group().members["p"].lease.confirmed_member_epoch, u64::try_from(p.epoch).unwrap());
+    assert_eq!(fixture.group().members["p"].lease.confirmed_member_epoch, p.epoch.to_epoch());
     let mut stale = p.request(&mut fixture, true).epoch(before);
     stale.sequence = Some(p.sequence);
     assert_eq!(fixture.send(stale).status, Status::FencedMemberEpoch, "stale epochs are still fenced");
@@ -336,7 +341,7 @@ fn divergent_report_after_rejoin_is_not_applied() {
     let (mut fixture, mut p, _) = two_members();
     let request = p.request(&mut fixture, true).version(p.version + 1);
     fixture.send(request);
-    let rejoin = p.request(&mut fixture, true).epoch(0).owned(&[]).version(p.version + 1);
+    let rejoin = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]).version(p.version + 1);
     p.apply(&fixture.send(rejoin));
     // The claim only sets a hold: it neither fences p nor releases shards.
     let epoch = p.epoch;
@@ -355,7 +360,7 @@ fn join_gets_ok_without_shards() {
     let response = q.heartbeat(&mut fixture);
     assert_eq!((response.status, assigned(&response), pending(&response).len()), (Status::Ok, vec![], 1));
     // A rejoin, a restart.
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     assert_eq!((p.heartbeat(&mut fixture).status, p.owned.len()), (Status::Ok, 0));
     let mut m = Client::with_token("m", "m-2");
@@ -390,17 +395,30 @@ fn duplicate_join_keeps_grants() {
 #[test]
 fn leave_completes_during_correction() {
     let (mut fixture, mut p, mut m) = in_correction();
-    let leave =
-        fixture.request("p").epoch(-1).version(p.version).owned(&[0]).revoked(&[1]).instance("p-1", 900);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .owned(&[0])
+        .revoked(&[1])
+        .instance("p-1", 900);
     let response = fixture.send(leave);
-    assert_eq!((response.status, response.member_epoch, assigned(&response)), (Status::Ok, -1, vec![]));
+    assert_eq!(
+        (response.status, response.member_epoch, assigned(&response)),
+        (Status::Ok, HeartbeatEpoch::LEAVE, vec![])
+    );
     assert_eq!(to_revoke(&response), [0]);
     assert_eq!(fixture.group().members["p"].state, MemberState::Leaving);
-    let leave = fixture.request("p").epoch(-1).version(p.version).revoked(&[0]).instance("p-1", 901);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .revoked(&[0])
+        .instance("p-1", 901);
     assert_eq!(fixture.send(leave.clone()).status, Status::Ok);
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
     assert_eq!(fixture.send(leave).status, Status::Ok);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut m]);
     assert_eq!(m.owned, [0, 1, 2, 3]);
 }
@@ -409,7 +427,7 @@ fn leave_completes_during_correction() {
 fn divergent_leave_holds_unowned_shards() {
     let (mut fixture, p, mut m) = lost_leave();
     let leave = |fixture: &mut Fixture, draining: &[u32], sequence| {
-        let request = fixture.request("p").epoch(-1).version(p.version).draining(draining);
+        let request = fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(p.version).draining(draining);
         let request = request.instance("p-1", p.sequence + sequence);
         fixture.send(request)
     };
@@ -440,7 +458,7 @@ fn leave_omitting_shard_lifts_hold() {
     settle(&mut fixture, &mut [&mut p, &mut m]);
     let leave = |fixture: &mut Fixture, draining: &[u32]| {
         let version = fixture.group().metadata_version + 4;
-        let request = fixture.request("p").epoch(-1).version(version).draining(draining);
+        let request = fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(version).draining(draining);
         fixture.send(request)
     };
     leave(&mut fixture, &[0, 1, 2]);
@@ -456,7 +474,7 @@ fn superseded_join_gets_retry() {
     let mut successor = Client::with_token("p", "p-2");
     successor.heartbeat(&mut fixture);
     successor.heartbeat(&mut fixture);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     let join = p.request(&mut fixture, true);
     assert_eq!(fixture.send(join).status, Status::InvalidRequest, "duplicate member id");
@@ -482,7 +500,10 @@ fn fences_zombie_and_holds_divergent_claims() {
         p.token = fixture.group().metadata_token;
         p.owned = vec![3];
         let response = p.heartbeat_losing_response(&mut fixture);
-        assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+        assert_eq!(
+            (response.status, response.member_epoch),
+            (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN)
+        );
         assert_eq!((response.assignment_lease_ms, response.metadata_version), (0, current));
         assert_eq!(correction_holds(&fixture, 3).len(), held, "version {version}");
     }
@@ -497,9 +518,9 @@ fn fences_terminated_member_and_holds_divergent_claims() {
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
     p.version = fixture.group().metadata_version + 3;
     let response = p.heartbeat_losing_response(&mut fixture);
-    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN));
     assert_eq!([0, 1].map(|shard| correction_holds(&fixture, shard).len()), [1, 1]);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     let response = p.heartbeat(&mut fixture);
     assert_eq!((response.status, assigned(&response)), (Status::Ok, vec![]));
@@ -558,7 +579,7 @@ fn no_regrant_after_grace_period() {
     let started = fixture.now;
     let granted = grants(&fixture);
     while fixture.now < started.plus(2 * LEASE) {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         fixture.send(request);
         assert_eq!(
             view(&p.heartbeat_draining(&mut fixture)),

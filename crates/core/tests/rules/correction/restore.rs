@@ -3,12 +3,12 @@
 use crate::support::lost_writes::two_members;
 use crate::support::*;
 use rsc_core::{RawFields, WriteKind, lifecycle, load};
-use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
+use rsc_protocol::{MetadataVersion, Status};
 use serde_json::{Value, json};
 
 /// Restores `fields` like `rsc restore`.
-fn restore(fixture: &mut Fixture, fields: &RawFields, observed: u64) -> rsc_core::Write {
+fn restore(fixture: &mut Fixture, fields: &RawFields, observed: MetadataVersion) -> rsc_core::Write {
     let loaded = load(&fixture.key, fields, &fixture.settings).unwrap();
     let restoration = lifecycle::restore(loaded, fixture.now, observed);
     fixture.fields = fields.clone();
@@ -24,7 +24,7 @@ fn restores_backup_and_starts_correction() {
     fixture.fields.insert("live:orphan".to_owned(), b"{}".to_vec());
     let (backup, before) = (fixture.fields.clone(), fixture.group());
     fixture.advance(3_600_000);
-    let write = restore(&mut fixture, &backup, 77);
+    let write = restore(&mut fixture, &backup, MetadataVersion(77));
     let WriteKind::Full { revision, .. } = write.kind else { panic!("{write:?}") };
     assert_eq!(revision, before.store_revision + 1);
     let group = fixture.group();
@@ -33,7 +33,7 @@ fn restores_backup_and_starts_correction() {
     assert_eq!(round.requested_at, fixture.now);
     assert_eq!(
         (round.target_metadata_version, round.observed_metadata_version),
-        (before.metadata_version, 77)
+        (before.metadata_version, MetadataVersion(77))
     );
     let mut as_before = group;
     as_before.metadata_correction = None;

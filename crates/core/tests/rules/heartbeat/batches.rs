@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::support::*;
 use rsc_core::{Command, Reply, Settings, Termination, WriteKind};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{ErrorCode, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{ErrorCode, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
@@ -49,7 +49,7 @@ fn simultaneous_joins_need_no_handoff() {
         assert!(shards.into_iter().all(|shard| seen.insert(shard)), "no shard twice");
         assert_eq!(response.metadata_version, group.metadata_version);
         assert_eq!((response.group_epoch, response.assignment_epoch), (group.group_epoch, group.group_epoch));
-        assert_eq!(response.member_epoch, i64::try_from(group.assignment_epoch).unwrap());
+        assert_eq!(response.member_epoch, HeartbeatEpoch::from(group.assignment_epoch));
     }
     assert_eq!(seen.len(), 120);
     assert_eq!(group.live_members().count(), 50);
@@ -89,7 +89,7 @@ fn responses_reflect_final_state() {
         assert_eq!(response.metadata_version, group.metadata_version);
         assert_eq!(response.assignment.metadata_version, group.metadata_version);
         assert_eq!(response.metadata_token, group.metadata_token);
-        assert_eq!(response.member_epoch, i64::try_from(group.assignment_epoch).unwrap());
+        assert_eq!(response.member_epoch, HeartbeatEpoch::from(group.assignment_epoch));
     }
 }
 
@@ -166,8 +166,8 @@ fn superseded_heartbeat_gets_retry() {
 #[test]
 fn leave_then_rejoin() {
     let (mut fixture, mut p, _) = two_settled();
-    let leave = p.request(&mut fixture, true).epoch(-1).owned(&[]);
-    let rejoin = p.request(&mut fixture, true).epoch(0).owned(&[]);
+    let leave = p.request(&mut fixture, true).epoch(HeartbeatEpoch::LEAVE).owned(&[]);
+    let rejoin = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]);
     let responses = batch(&mut fixture, vec![leave, rejoin]);
     assert_eq!(statuses(&responses), [Status::Retry, Status::Ok]);
     assert_eq!(assigned(&responses[1]), [0, 1]);
@@ -177,8 +177,9 @@ fn leave_then_rejoin() {
 #[test]
 fn all_members_leaving_empties_group() {
     let (mut fixture, mut p, mut m) = two_settled();
-    let leaves =
-        [&mut p, &mut m].map(|client| client.request(&mut fixture, true).epoch(-1).owned(&[])).to_vec();
+    let leaves = [&mut p, &mut m]
+        .map(|client| client.request(&mut fixture, true).epoch(HeartbeatEpoch::LEAVE).owned(&[]))
+        .to_vec();
     let responses = batch(&mut fixture, leaves);
     assert_eq!(statuses(&responses), [Status::Ok; 2]);
     let group = fixture.group();
@@ -246,7 +247,7 @@ fn version_bump_by_grant_reaches_all_responses() {
 #[test]
 fn rejection_carries_final_version() {
     let (mut fixture, mut p, _) = two_settled();
-    let unknown = fixture.request("unknown").epoch(4);
+    let unknown = fixture.request("unknown").epoch(HeartbeatEpoch(4));
     let join = fixture.request("c");
     let requests = vec![unknown, p.request(&mut fixture, true), join];
     let before = fixture.group().metadata_version;

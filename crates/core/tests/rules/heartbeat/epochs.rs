@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{Epoch, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 fn one_settled(shards: u32) -> (Fixture, Client) {
     let mut fixture = Fixture::new(shards);
@@ -28,7 +28,7 @@ fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> 
 }
 
 /// Issues three epochs to p. It confirms the first, and the other two responses are lost.
-fn lost_epochs() -> (Fixture, Client, [i64; 3]) {
+fn lost_epochs() -> (Fixture, Client, [HeartbeatEpoch; 3]) {
     let (mut fixture, mut p) = one_settled(6);
     let mut epochs = vec![p.epoch];
     for other in ["m1", "m2"] {
@@ -36,10 +36,10 @@ fn lost_epochs() -> (Fixture, Client, [i64; 3]) {
         let request = p.request(&mut fixture, true);
         epochs.push(fixture.send(request).member_epoch);
     }
-    let epochs: [i64; 3] = epochs.try_into().unwrap();
+    let epochs: [HeartbeatEpoch; 3] = epochs.try_into().unwrap();
     assert!(epochs[0] < epochs[1] && epochs[1] < epochs[2]);
     let live = &fixture.group().members["p"].lease;
-    assert_eq!(i64::try_from(live.confirmed_member_epoch).unwrap(), epochs[0]);
+    assert_eq!(HeartbeatEpoch::from(live.confirmed_member_epoch), epochs[0]);
     (fixture, p, epochs)
 }
 
@@ -51,7 +51,7 @@ fn accepts_epochs_from_confirmed_to_current() {
         let request = p.request(&mut fixture, true);
         assert_eq!(fixture.send(request).status, Status::Ok, "epoch {index} of {epochs:?}");
         let confirmed = fixture.group().members["p"].lease.confirmed_member_epoch;
-        assert_eq!(i64::try_from(confirmed).unwrap(), epochs[index]);
+        assert_eq!(HeartbeatEpoch::from(confirmed), epochs[index]);
         for (older, epoch) in epochs.into_iter().enumerate() {
             let request = p.request(&mut fixture, true).epoch(epoch);
             let expected = if older < index { Status::FencedMemberEpoch } else { Status::Ok };
@@ -71,10 +71,13 @@ fn fences_stale_epoch_without_side_effects() {
     p.epoch = epochs[1];
     let request = p.request(&mut fixture, true);
     fixture.send(request);
-    for epoch in [1, epochs[0]] {
+    for epoch in [HeartbeatEpoch(1), epochs[0]] {
         let request = p.request(&mut fixture, true).epoch(epoch).owned(&[]);
         let response = send_expecting_no_write(&mut fixture, request);
-        assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+        assert_eq!(
+            (response.status, response.member_epoch),
+            (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN)
+        );
     }
     assert_eq!(fixture.group().members["p"].state, MemberState::Active);
 }
@@ -94,7 +97,7 @@ fn member_epoch_changes_only_with_own_response() {
         assert_eq!(epochs(&fixture, id), epochs_of(&before, id), "{id} got no response");
     }
     let response = p.heartbeat_draining(&mut fixture);
-    assert_eq!(response.member_epoch, i64::try_from(group.assignment_epoch).unwrap());
+    assert_eq!(response.member_epoch, HeartbeatEpoch::from(group.assignment_epoch));
     assert_eq!(epochs(&fixture, "p"), (group.assignment_epoch, before.members["p"].lease.member_epoch));
     assert_eq!(epochs(&fixture, "m"), epochs_of(&before, "m"), "{} got no response", m.id);
     p.heartbeat_draining(&mut fixture);
@@ -105,7 +108,7 @@ fn member_epoch_changes_only_with_own_response() {
     );
 }
 
-fn epochs_of(group: &rsc_core::Group, id: &str) -> (u64, u64) {
+fn epochs_of(group: &rsc_core::Group, id: &str) -> (Epoch, Epoch) {
     let live = &group.members[id].lease;
     (live.member_epoch, live.confirmed_member_epoch)
 }

@@ -3,7 +3,9 @@
 use crate::support::*;
 use rsc_core::{HoldCause, Revoking, Termination, WriteKind};
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, RevokingState, ShardProgress, ShardRef, Status};
+use rsc_protocol::{
+    HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, RevokingState, ShardProgress, ShardRef, Status,
+};
 
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
@@ -116,7 +118,7 @@ fn accepts_claim_on_grantable_shard() {
 #[test]
 fn join_older_than_violation_gets_retry() {
     let (mut fixture, mut p, _) = two_settled();
-    let join = p.request(&mut fixture, true).epoch(0).owned(&[]);
+    let join = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]);
     let claim = p.request(&mut fixture, true).owned(&[0, 3]);
     expect_fenced(&mut fixture, claim, &[0, 1, 3]);
     let response = fixture.send(join);

@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use rsc_core::{Command, Group, Reply, Settings, WriteKind, response_without_group};
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, Status};
 use serde_json::{Value, json};
 
 fn settled() -> (Fixture, Client) {
@@ -18,18 +18,21 @@ fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
     type BuildRequest = fn(&mut Fixture, &mut Client) -> HeartbeatRequest;
     let cases: [(Status, BuildRequest); 8] = [
         (Status::Ok, |fixture, p| p.request(fixture, true)),
-        (Status::SyncMetadata, |fixture, p| p.request(fixture, true).version(9_999)),
+        (Status::SyncMetadata, |fixture, p| p.request(fixture, true).version(MetadataVersion(9_999))),
         (Status::RevokePending, |fixture, p| {
-            fixture.run(&[rsc_core::Command::LostWrites { observed_metadata_version: 9_999 }]);
+            fixture
+                .run(&[rsc_core::Command::LostWrites { observed_metadata_version: MetadataVersion(9_999) }]);
             p.request(fixture, true)
         }),
         (Status::Retry, |fixture, p| {
             let sequence = p.sequence - 1;
             p.request(fixture, true).instance("p-1", sequence)
         }),
-        (Status::UnknownMemberId, |fixture, p| fixture.request("unknown").epoch(3).version(p.version - 1)),
+        (Status::UnknownMemberId, |fixture, p| {
+            fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(p.version - 1)
+        }),
         (Status::FencedMemberEpoch, |fixture, p| p.request(fixture, true).instance("p-0", 1)),
-        (Status::InvalidRequest, |fixture, p| p.request(fixture, true).epoch(-2)),
+        (Status::InvalidRequest, |fixture, p| p.request(fixture, true).epoch(HeartbeatEpoch(-2))),
         (Status::UnsupportedProtocol, |fixture, p| {
             let mut request = p.request(fixture, true);
             request.protocol_version = 2;
@@ -115,7 +118,7 @@ fn rejections_carry_current_version_and_epoch_zero() {
                 "the client must be able to adopt the stored version"
             );
             assert_eq!(response.metadata_token, group.metadata_token);
-            assert_eq!(response.member_epoch, 0, "the client must rejoin");
+            assert_eq!(response.member_epoch, HeartbeatEpoch::JOIN, "the client must rejoin");
             seen += 1;
         }
     }
@@ -126,12 +129,15 @@ fn rejections_carry_current_version_and_epoch_zero() {
 fn retry_echoes_request_versions() {
     let (mut fixture, mut p) = settled();
     let late = p.sequence - 1;
-    let mut request = p.request(&mut fixture, true).version(9_999).instance("p-1", late);
+    let mut request = p.request(&mut fixture, true).version(MetadataVersion(9_999)).instance("p-1", late);
     request.metadata_token = Some("mine".to_owned());
     let response = fixture.send(request);
     assert_eq!(response.status, Status::Retry);
-    assert_eq!((response.member_epoch, response.metadata_version), (p.epoch, 9_999));
-    assert_eq!((response.assignment.metadata_version, response.metadata_token.as_str()), (9_999, "mine"));
+    assert_eq!((response.member_epoch, response.metadata_version), (p.epoch, MetadataVersion(9_999)));
+    assert_eq!(
+        (response.assignment.metadata_version, response.metadata_token.as_str()),
+        (MetadataVersion(9_999), "mine")
+    );
 }
 
 #[test]
@@ -158,7 +164,7 @@ fn ok_includes_lease_version_and_fencing_tokens() {
 #[test]
 fn missing_group_yields_zero_fields() {
     let mut fixture = Fixture::new(1);
-    let request = fixture.request("p").epoch(7).version(8);
+    let request = fixture.request("p").epoch(HeartbeatEpoch(7)).version(MetadataVersion(8));
     let response =
         response_without_group(&request, Status::UnknownMemberId, "no such group", &Settings::default());
     let json = serde_json::to_value(&response).unwrap();
@@ -173,8 +179,12 @@ fn missing_group_yields_zero_fields() {
     });
     assert_eq!(json, expected);
     let retry = response_without_group(&request, Status::Retry, "busy", &Settings::default());
-    assert_eq!((retry.member_epoch, retry.metadata_version), (7, 8), "RETRY echoes the request");
-    assert_eq!(retry.assignment.metadata_version, 8);
+    assert_eq!(
+        (retry.member_epoch, retry.metadata_version),
+        (HeartbeatEpoch(7), MetadataVersion(8)),
+        "RETRY echoes the request"
+    );
+    assert_eq!(retry.assignment.metadata_version, MetadataVersion(8));
 }
 
 #[test]
@@ -188,7 +198,7 @@ fn membership_change_bumps_epochs_and_version() {
             Client::new("p", "p-2").heartbeat(fixture);
         }),
         ("leave", |fixture, p| {
-            let leave = p.request(fixture, true).epoch(-1);
+            let leave = p.request(fixture, true).epoch(HeartbeatEpoch::LEAVE);
             fixture.send(leave);
         }),
         ("expiry", |fixture, _| {
@@ -219,7 +229,8 @@ fn membership_change_bumps_epochs_and_version() {
 #[test]
 fn replies_follow_command_order() {
     let (mut fixture, mut p) = settled();
-    let ids = [p.request(&mut fixture, true), fixture.request("q"), fixture.request("r").epoch(5)];
+    let ids =
+        [p.request(&mut fixture, true), fixture.request("q"), fixture.request("r").epoch(HeartbeatEpoch(5))];
     let mut commands: Vec<Command> = ids.iter().cloned().map(heartbeat).collect();
     commands.insert(1, Command::Tick);
     let replies = fixture.run(&commands);

@@ -3,7 +3,7 @@
 use crate::support::*;
 use rsc_core::{Command, Group, Reply};
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 fn one_settled() -> (Fixture, Client) {
     let mut fixture = Fixture::new(2);
@@ -29,7 +29,7 @@ fn evidence(fixture: &Fixture) -> u64 {
 fn checks_protocol_version_first() {
     let (mut fixture, _) = one_settled();
     for version in [0, 2, -1] {
-        let mut request = fixture.request("p").epoch(-7);
+        let mut request = fixture.request("p").epoch(HeartbeatEpoch(-7));
         request.protocol_version = version;
         let command = Command::Heartbeat { path_member_id: "q".to_owned(), request: request.into() };
         let replies = fixture.run(&[command]);
@@ -56,9 +56,9 @@ fn rejects_member_id_differing_from_path() {
 #[test]
 fn rejects_epoch_below_minus_one() {
     let (mut fixture, p) = one_settled();
-    let request = fixture.request("p").epoch(-2).version(p.version).instance("p-1", 9_000);
+    let request = fixture.request("p").epoch(HeartbeatEpoch(-2)).version(p.version).instance("p-1", 9_000);
     assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::InvalidRequest);
-    let non_member = fixture.request("unknown").epoch(-2);
+    let non_member = fixture.request("unknown").epoch(HeartbeatEpoch(-2));
     assert_eq!(
         send_expecting_no_write(&mut fixture, non_member).status,
         Status::InvalidRequest,
@@ -72,7 +72,7 @@ fn stale_sequence_gets_retry() {
     let sequence = p.sequence;
     p.heartbeat(&mut fixture);
     fixture.advance(1_000);
-    for epoch in [p.epoch, -1, 0] {
+    for epoch in [p.epoch, HeartbeatEpoch::LEAVE, HeartbeatEpoch(0)] {
         let late = fixture.request("p").epoch(epoch).version(p.version).owned(&[0]).instance("p-1", sequence);
         assert_eq!(send_expecting_no_write(&mut fixture, late).status, Status::Retry, "epoch {epoch}");
     }
@@ -95,7 +95,7 @@ fn duplicate_sequence_is_not_reapplied() {
     fixture.advance(1_000);
     assert_eq!(fixture.send(request.clone()), response);
     // Even if the body differs: a release, a leave or a join.
-    for epoch in [p.epoch, -1, 0] {
+    for epoch in [p.epoch, HeartbeatEpoch::LEAVE, HeartbeatEpoch(0)] {
         let mut other = request.clone().epoch(epoch).owned(&[]);
         other.runtime_consumer_capacity.runtime_max_concurrency = 77;
         let again = fixture.send(other);
@@ -128,7 +128,7 @@ fn fences_duplicate_sequence_after_termination() {
     fixture.tick();
     assert_eq!(send_expecting_no_write(&mut fixture, request.clone()).status, Status::FencedMemberEpoch);
     // A join with the same sequence is not a rejoin.
-    let copy = request.epoch(0).owned(&[]);
+    let copy = request.epoch(HeartbeatEpoch::JOIN).owned(&[]);
     assert_eq!(send_expecting_no_write(&mut fixture, copy).status, Status::FencedMemberEpoch);
 }
 
@@ -203,7 +203,7 @@ fn fences_unissued_epoch_if_correction_cannot_start() {
     };
     ahead(&mut fixture, &mut p);
     // p rejoins but never synchronises, so it cannot start a second correction.
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     p.heartbeat(&mut fixture);
     fixture.advance(LEASE);
@@ -212,7 +212,7 @@ fn fences_unissued_epoch_if_correction_cannot_start() {
     assert!(!is_correcting(&fixture));
     let before = fixture.group();
     let response = ahead(&mut fixture, &mut p);
-    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN));
     assert_eq!((evidence(&fixture), is_correcting(&fixture)), (1, false));
     untouched(&before, &fixture.group());
 }
@@ -262,20 +262,20 @@ fn identity_determines_status_of_divergent_request() {
     assert!(is_correcting(&fixture), "the request still starts a correction");
     untouched(&before, &fixture.group());
     // An unknown member.
-    let request = fixture.request("unknown").epoch(3).version(ahead);
+    let request = fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
     let request = fixture.request("joiner").version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
     // A rejoin.
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     let request = p.request(&mut fixture, true).owned(&[]).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
     // A leave.
-    let request = fixture.request("joiner").epoch(-1).version(ahead);
+    let request = fixture.request("joiner").epoch(HeartbeatEpoch::LEAVE).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
     // An expired member.
     fixture.advance(2 * LEASE);
-    let request = fixture.request("p").epoch(1).version(ahead).instance("p-1", 9_000);
+    let request = fixture.request("p").epoch(HeartbeatEpoch(1)).version(ahead).instance("p-1", 9_000);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::FencedMemberEpoch, 1));
 }
 
@@ -287,11 +287,19 @@ fn untouched(before: &Group, after: &Group) {
 fn other_incarnation_cannot_modify_member() {
     let (mut fixture, p) = one_settled();
     let before = fixture.group();
-    for (epoch, owned) in [(p.epoch, vec![0, 1]), (p.epoch, vec![]), (-1, vec![]), (1, vec![0, 7])] {
+    for (epoch, owned) in [
+        (p.epoch, vec![0, 1]),
+        (p.epoch, vec![]),
+        (HeartbeatEpoch::LEAVE, vec![]),
+        (HeartbeatEpoch(1), vec![0, 7]),
+    ] {
         let other = fixture.request("p").epoch(epoch).version(p.version).owned(&owned);
         for request in [other.clone().instance("p-0", 9_000), other] {
             let response = send_expecting_no_write(&mut fixture, request);
-            assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+            assert_eq!(
+                (response.status, response.member_epoch),
+                (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN)
+            );
         }
     }
     untouched(&before, &fixture.group());
@@ -307,7 +315,7 @@ fn adopts_first_instance_with_current_epoch() {
     p.heartbeat_draining(&mut fixture);
     assert!(p.epoch > confirmed);
     // Adoption requires the current epoch, even though the previous one is still valid.
-    for epoch in [confirmed, -1, p.epoch - 1] {
+    for epoch in [confirmed, HeartbeatEpoch::LEAVE, p.epoch - 1] {
         let non_member = fixture.request("p").epoch(epoch).version(p.version).instance("first", 1);
         assert_eq!(
             send_expecting_no_write(&mut fixture, non_member).status,

@@ -1,6 +1,7 @@
 //! Warnings about misbehaving consumers (ADR 0030).
 
 use rsc_core::{AnomalyTracker, Command, MAX_WARNINGS_PER_KIND, WarningKind};
+use rsc_protocol::HeartbeatEpoch;
 
 use crate::support::{Client, Fixture, LEASE, REBALANCE, settle};
 
@@ -92,7 +93,7 @@ fn limits_warnings_and_writes_for_many_ids() {
         fixture.advance(2_000);
         for number in 0..100 {
             let mut non_member = Client {
-                epoch: 1,
+                epoch: HeartbeatEpoch(1),
                 owned: (0..1_000).collect(),
                 ..Client::without_instance(&format!("s{number}"))
             };
@@ -145,9 +146,9 @@ fn detects_repeated_rebalance_timeouts() {
     let (mut fixture, mut tracker) = (Fixture::new(4), AnomalyTracker::default());
     let mut client = Client::new("m", "m-1");
     for before in 0..2 {
-        (client.epoch, client.owned) = (0, Vec::new());
+        (client.epoch, client.owned) = (HeartbeatEpoch::JOIN, Vec::new());
         settle(&mut fixture, &mut [&mut client]);
-        client.epoch = -1;
+        client.epoch = HeartbeatEpoch::LEAVE;
         send_ignoring_responses(&mut fixture, &mut tracker, &mut client, 7, REBALANCE / 6);
         assert_eq!(fixture.group().warnings.len(), before);
     }

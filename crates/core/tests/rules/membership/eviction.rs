@@ -2,7 +2,7 @@
 
 use rsc_core::{Command, Evicted, HoldCause, Reply, Termination};
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{ErrorCode, Status};
+use rsc_protocol::{ErrorCode, MetadataVersion, Status};
 
 use crate::support::{Client, Fixture, assigned, pending, settle};
 
@@ -76,7 +76,7 @@ fn rejected_during_correction() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    fixture.run(&[Command::LostWrites { observed_metadata_version: 900 }]);
+    fixture.run(&[Command::LostWrites { observed_metadata_version: MetadataVersion(900) }]);
     assert_eq!(evict(&mut fixture, "p"), Err(ErrorCode::MetadataSyncInProgress));
     assert_eq!(fixture.group().members["p"].state, MemberState::Active);
 }

@@ -3,7 +3,7 @@
 use crate::support::*;
 use rsc_core::HoldCause;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, Status};
 
 fn settled(mut client: Client) -> (Fixture, Client) {
     let mut fixture = Fixture::new(2);
@@ -174,7 +174,7 @@ fn superseding_holds_granted_and_draining_shards() {
     p.heartbeat(&mut fixture);
     let mut m = another_joins(&mut fixture);
     // Granted 0, 1 and 2, of which 2 is being drained, 0 read, and 1 not yet reported.
-    let report = p.request(&mut fixture, true).version(0).owned(&[0]).draining(&[2]);
+    let report = p.request(&mut fixture, true).version(MetadataVersion(0)).owned(&[0]).draining(&[2]);
     fixture.send(report);
     Client::new("p", "p-2").heartbeat(&mut fixture);
     let held: Vec<u32> = fixture.group().holds.iter().map(|hold| hold.shard_index).collect();
@@ -188,7 +188,7 @@ fn superseded_join_gets_retry_until_successor_heartbeats() {
     let mut new = Client::new("p", "p-2");
     let join = new.request(&mut fixture, true);
     new.apply(&fixture.send(join.clone()));
-    old.epoch = 0;
+    old.epoch = HeartbeatEpoch::JOIN;
     old.owned.clear();
     let mut comes_back = |fixture: &mut Fixture| {
         let request = old.request(fixture, true);
@@ -199,7 +199,7 @@ fn superseded_join_gets_retry_until_successor_heartbeats() {
     assert_eq!(comes_back(&mut fixture).status, Status::Retry, "a duplicate join is not a heartbeat");
     new.heartbeat(&mut fixture);
     let response = comes_back(&mut fixture);
-    assert_eq!((response.status, response.member_epoch), (Status::InvalidRequest, 0));
+    assert_eq!((response.status, response.member_epoch), (Status::InvalidRequest, HeartbeatEpoch::JOIN));
     assert!(response.reason.contains("memberId p "), "the reason names the id: {}", response.reason);
     assert_eq!(fixture.group().members["p"].instance_id.as_deref(), Some("p-2"));
     // It may join again once the successor has expired.
@@ -215,7 +215,7 @@ fn superseded_join_gets_retry_until_successor_heartbeats() {
 fn fences_heartbeat_and_leave_of_superseded_instance() {
     let (mut fixture, old) = settled(Client::new("p", "p-1"));
     Client::new("p", "p-2").heartbeat(&mut fixture);
-    for epoch in [-1, old.epoch] {
+    for epoch in [HeartbeatEpoch::LEAVE, old.epoch] {
         let request = fixture.request("p").epoch(epoch).version(old.version).instance("p-1", 9_000);
         assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::FencedMemberEpoch);
     }
@@ -262,7 +262,7 @@ fn join_after_expiry_supersedes_old_instance() {
     let mut new = Client::new("p", "p-2");
     new.heartbeat(&mut fixture);
     new.heartbeat(&mut fixture);
-    old.epoch = 0;
+    old.epoch = HeartbeatEpoch::JOIN;
     old.owned.clear();
     let request = old.request(&mut fixture, true);
     assert_eq!(

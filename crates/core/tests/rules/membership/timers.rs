@@ -2,9 +2,8 @@
 
 use crate::support::*;
 use rsc_core::{Command, Settings, Termination, WriteKind, advertised_lease_ms};
-use rsc_protocol::Status;
-use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;
+use rsc_protocol::{HeartbeatEpoch, MetadataVersion, Status, Timestamp};
 
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(4);
@@ -57,7 +56,12 @@ fn expiry_runs_before_request() {
 #[test]
 fn leaving_member_expires() {
     let (mut fixture, p, mut m) = two_settled();
-    let leave = fixture.request("p").epoch(-1).version(p.version).draining(&p.owned).instance("p-1", 9_000);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .draining(&p.owned)
+        .instance("p-1", 9_000);
     fixture.send(leave);
     assert_eq!(fixture.group().members["p"].state, MemberState::Leaving);
     let end = lease_end(&fixture, "p");
@@ -98,7 +102,8 @@ fn prunes_terminated_member_and_lease_field() {
     assert!(!fixture.group().members.contains_key("p"));
     assert!(!fixture.fields.contains_key("live:p"), "the lease field is deleted");
     assert_eq!(fixture.group().metadata_version, before.metadata_version, "not visible to clients");
-    let response = fixture.request("p").epoch(2).version(2).instance("p-1", 9_000);
+    let response =
+        fixture.request("p").epoch(HeartbeatEpoch(2)).version(MetadataVersion(2)).instance("p-1", 9_000);
     assert_eq!(fixture.send(response).status, Status::UnknownMemberId);
 }
 
@@ -123,7 +128,12 @@ fn prune_and_join_in_one_batch_keeps_lease_field() {
 #[test]
 fn grace_period_suspends_expiry() {
     let (mut fixture, p, mut m) = two_settled();
-    let leave = fixture.request("p").epoch(-1).version(p.version).draining(&p.owned).instance("p-1", 9_000);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(p.version)
+        .draining(&p.owned)
+        .instance("p-1", 9_000);
     fixture.send(leave);
     fixture.may_expire = false;
     fixture.advance(LEASE);
@@ -278,7 +288,7 @@ fn clock_jump_suspends_regrants() {
     settle(&mut fixture, &mut [&mut p]);
     m.heartbeat(&mut fixture);
     assert_eq!(assigned(&p.heartbeat_draining(&mut fixture)), [0]);
-    let leave = fixture.request("m").epoch(-1).version(m.version).instance("m-1", 9_000);
+    let leave = fixture.request("m").epoch(HeartbeatEpoch::LEAVE).version(m.version).instance("m-1", 9_000);
     fixture.send(leave);
     fixture.may_grant = false;
     let response = p.heartbeat_draining(&mut fixture);
@@ -376,7 +386,7 @@ fn limits_retained_terminated_members() {
         let joins: Vec<Command> = ids.iter().map(|id| heartbeat(fixture.request(id))).collect();
         fixture.run(&joins);
         let version = fixture.group().metadata_version;
-        let leave = |id| heartbeat(fixture.request(id).epoch(-1).version(version));
+        let leave = |id| heartbeat(fixture.request(id).epoch(HeartbeatEpoch::LEAVE).version(version));
         let leaves: Vec<Command> = ids.iter().map(|id| id.as_str()).map(leave).collect();
         fixture.run(&leaves);
         fixture.advance(1);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use rsc_core::{ShardSet, Targets, assign, assign_with_history};
+use rsc_protocol::MetadataVersion;
 
 fn targets(rows: &[(&str, &[u32])]) -> Targets {
     rows.iter().map(|(id, shards)| ((*id).to_owned(), shards.iter().copied().collect())).collect()
@@ -198,19 +199,24 @@ fn moves_pending_shards_first() {
         &previous,
         &["a", "b"],
         0..4,
-        |id, shard| ((id, shard) == ("b", 3)).then_some(0),
+        |id, shard| ((id, shard) == ("b", 3)).then_some(MetadataVersion(0)),
         &none,
     );
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
-    let result =
-        assign_with_history(&previous, &["a", "b", "c"], 0..4, |_, shard| (shard != 2).then_some(0), &none);
+    let result = assign_with_history(
+        &previous,
+        &["a", "b", "c"],
+        0..4,
+        |_, shard| (shard != 2).then_some(MetadataVersion(0)),
+        &none,
+    );
     assert_eq!(result["b"], targets(&[("b", &[0, 1])])["b"], "pending shards move first, then the highest");
 }
 
 #[test]
 fn moves_most_recent_grants_first() {
     let previous = targets(&[("b", &[0, 1, 2, 3])]);
-    let received = |_: &str, shard| Some([7, 9, 8, 3][shard as usize]);
+    let received = |_: &str, shard| Some(MetadataVersion([7, 9, 8, 3][shard as usize]));
     let result = assign_with_history(&previous, &["a", "b"], 0..4, received, &Targets::default());
     assert_eq!(result, targets(&[("a", &[1, 2]), ("b", &[0, 3])]));
     // Shards of rejoining members take priority and return to them.
@@ -218,7 +224,7 @@ fn moves_most_recent_grants_first() {
     let result = assign_with_history(&previous, &["a", "b", "c", "d"], 0..4, received, &returning);
     assert_eq!(result, targets(&[("a", &[1]), ("b", &[2]), ("c", &[0]), ("d", &[3])]));
     // Pending shards take priority over those.
-    let waits = |_: &str, shard| (shard != 2).then_some(0);
+    let waits = |_: &str, shard| (shard != 2).then_some(MetadataVersion(0));
     let result = assign_with_history(&previous, &["b", "c"], 0..4, waits, &targets(&[("c", &[0, 1])]));
     assert_eq!(result, targets(&[("b", &[0, 3]), ("c", &[1, 2])]));
 }

@@ -3,7 +3,7 @@
 use crate::support::*;
 use rsc_core::{Grant, HoldCause, Settings, Termination};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{FencingToken, HeartbeatEpoch, HeartbeatResponse, Status, Timestamp};
 
 /// p reads 0 and 1. m has joined and waits for 1, but p does not know yet.
 fn one_waits() -> (Fixture, Client, Client) {
@@ -19,7 +19,7 @@ fn deadline(fixture: &Fixture, id: &str) -> Option<Timestamp> {
     fixture.group().members[id].rebalance_deadline_at
 }
 
-fn tokens(response: &HeartbeatResponse) -> Vec<(u32, u64)> {
+fn tokens(response: &HeartbeatResponse) -> Vec<(u32, FencingToken)> {
     let row = |shard: &rsc_protocol::AssignedShard| (shard.shard_index, shard.fencing_token.unwrap());
     response.assignment.assigned_shards.iter().map(row).collect()
 }
@@ -37,7 +37,7 @@ fn drain_until(fixture: &mut Fixture, instant: Timestamp, clients: &mut [&mut Cl
 
 /// Leaves with all shards released.
 fn leave(fixture: &mut Fixture, client: &mut Client) {
-    let request = client.request(fixture, true).epoch(-1).owned(&[]);
+    let request = client.request(fixture, true).epoch(HeartbeatEpoch::LEAVE).owned(&[]);
     assert_eq!(fixture.send(request).status, Status::Ok);
     assert_eq!(fixture.group().members[&client.id].termination, Some(Termination::Left));
 }
@@ -162,7 +162,7 @@ fn regrants_revoked_shard_that_returns() {
 fn fencing_tokens_follow_clock_and_increase() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
-    let now = u64::try_from(fixture.now.as_millis()).unwrap();
+    let now = FencingToken(u64::try_from(fixture.now.as_millis()).unwrap());
     assert_eq!(tokens(&p.heartbeat(&mut fixture)), [(0, now), (1, now)]);
     // Restart several times within one millisecond.
     for restart in 1..4 {
@@ -206,7 +206,7 @@ fn unresponsive_owner_blocks_handoff_until_expiry() {
 fn leaving_owner_blocks_handoff() {
     let (mut fixture, mut p, mut m) = one_waits();
     p.heartbeat_draining(&mut fixture);
-    let request = p.request(&mut fixture, false).epoch(-1);
+    let request = p.request(&mut fixture, false).epoch(HeartbeatEpoch::LEAVE);
     fixture.send(request);
     assert_eq!(pending(&m.heartbeat(&mut fixture)), [0, 1]);
 }
@@ -274,7 +274,7 @@ fn timeout_fences_leaving_member() {
     let (mut fixture, mut p, mut m) = one_waits();
     let end = fixture.now.plus(REBALANCE);
     while fixture.now < end {
-        let request = p.request(&mut fixture, false).epoch(-1).owned(&[]);
+        let request = p.request(&mut fixture, false).epoch(HeartbeatEpoch::LEAVE).owned(&[]);
         let request = request.draining(&[0, 1]);
         assert_eq!(fixture.send(request).status, Status::Ok);
         m.heartbeat(&mut fixture);

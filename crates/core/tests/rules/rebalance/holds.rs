@@ -3,7 +3,7 @@
 use crate::support::*;
 use rsc_core::{Hold, HoldCause};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{HeartbeatRequest, RevokingState, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, RevokingState, Status};
 
 /// p-1 read 0 and 1 and was superseded by p-2, which waits.
 fn superseded() -> (Fixture, Client, Client) {
@@ -175,7 +175,11 @@ fn newer_join_lifts_all_holds() {
 #[test]
 fn leave_lifts_only_revoked_shards() {
     let (mut fixture, old, _) = superseded();
-    let leave = fixture.request("p").epoch(-1).version(old.version).instance("p-1", old.sequence + 1);
+    let leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(old.version)
+        .instance("p-1", old.sequence + 1);
     fixture.send(leave.revoked(&[0]));
     assert_eq!(on_hold(&fixture), [1]);
 }
@@ -209,7 +213,7 @@ fn sequenced_rejoin_regains_shards_immediately() {
     settle(&mut fixture, &mut [&mut p, &mut m]);
     let claim = p.request(&mut fixture, true).owned(&[0, 1]);
     fixture.send(claim);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     let response = p.heartbeat(&mut fixture);
     assert_eq!((response.status, on_hold(&fixture)), (Status::Ok, vec![]));

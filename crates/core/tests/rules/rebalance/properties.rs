@@ -9,7 +9,7 @@ use crate::support::*;
 use proptest::prelude::*;
 use rsc_core::Reply;
 use rsc_protocol::admin::GroupState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, Status, Timestamp};
 
 const IDS: [&str; 3] = ["a", "b", "c"];
 const SHARDS: u32 = 5;
@@ -25,8 +25,8 @@ struct Process {
     /// When each shard was received.
     started: std::collections::BTreeMap<u32, Timestamp>,
     sequence: u64,
-    epoch: i64,
-    version: u64,
+    epoch: HeartbeatEpoch,
+    version: MetadataVersion,
     token: String,
     reading: BTreeSet<u32>,
     draining: BTreeSet<u32>,
@@ -46,8 +46,8 @@ impl Process {
             legacy: matches!(kind, Kind::Legacy),
             started: std::collections::BTreeMap::new(),
             sequence: 0,
-            epoch: 0,
-            version: 0,
+            epoch: HeartbeatEpoch::JOIN,
+            version: MetadataVersion(0),
             token: String::new(),
             reading: BTreeSet::new(),
             draining: BTreeSet::new(),
@@ -63,7 +63,7 @@ impl Process {
         self.reading.clear();
         self.draining.clear();
         self.finished.clear();
-        self.epoch = 0;
+        self.epoch = HeartbeatEpoch::JOIN;
         self.leaving = false;
     }
 
@@ -74,7 +74,7 @@ impl Process {
     }
 
     fn check_lease(&mut self, now: Timestamp) {
-        if self.epoch != 0 && now >= self.lease_until {
+        if self.epoch != HeartbeatEpoch::JOIN && now >= self.lease_until {
             self.reset();
             self.in_flight = None;
         }
@@ -83,7 +83,11 @@ impl Process {
     fn request(&mut self, fixture: &mut Fixture) -> HeartbeatRequest {
         self.sequence += 1;
         let list = |shards: &BTreeSet<u32>| shards.iter().copied().collect::<Vec<_>>();
-        let epoch = if self.leaving && self.epoch > 0 { -1 } else { self.epoch };
+        let epoch = if self.leaving && self.epoch > HeartbeatEpoch::JOIN {
+            HeartbeatEpoch::LEAVE
+        } else {
+            self.epoch
+        };
         let mut request = fixture
             .request(self.id)
             .epoch(epoch)
@@ -165,7 +169,7 @@ impl Process {
     }
 
     fn begin_leaving(&mut self) {
-        if self.epoch > 0 {
+        if self.epoch > HeartbeatEpoch::JOIN {
             self.leaving = true;
             self.draining.append(&mut self.reading);
             if self.legacy {
@@ -380,7 +384,8 @@ impl World {
                 }
             }
             Action::FalseClaim { process, shards } => {
-                let joined = self.processes.get_mut(*process).filter(|process| process.epoch > 0);
+                let joined =
+                    self.processes.get_mut(*process).filter(|process| process.epoch > HeartbeatEpoch::JOIN);
                 if let Some(process) = joined {
                     process.sequence += 1;
                     let draining: Vec<u32> = process.draining.difference(shards).copied().collect();
@@ -403,7 +408,9 @@ impl World {
             Action::Rollback(writes) => self.roll_back(*writes),
             Action::DetectLoss => {
                 if !self.losses.is_empty() {
-                    self.fixture.run(&[rsc_core::Command::LostWrites { observed_metadata_version: 0 }]);
+                    self.fixture.run(&[rsc_core::Command::LostWrites {
+                        observed_metadata_version: MetadataVersion(0),
+                    }]);
                 }
             }
         }

@@ -2,8 +2,8 @@
 
 use crate::support::*;
 use rsc_core::HoldCause;
-use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 fn two_settled() -> (Fixture, Client, Client) {
     let mut fixture = Fixture::new(6);
@@ -68,7 +68,7 @@ fn duplicate_join_keeps_earlier_grants() {
     // The network duplicates p's join.
     let again = fixture.send(join);
     assert_eq!((again.status, assigned(&again)), (Status::Ok, vec![0, 1]));
-    assert_eq!(again.member_epoch, i64::try_from(fixture.group().assignment_epoch).unwrap());
+    assert_eq!(again.member_epoch, HeartbeatEpoch::from(fixture.group().assignment_epoch));
     let response = m1.heartbeat(&mut fixture);
     assert_eq!((assigned(&response), pending(&response)), (vec![], vec![2]));
 }
@@ -81,7 +81,7 @@ fn delayed_report_does_not_release_newer_grant() {
     let (mine, other) = (p.owned[0], m1.owned[0]);
     let delayed = fixture.request("p").epoch(p.epoch).version(p.version).owned(&[mine]);
     // m1 leaves and p takes over its shard. Then m2 joins and waits for it.
-    let leave = fixture.request("m1").epoch(-1).version(m1.version).revoked(&[other]);
+    let leave = fixture.request("m1").epoch(HeartbeatEpoch::LEAVE).version(m1.version).revoked(&[other]);
     fixture.send(leave);
     assert_eq!(assigned(&p.heartbeat(&mut fixture)).len(), 2);
     let mut m2 = Client::without_instance("m2");
@@ -104,7 +104,7 @@ fn delayed_release_does_not_affect_regranted_shard() {
     let kept = p.owned[0];
     // p's release is delayed in the network while the shard is reassigned to p.
     let delayed = fixture.request("p").epoch(p.epoch).version(p.version).owned(&[kept]).revoked(&[moved]);
-    let leave = fixture.request("m1").epoch(-1).version(m1.version);
+    let leave = fixture.request("m1").epoch(HeartbeatEpoch::LEAVE).version(m1.version);
     fixture.send(leave);
     let before = fixture.group().fencing_tokens[&moved];
     let response = p.heartbeat_draining(&mut fixture);
@@ -168,7 +168,7 @@ fn tolerates_two_lost_responses() {
         let request = p.request(&mut fixture, true);
         fixture.send(request);
     }
-    assert!(fixture.group().members["p"].lease.member_epoch >= u64::try_from(confirmed).unwrap() + 2);
+    assert!(fixture.group().members["p"].lease.member_epoch >= confirmed.to_epoch() + 2);
     let request = p.request(&mut fixture, true);
     assert_eq!(request.member_epoch, confirmed);
     assert_eq!(fixture.send(request).status, Status::Ok, "lost responses must not fence the member");
@@ -184,7 +184,7 @@ fn fences_epoch_of_superseded_incarnation() {
     assert!(response.member_epoch > old.epoch);
     let response = old.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::FencedMemberEpoch, "the old process stays fenced");
-    assert_eq!(response.member_epoch, 0, "it must not learn its successor's epoch");
+    assert_eq!(response.member_epoch, HeartbeatEpoch::JOIN, "it must not learn its successor's epoch");
     assert_eq!(new.heartbeat(&mut fixture).status, Status::Ok);
 }
 
@@ -197,8 +197,12 @@ fn stale_leave_does_not_remove_successor() {
     let mut new = Client::new("p", "new");
     new.heartbeat(&mut fixture);
     fixture.advance(1_000);
-    let late_leave =
-        fixture.request("p").epoch(-1).version(version).revoked(&[0, 1]).instance("old", old.sequence + 1);
+    let late_leave = fixture
+        .request("p")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(version)
+        .revoked(&[0, 1])
+        .instance("old", old.sequence + 1);
     assert_eq!(fixture.send(late_leave).status, Status::FencedMemberEpoch);
     let group = fixture.group();
     assert!(group.members["p"].is_live());
@@ -212,7 +216,7 @@ fn stale_leave_without_instance_does_not_remove_successor() {
     let mut fixture = Fixture::new(2);
     let mut old = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut old]);
-    let late_leave = fixture.request("p").epoch(-1).version(old.version).revoked(&[0, 1]);
+    let late_leave = fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(old.version).revoked(&[0, 1]);
     Client::without_instance("p").heartbeat(&mut fixture);
     assert_eq!(fixture.send(late_leave).status, Status::FencedMemberEpoch);
     assert!(fixture.group().members["p"].is_live());
@@ -224,9 +228,9 @@ fn delayed_leave_does_not_reclaim_shards() {
     let (mut p, mut m1) = (Client::without_instance("p"), Client::without_instance("m1"));
     settle(&mut fixture, &mut [&mut p, &mut m1]);
     let mine = p.owned[0];
-    let first = fixture.request("p").epoch(-1).version(p.version).draining(&[mine]);
+    let first = fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(p.version).draining(&[mine]);
     fixture.send(first.clone());
-    let done = fixture.request("p").epoch(-1).version(p.version).revoked(&[mine]);
+    let done = fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(p.version).revoked(&[mine]);
     fixture.send(done);
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
     assert_eq!(assigned(&m1.heartbeat(&mut fixture)), [0, 1]);
@@ -255,7 +259,7 @@ fn delayed_join_does_not_lift_hold() {
     assert_eq!(fixture.group().holds.len(), 2);
     assert!(assigned(&new.heartbeat(&mut fixture)).is_empty());
     // A newer one does.
-    old.epoch = 0;
+    old.epoch = HeartbeatEpoch::JOIN;
     old.owned.clear();
     let rejoin = old.request(&mut fixture, true);
     fixture.send(rejoin);
@@ -270,7 +274,7 @@ fn delayed_join_does_not_supersede_successor() {
     // A join from the crashed process is delayed until after its successor has joined.
     let mut living = Client::new("p", "living");
     living.heartbeat(&mut fixture);
-    first.epoch = 0;
+    first.epoch = HeartbeatEpoch::JOIN;
     first.owned.clear();
     let queued = first.request(&mut fixture, true);
     let response = fixture.send(queued.clone());

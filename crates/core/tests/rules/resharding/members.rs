@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use crate::support::{Client, LEASE, REBALANCE, RequestExt as _, settle};
-use rsc_protocol::Status;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 /// Returns the shards that the clients read, asserting that they are disjoint.
 fn read_by(clients: &[&Client]) -> BTreeSet<u32> {
@@ -141,7 +141,7 @@ fn tolerates_joins_and_leaves() {
             c.heartbeat(&mut stream.groups[0]);
             let leave = stream.groups[0]
                 .request("b")
-                .epoch(-1)
+                .epoch(HeartbeatEpoch::LEAVE)
                 .version(b.version)
                 .revoked(&b.owned)
                 .instance("b-1", b.sequence + 1);

@@ -6,8 +6,8 @@ use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
 use rsc_core::MigrationStep;
 use rsc_core::resharding::Action;
-use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_protocol::{Epoch, ErrorCode};
 
 const GROUPS: [&str; 2] = ["billing", "mail"];
 
@@ -51,10 +51,10 @@ fn cancels_unprovisioned_migration_immediately() {
     stream.roll_back(&id).unwrap();
     let next = stream.drive();
     assert!(next.is_settled(), "nothing was published: {next:?}");
-    assert_eq!(stream.versions(), versions.iter().map(|version| version + 1).collect::<Vec<_>>());
+    assert_eq!(stream.versions(), versions.iter().map(|&version| version + 1).collect::<Vec<_>>());
     assert_rolled_back(&mut stream, &id, 2);
     assert!(!stream.shards.contains_key(&2));
-    assert!(stream.loaded().iter().all(|group| group.group_epoch == 1));
+    assert!(stream.loaded().iter().all(|group| group.group_epoch == Epoch(1)));
 }
 
 #[test]

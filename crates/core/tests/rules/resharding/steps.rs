@@ -4,8 +4,8 @@ use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use rsc_core::resharding::creation_time;
 use rsc_core::{Command, MigrationSpec, MigrationStep, Transition, lifecycle};
-use rsc_protocol::ErrorCode;
 use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::{Epoch, ErrorCode, MetadataVersion};
 
 const GROUPS: [&str; 2] = ["billing", "mail"];
 
@@ -30,7 +30,7 @@ fn prepare_only_stores_migration() {
         assert_eq!((migration.from_shard_count, migration.to_shard_count), (2, 4));
         assert_eq!((migration.state, migration.provisioned), (MigrationState::Preparing, false));
         assert_eq!((migration.requested_by.as_str(), migration.reason.as_str()), ("ops", "test"));
-        assert_eq!((group.shard_count, group.group_epoch), (2, 1));
+        assert_eq!((group.shard_count, group.group_epoch), (2, Epoch(1)));
         assert_eq!(group.response().active_migration, Some(id.clone()));
     }
 }
@@ -47,7 +47,7 @@ fn prepare_is_all_or_nothing() {
     assert_eq!(stream.loaded()[1].active_resharding_id, Some(other.resharding_id));
 
     let mut stream = Stream::new(2, &GROUPS);
-    stream.groups[1].run(&[Command::LostWrites { observed_metadata_version: 9 }]);
+    stream.groups[1].run(&[Command::LostWrites { observed_metadata_version: MetadataVersion(9) }]);
     let spec = stream.spec(4);
     assert_eq!(stream.prepare(&spec), Err(ErrorCode::MetadataSyncInProgress));
     assert!(stream.loaded().iter().all(|group| group.active_resharding_id.is_none()));

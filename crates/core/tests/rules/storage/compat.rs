@@ -3,10 +3,12 @@
 use crate::support::*;
 use rsc_core::{Command, Grant, RawFields, Termination, WriteKind};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{HeartbeatRequest, Status, Timestamp};
+use rsc_protocol::{
+    Epoch, HeartbeatEpoch, HeartbeatRequest, MetadataVersion, Status, StoreRevision, Timestamp,
+};
 use serde_json::{Value, json};
 
-const VERSION: u64 = 41;
+const VERSION: MetadataVersion = MetadataVersion(41);
 
 fn shard_list(shards: &[u32]) -> Value {
     shards.iter().map(|shard| json!({ "shardIndex": shard })).collect()
@@ -57,13 +59,16 @@ fn edited(edit: impl FnOnce(&mut Value)) -> Fixture {
 }
 
 fn steady(fixture: &mut Fixture, id: &str, owned: &[u32]) -> HeartbeatRequest {
-    fixture.request(id).epoch(12).version(VERSION).owned(owned)
+    fixture.request(id).epoch(HeartbeatEpoch(12)).version(VERSION).owned(owned)
 }
 
 #[test]
 fn defaults_optional_fields() {
     let group = fixture_with(&snapshot()).group();
-    assert_eq!((group.store_revision, group.group_epoch, group.metadata_version), (7, 12, VERSION));
+    assert_eq!(
+        (group.store_revision, group.group_epoch, group.metadata_version),
+        (StoreRevision(7), Epoch(12), VERSION)
+    );
     assert_eq!((group.state, group.metadata_token.as_str()), (GroupState::Stable, ""));
     assert!(group.holds.is_empty() && group.fencing_tokens.is_empty() && !group.provisioning_pending);
     assert_eq!(group.max_routing_cache_ttl_ms, 30_000);
@@ -85,7 +90,7 @@ fn serves_group_without_disruption() {
     for (id, owned) in [("a", [0, 1]), ("b", [2, 3])] {
         let request = steady(&mut fixture, id, &owned);
         let response = fixture.send(request);
-        assert_eq!((response.status, response.member_epoch), (Status::Ok, 12));
+        assert_eq!((response.status, response.member_epoch), (Status::Ok, HeartbeatEpoch(12)));
         assert_eq!((assigned(&response), response.metadata_version), (owned.to_vec(), VERSION));
         assert!(fixture.is_lease_only());
     }
@@ -101,7 +106,7 @@ fn assumes_free_target_shards_are_granted() {
     // b has only reported 2, but a response granting 3 may be in transit.
     let mut fixture = edited(|group| group["members"]["b"]["currentAssignment"] = shard_list(&[2]));
     assert!(fixture.group().members["b"].owns(3));
-    let leave = steady(&mut fixture, "b", &[]).epoch(-1);
+    let leave = steady(&mut fixture, "b", &[]).epoch(HeartbeatEpoch::LEAVE);
     let response = fixture.send(leave.version(VERSION - 1).owned(&[2]));
     assert_eq!(to_revoke(&response), [2, 3], "an older report cannot release 3");
     // No grant is assumed for a shard that another member is draining.
@@ -219,10 +224,10 @@ fn completes_interrupted_assignment() {
             fixture.run(&[Command::Tick]);
         } else {
             let request = steady(&mut fixture, "a", &[0, 1]);
-            assert_eq!(fixture.send(request).assignment_epoch, 13);
+            assert_eq!(fixture.send(request).assignment_epoch, Epoch(13));
         }
         let group = fixture.group();
-        assert_eq!((group.assignment_epoch, group.state), (13, GroupState::Stable));
+        assert_eq!((group.assignment_epoch, group.state), (Epoch(13), GroupState::Stable));
         assert_eq!(group.metadata_version, VERSION + 1);
     }
 }
@@ -309,7 +314,7 @@ fn accepts_flat_revoking_entry_and_raises_group_epoch() {
     assert!(group.members["p"].revoking.contains_key(&1));
     assert_eq!(
         (group.group_epoch, group.assignment_epoch),
-        (77, 77),
+        (Epoch(77), Epoch(77)),
         "the group epoch is at least the assignment epoch"
     );
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::support::{Fixture, RequestExt, START, heartbeat};
 use rsc_core::{Command, Context, PartialWrites, RawFields, decide, load};
+use rsc_protocol::{HeartbeatEpoch, MetadataVersion};
 use rsc_testkit::FuzzInput;
 use serde_json::Value;
 
@@ -24,14 +25,19 @@ static SEEDS: LazyLock<Vec<RawFields>> = LazyLock::new(|| {
         seeds.push(fixture.fields.clone());
     }
     fixture.advance(5_000);
-    let request = fixture.request("a").epoch(1).version(2).owned(&[0, 1, 2]).draining(&[3]);
+    let request = fixture
+        .request("a")
+        .epoch(HeartbeatEpoch(1))
+        .version(MetadataVersion(2))
+        .owned(&[0, 1, 2])
+        .draining(&[3]);
     fixture.send(request);
     seeds.push(fixture.fields.clone());
     fixture.advance(crate::support::LEASE + 1);
     fixture.tick();
     seeds.push(fixture.fields.clone());
     // Start a correction.
-    let lost = fixture.request("d").epoch(9).version(90).owned(&[1]);
+    let lost = fixture.request("d").epoch(HeartbeatEpoch(9)).version(MetadataVersion(90)).owned(&[1]);
     fixture.send(lost);
     seeds.push(fixture.fields.clone());
     // Add a delta.
@@ -54,7 +60,14 @@ fn command(rng: &mut FuzzInput<'_>, fixture: &mut Fixture) -> Command {
     let version = rng.number().min(1 << 53);
     let shards: Vec<u32> = (0..rng.below(4)).map(|_| u32::from(rng.byte() % 6)).collect();
     let draining: Vec<u32> = (0..rng.below(3)).map(|_| u32::from(rng.byte() % 6)).collect();
-    heartbeat(fixture.request(name).epoch(epoch).version(version).owned(&shards).draining(&draining))
+    heartbeat(
+        fixture
+            .request(name)
+            .epoch(HeartbeatEpoch(epoch))
+            .version(MetadataVersion(version))
+            .owned(&shards)
+            .draining(&draining),
+    )
 }
 
 fn try_metadata(bytes: &[u8]) {
@@ -79,8 +92,12 @@ fn try_metadata(bytes: &[u8]) {
     let Ok(mut loaded) = load(&fixture.key, &fields, &fixture.settings) else { return };
     let group = &loaded.group;
     // Real counters never approach their limit.
-    let counters =
-        [group.group_epoch, group.metadata_version, group.store_revision, loaded.store_version.live_revision];
+    let counters = [
+        group.group_epoch.0,
+        group.metadata_version.0,
+        group.store_revision.0,
+        loaded.store_version.live_revision.0,
+    ];
     if counters.into_iter().any(|counter| counter > rsc_protocol::heartbeat::MAX_COUNTER / 2) {
         return;
     }

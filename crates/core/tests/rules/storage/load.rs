@@ -3,7 +3,7 @@
 use crate::support::*;
 use proptest::prelude::*;
 use rsc_core::{LoadError, RawFields, Settings, StoreVersion, load, read_version};
-use rsc_protocol::{GroupKey, Status, Timestamp};
+use rsc_protocol::{GroupKey, LiveRevision, Status, Timestamp};
 use serde_json::{Value, json};
 
 fn settled() -> (Fixture, Client) {
@@ -180,7 +180,7 @@ fn defaults_missing_version_fields() {
     let revision = fixture.group().store_revision;
     set(&mut fixture.fields, "writeId", "w-7");
     set(&mut fixture.fields, "liveRevision", 41);
-    let full = StoreVersion { revision, live_revision: 41, write_id: "w-7".to_owned() };
+    let full = StoreVersion { revision, live_revision: LiveRevision(41), write_id: "w-7".to_owned() };
     assert_eq!(read_version(&fixture.fields).unwrap(), full);
     assert_eq!(load(&fixture.key, &fixture.fields, &fixture.settings).unwrap().store_version, full);
     fixture.fields.remove("writeId");

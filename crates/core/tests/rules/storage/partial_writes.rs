@@ -13,7 +13,7 @@ fn large() -> Fixture {
         let member = format!("m{number}");
         let (epoch, version) = (fixture.group().group_epoch, fixture.group().metadata_version);
         let shards: Vec<u32> = fixture.group().target(&member).iter().collect();
-        let request = fixture.request(&member).epoch(epoch.cast_signed()).version(version).owned(&shards);
+        let request = fixture.request(&member).epoch(epoch.into()).version(version).owned(&shards);
         fixture.send(request);
     }
     fixture.settings.partial_writes = PartialWrites::new(8);
@@ -25,7 +25,7 @@ fn report(fixture: &mut Fixture, member: &str, drains: bool) {
     let (epoch, version) = (fixture.group().group_epoch, fixture.group().metadata_version);
     let mut shards: Vec<u32> = fixture.group().target(member).iter().collect();
     let draining: Vec<u32> = drains.then(|| shards.remove(0)).into_iter().collect();
-    let request = fixture.request(member).epoch(epoch.cast_signed()).version(version);
+    let request = fixture.request(member).epoch(epoch.into()).version(version);
     fixture.send(request.owned(&shards).draining(&draining));
 }
 
@@ -89,7 +89,7 @@ fn compacts_large_delta_into_snapshot() {
     assert_eq!((layout(&fixture), fields_of_members(&fixture.fields)), (&b"2"[..], vec![]));
     assert!(!fixture.fields.contains_key("group"));
     let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    assert_eq!(snapshot["storeRevision"], fixture.group().store_revision);
+    assert_eq!(snapshot["storeRevision"], fixture.group().store_revision.0);
     assert_eq!(snapshot["members"]["m5"]["revoking"].as_array().unwrap().len(), 1);
 
     report(&mut fixture, "m5", false);
@@ -113,8 +113,7 @@ fn delta_adds_and_removes_members() {
     fixture.advance(RETENTION - LEASE);
     let cached = fixture.group();
     let d = &cached.members["d"];
-    let request =
-        fixture.request("d").epoch(d.lease.member_epoch.cast_signed()).version(cached.metadata_version);
+    let request = fixture.request("d").epoch(d.lease.member_epoch.into()).version(cached.metadata_version);
     let shards: Vec<u32> = d.granted.keys().copied().collect();
     fixture.send(request.owned(&shards));
     fixture.advance(LEASE);

@@ -1,7 +1,7 @@
 //! Fixtures in which Redis has lost writes.
 
 use rsc_core::{Command, Correction, Hold, HoldCause};
-use rsc_protocol::Status;
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 use super::*;
 
@@ -19,8 +19,12 @@ pub fn two_members() -> (Fixture, Client, Client) {
 pub fn lost_leave() -> (Fixture, Client, Client) {
     let (mut fixture, mut p, m) = two_members();
     let checkpoint = fixture.checkpoint();
-    let leave =
-        fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", m.sequence + 1);
+    let leave = fixture
+        .request("m")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(m.version)
+        .revoked(&m.owned)
+        .instance("m-1", m.sequence + 1);
     fixture.send(leave);
     settle(&mut fixture, &mut [&mut p]);
     assert_eq!(p.owned, [0, 1, 2, 3]);
@@ -31,8 +35,12 @@ pub fn lost_leave() -> (Fixture, Client, Client) {
 /// Redis kept m's leave but lost the grant of 2 and 3 to p.
 pub fn lost_grant() -> (Fixture, Client) {
     let (mut fixture, mut p, m) = two_members();
-    let leave =
-        fixture.request("m").epoch(-1).version(m.version).revoked(&m.owned).instance("m-1", m.sequence + 1);
+    let leave = fixture
+        .request("m")
+        .epoch(HeartbeatEpoch::LEAVE)
+        .version(m.version)
+        .revoked(&m.owned)
+        .instance("m-1", m.sequence + 1);
     fixture.send(leave);
     let checkpoint = fixture.checkpoint();
     settle(&mut fixture, &mut [&mut p]);

@@ -16,8 +16,8 @@ use rsc_core::{
     WriteKind, changes_since, decide, lifecycle, load, validate_transition,
 };
 use rsc_protocol::{
-    CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingReport, RevokingState, ShardRef,
-    Status, Timestamp,
+    CapacityReport, GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
+    RevokingReport, RevokingState, ShardRef, Status, Timestamp,
 };
 
 /// The default lease, rebalance timeout and retention, in milliseconds.
@@ -240,8 +240,8 @@ impl Fixture {
             request_id: format!("request-{}", self.requests),
             member_id: member.to_owned(),
             member_name: None,
-            member_epoch: 0,
-            metadata_version: 0,
+            member_epoch: HeartbeatEpoch::JOIN,
+            metadata_version: MetadataVersion(0),
             runtime_consumer_capacity: CapacityReport {
                 runtime_max_concurrency: 4,
                 available_concurrency: 3,
@@ -263,8 +263,8 @@ pub fn heartbeat(request: HeartbeatRequest) -> Command {
 
 /// Builders on a request.
 pub trait RequestExt: Sized {
-    fn epoch(self, epoch: i64) -> Self;
-    fn version(self, version: u64) -> Self;
+    fn epoch(self, epoch: HeartbeatEpoch) -> Self;
+    fn version(self, version: MetadataVersion) -> Self;
     fn owned(self, shards: &[u32]) -> Self;
     fn draining(self, shards: &[u32]) -> Self;
     fn revoked(self, shards: &[u32]) -> Self;
@@ -272,11 +272,11 @@ pub trait RequestExt: Sized {
 }
 
 impl RequestExt for HeartbeatRequest {
-    fn epoch(mut self, epoch: i64) -> Self {
+    fn epoch(mut self, epoch: HeartbeatEpoch) -> Self {
         self.member_epoch = epoch;
         self
     }
-    fn version(mut self, version: u64) -> Self {
+    fn version(mut self, version: MetadataVersion) -> Self {
         self.metadata_version = version;
         self
     }
@@ -321,8 +321,8 @@ pub struct Client {
     pub id: String,
     pub instance: Option<String>,
     pub sequence: u64,
-    pub epoch: i64,
-    pub version: u64,
+    pub epoch: HeartbeatEpoch,
+    pub version: MetadataVersion,
     pub owned: Vec<u32>,
     pub draining: Vec<u32>,
     /// The token received with `version`; sent along only if `sends_token`.
@@ -346,8 +346,8 @@ impl Client {
             id: id.to_owned(),
             instance: None,
             sequence: 100,
-            epoch: 0,
-            version: 0,
+            epoch: HeartbeatEpoch::JOIN,
+            version: MetadataVersion(0),
             owned: Vec::new(),
             draining: Vec::new(),
             token: String::new(),
@@ -405,7 +405,7 @@ impl Client {
                 }
             }
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
-                self.epoch = 0;
+                self.epoch = HeartbeatEpoch::JOIN;
                 self.version = response.metadata_version;
                 self.owned.clear();
                 self.draining.clear();
@@ -444,8 +444,8 @@ impl Client {
 
     /// Drops all shards and prepares to rejoin if the lease has expired.
     pub fn check_lease(&mut self, now: Timestamp) {
-        if self.epoch != 0 && now >= self.lease_until {
-            self.epoch = 0;
+        if self.epoch != HeartbeatEpoch::JOIN && now >= self.lease_until {
+            self.epoch = HeartbeatEpoch::JOIN;
             self.owned.clear();
             self.draining.clear();
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_core::resharding::{DrainCheck, Plan, StreamView, creation_time, plan_next};
 use rsc_core::{Command, Group, MigrationSpec, MigrationStep, Reply, Settings, ShardSet};
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion, Timestamp};
 
 use super::drivers::Driver;
 use super::{Fixture, START};
@@ -100,7 +100,7 @@ impl Stream {
         self.loaded().iter().map(|group| group.read_set().iter().collect()).collect()
     }
 
-    pub fn versions(&self) -> Vec<u64> {
+    pub fn versions(&self) -> Vec<MetadataVersion> {
         self.loaded().iter().map(|group| group.metadata_version).collect()
     }
 

@@ -1,6 +1,6 @@
 //! Lock-free reads, the group index, special characters in names, and provisioning.
 
-use rsc_core::{RawFields, ShardSet, StoreVersion};
+use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
 use rsc_store::{LockResult, ReadResult};
 
@@ -68,9 +68,9 @@ pub(crate) async fn supports_special_characters_in_names(fixture: &Backend) {
             }
             let (token, lock_result) = lock_and_load(&*fixture.store, &group, None).await;
             let LockResult::Loaded { fields, .. } = lock_result else { panic!("{lock_result:?}") };
-            let version = version_of(&fields);
+            let version = rsc_core::read_version(&fields).unwrap();
             let mut write =
-                full_write(&format!("{{\"name\":\"{}\"}}", key.escape_default()), version.revision + 1);
+                full_write(&format!("{{\"name\":\"{}\"}}", key.escape_default()), version.revision.0 + 1);
             write.leases = vec![(format!("{stream_prefix}{{}}:🙂"), "{\"live\":\"🙂\"}".into())];
             expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
             let name = format!("live:{stream_prefix}{{}}:🙂");
@@ -82,15 +82,6 @@ pub(crate) async fn supports_special_characters_in_names(fixture: &Backend) {
             fixture.store.unlock_stream(stream_prefix, &lock).await.unwrap();
             fixture.store.provision(stream_prefix, consumer_group, &ShardSet::from(0..2)).await.unwrap();
         }
-    }
-}
-
-fn version_of(fields: &RawFields) -> StoreVersion {
-    let text = |name: &str| String::from_utf8(fields[name].clone()).unwrap();
-    StoreVersion {
-        revision: text("revision").parse().unwrap(),
-        live_revision: text("liveRevision").parse().unwrap(),
-        write_id: text("writeId"),
     }
 }
 

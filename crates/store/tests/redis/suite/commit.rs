@@ -1,7 +1,7 @@
 //! Loading and committing: version checks, written fields and conflicts.
 
 use rsc_core::{Delta, StoreVersion, Write, WriteKind};
-use rsc_protocol::Timestamp;
+use rsc_protocol::{LiveRevision, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, WriteOutcome};
 
 use crate::support::backend::Backend;
@@ -51,12 +51,13 @@ pub(crate) async fn defaults_missing_version_fields(fixture: &Backend) {
     let group = group("orders");
     let key = fixture.keys.metadata(&group);
     fixture.put_hash(&key, &[("aggregate", b"{}"), ("revision", b"7"), ("schemaVersion", b"1")]);
-    let version = StoreVersion { revision: 7, live_revision: 0, write_id: String::new() };
+    let version =
+        StoreVersion { revision: StoreRevision(7), live_revision: LiveRevision(0), write_id: String::new() };
     let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
     assert!(matches!(lock_result, LockResult::Unchanged { .. }), "{lock_result:?}");
     let after =
         expect_applied(fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{}")])).await);
-    assert_eq!((after.revision, after.live_revision), (7, 1));
+    assert_eq!((after.revision, after.live_revision), (StoreRevision(7), LiveRevision(1)));
     assert_eq!(fixture.field(&key, "revision").as_deref(), Some("7"));
     assert_eq!(fixture.field(&key, "layoutVersion").as_deref(), Some("2"));
 }
@@ -93,7 +94,7 @@ pub(crate) async fn full_write_sets_all_fields_and_unlocks(fixture: &Backend) {
     let mut write = full_write("{\"storeRevision\":2}", 2);
     write.leases = vec![("m1".into(), "{\"a\":1}".into()), ("m2".into(), "{\"a\":2}".into())];
     let second = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
-    assert_eq!((second.revision, second.live_revision), (2, version.live_revision + 1));
+    assert_eq!((second.revision, second.live_revision), (StoreRevision(2), version.live_revision + 1));
     assert_ne!(second.write_id, version.write_id);
     assert!(!second.write_id.is_empty());
     let key = fixture.keys.metadata(&group);
@@ -157,10 +158,15 @@ pub(crate) async fn full_write_replaces_deltas(fixture: &Backend) {
     let (token, _) = lock_and_load(&*fixture.store, &group, Some(&version)).await;
     // More members than fit in one HSET call.
     let members: Vec<_> = (0..1_200).map(|number| (format!("m{number}"), number.to_string())).collect();
-    let kind = WriteKind::Partial { group: "{}".into(), members, revision: 2, delta: Delta::default() };
+    let kind = WriteKind::Partial {
+        group: "{}".into(),
+        members,
+        revision: StoreRevision(2),
+        delta: Delta::default(),
+    };
     let write = Write::new(kind, None, Timestamp::default());
     let second = expect_applied(fixture.store.commit(&group, &token, &version, &write).await);
-    assert_eq!((second.revision, second.live_revision), (2, version.live_revision + 1));
+    assert_eq!((second.revision, second.live_revision), (StoreRevision(2), version.live_revision + 1));
     assert_eq!(fixture.field(&key, "aggregate"), aggregate);
     for (name, text) in [("group", "{}"), ("revision", "2"), ("layoutVersion", "3"), ("member:m1199", "1199")]
     {
@@ -328,11 +334,15 @@ pub(crate) async fn preserves_large_revisions(fixture: &Backend) {
             ("liveRevision", b"9007199254740993"),
         ],
     );
-    let version = StoreVersion { revision: big, live_revision: big, write_id: String::new() };
+    let version = StoreVersion {
+        revision: StoreRevision(big),
+        live_revision: LiveRevision(big),
+        write_id: String::new(),
+    };
     // As floats, `big` and `big - 1` are equal.
     for near in [
-        StoreVersion { revision: big - 1, ..version.clone() },
-        StoreVersion { live_revision: big - 1, ..version.clone() },
+        StoreVersion { revision: StoreRevision(big - 1), ..version.clone() },
+        StoreVersion { live_revision: LiveRevision(big - 1), ..version.clone() },
     ] {
         let (token, lock_result) = lock_and_load(&*fixture.store, &group, Some(&near)).await;
         loaded(lock_result);

@@ -1,7 +1,7 @@
 //! Creation, deletion, tombstones.
 
 use rsc_core::{StoreVersion, Tombstone};
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, ReadResult, StoreError, WriteOutcome};
 
 use crate::support::backend::Backend;
@@ -21,10 +21,10 @@ fn tombstone(group: &GroupKey) -> Tombstone {
     Tombstone {
         stream_prefix: group.stream_prefix().into(),
         consumer_group: group.consumer_group().into(),
-        group_epoch: 11,
-        metadata_version: 22,
-        store_revision: 33,
-        live_revision: 44,
+        group_epoch: Epoch(11),
+        metadata_version: MetadataVersion(22),
+        store_revision: StoreRevision(33),
+        live_revision: LiveRevision(44),
         deleted_at: Timestamp::from_millis(1_700_000_000_000),
         reading_until: Timestamp::from_millis(1_700_000_015_000),
     }
@@ -44,7 +44,7 @@ pub(crate) async fn create_keeps_the_mutex(fixture: &Backend) {
     write.leases = vec![("m".into(), "{}".into())];
     write.history = Some("{\"created\":true}".into());
     let version = expect_applied(fixture.store.create(&group, &creator, None, &write).await);
-    assert_eq!((version.revision, version.live_revision), (1, 1));
+    assert_eq!((version.revision, version.live_revision), (StoreRevision(1), LiveRevision(1)));
     let lock_result = fixture.store.lock_and_load(&group, &other, None, None).await.unwrap();
     assert_eq!(lock_result, LockResult::Busy { holder: creator.as_str().to_owned() });
     assert!(fixture.ttl_ms(&fixture.keys.mutex(&group)).is_some());
@@ -104,10 +104,10 @@ pub(crate) async fn create_requires_matching_tombstone(fixture: &Backend) {
     let others = [
         Tombstone { stream_prefix: "o".into(), ..left.clone() },
         Tombstone { consumer_group: "c".into(), ..left.clone() },
-        Tombstone { group_epoch: 12, ..left.clone() },
-        Tombstone { metadata_version: 23, ..left.clone() },
-        Tombstone { store_revision: 34, ..left.clone() },
-        Tombstone { live_revision: 45, ..left.clone() },
+        Tombstone { group_epoch: Epoch(12), ..left.clone() },
+        Tombstone { metadata_version: MetadataVersion(23), ..left.clone() },
+        Tombstone { store_revision: StoreRevision(34), ..left.clone() },
+        Tombstone { live_revision: LiveRevision(45), ..left.clone() },
     ];
     for other in others.iter().map(Some).chain([None]) {
         let outcome = fixture.store.create(&group, &token(), other, &write).await;
@@ -126,7 +126,7 @@ pub(crate) async fn create_continues_revisions_from_tombstone(fixture: &Backend)
     assert_eq!(read, tombstone(&group));
     let version =
         expect_applied(fixture.store.create(&group, &token, Some(&read), &full_write("{}", 34)).await);
-    assert_eq!((version.revision, version.live_revision), (34, 45));
+    assert_eq!((version.revision, version.live_revision), (StoreRevision(34), LiveRevision(45)));
     assert_eq!(fixture.key_type(&fixture.keys.tombstone(&group)), "none");
 }
 
@@ -135,7 +135,7 @@ pub(crate) async fn commit_removes_tombstone_of_restored_group(fixture: &Backend
     deleted(fixture, &group, &tombstone(&group)).await;
     let restored: &[(&str, &[u8])] = &[("aggregate", b"{}"), ("revision", b"7")];
     fixture.put_hash(&fixture.keys.metadata(&group), restored);
-    let version = StoreVersion { revision: 7, ..StoreVersion::default() };
+    let version = StoreVersion { revision: StoreRevision(7), ..StoreVersion::default() };
     let (token, _) = lock_and_load(&*fixture.store, &group, None).await;
     expect_applied(fixture.store.commit(&group, &token, &version, &lease_write(&[("m", "{}")])).await);
     assert_eq!(
@@ -159,7 +159,7 @@ pub(crate) async fn invalid_tombstone_does_not_block_creation(fixture: &Backend)
     fixture.put_hash(&key, &[("groupEpoch", b"007"), ("metadataVersion", b"5"), ("liveRevision", b"x")]);
     let (creator, lock_result) = lock_and_load(&*fixture.store, &damaged, None).await;
     let LockResult::Missing { tombstone: Some(read), .. } = lock_result else { panic!("{lock_result:?}") };
-    assert_eq!(read, Tombstone { metadata_version: 5, ..Tombstone::default() });
+    assert_eq!(read, Tombstone { metadata_version: MetadataVersion(5), ..Tombstone::default() });
     expect_applied(fixture.store.create(&damaged, &creator, Some(&read), &full_write("{}", 1)).await);
 
     let foreign = group("foreign");

@@ -9,7 +9,7 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use rsc_core::{StoreVersion, Write, WriteKind};
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{GroupStore, LockResult, MutexToken, WriteOutcome};
 
 /// Polls `condition` until it holds. Panics after 20 seconds.
@@ -31,7 +31,7 @@ pub fn token() -> MutexToken {
 
 /// Builds a write that replaces the snapshot.
 pub fn full_write(aggregate: &str, revision: u64) -> Write {
-    let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision };
+    let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision: StoreRevision(revision) };
     Write::new(kind, None, Timestamp::from_millis(1_700_000_000_000))
 }
 
