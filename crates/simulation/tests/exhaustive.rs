@@ -12,7 +12,9 @@ use rsc_core::{
     Command, Context, Group, RawFields, Reply, Settings, StoreVersion, decide, is_successor, lifecycle, load,
     validate_transition,
 };
-use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
+use rsc_protocol::{
+    CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, MetadataVersion, Timestamp,
+};
 use stateright::{Checker, Model, Property};
 
 /// One step of time in milliseconds: a heartbeat interval. A lease lasts two.
@@ -120,7 +122,7 @@ impl World {
         let mut commands = vec![command];
         if !is_successor(&loaded.store_version, &state.own) {
             state.expires_from = state.steps + LEASE / STEP;
-            commands.insert(0, Command::LostWrites { observed_metadata_version: 0 });
+            commands.insert(0, Command::LostWrites { observed_metadata_version: MetadataVersion(0) });
         }
         let context = Context {
             now,

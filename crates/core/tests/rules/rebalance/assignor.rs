@@ -244,7 +244,7 @@ fn rolling_restart_moves_only_restarting_members_shards() {
                 let before = current.get(id).cloned().unwrap_or_default();
                 for shard in shards.minus(&before).iter() {
                     assert!(start[*leaver].contains(shard), "{leaver} restarts and {shard} moves to {id}");
-                    received.insert(shard, 2 * version);
+                    received.insert(shard, MetadataVersion(2 * version));
                     moved += 1;
                 }
             }
