@@ -2,10 +2,10 @@
 
 use foldhash::HashSet;
 use rsc_protocol::MetadataVersion;
+use rsc_protocol::ShardSet;
 
 use crate::model::group::Group;
 use crate::model::member_map::Targets;
-use crate::model::shard_set::ShardSet;
 
 /// Assigns each of `shards` to one of `members`, which must be distinct.
 ///

@@ -8,9 +8,11 @@ pub mod admin;
 pub mod audit;
 pub mod auth;
 mod counters;
+pub mod diagnostics;
 pub mod error;
 pub mod hash;
 pub mod heartbeat;
+pub mod instance;
 pub mod keys;
 pub mod monitoring;
 pub mod names;
@@ -18,6 +20,7 @@ pub mod names;
 mod openapi;
 pub mod resharding;
 pub mod routing;
+mod shard_set;
 pub mod time;
 
 pub use counters::{Epoch, FencingToken, HeartbeatEpoch, LiveRevision, MetadataVersion, StoreRevision};
@@ -27,6 +30,7 @@ pub use heartbeat::{
     RevokingState, ShardProgress, ShardRef, Status,
 };
 pub use names::{GroupKey, NameError};
+pub use shard_set::ShardSet;
 pub use time::Timestamp;
 
 /// Formats a count with its noun: `1 shard`, `2 shards`.

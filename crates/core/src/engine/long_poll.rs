@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use rsc_protocol::{
-    HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardRef, Status, StoreRevision, Timestamp,
+    HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardRef, ShardSet, Status, StoreRevision, Timestamp,
 };
 
 use super::command::Outcome;
@@ -16,7 +16,6 @@ use super::txn::GroupTxn;
 use super::{membership, reconcile, response};
 use crate::model::group::Group;
 use crate::model::member_map::MemberIds;
-use crate::model::shard_set::ShardSet;
 
 /// An applied heartbeat whose response is delayed.
 #[derive(Clone, Debug)]

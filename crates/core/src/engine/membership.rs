@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{Epoch, HeartbeatEpoch, HeartbeatRequest, Status};
+use rsc_protocol::{Epoch, HeartbeatEpoch, HeartbeatRequest, ShardSet, Status};
 
 use super::command::{Outcome, Reply};
 use super::correction::claims;
@@ -16,7 +16,6 @@ use super::{anomalies, correction, holds, ownership};
 use crate::config::millis;
 use crate::model::group::HoldCause;
 use crate::model::member::{LeaseState, Member, Superseded, Termination};
-use crate::model::shard_set::ShardSet;
 use crate::model::warning::WarningKind;
 
 /// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.

@@ -1,0 +1,272 @@
+//! Kills the coordinator just before and just after it commits each migration step. A restarted or
+//! peer coordinator must resume the migration.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use crate::support::{Fleet, StepFaults};
+use rsc_protocol::Timestamp;
+use rsc_protocol::resharding::MigrationState;
+use rsc_testkit::{
+    Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Observer, Producer,
+    RedisServer, Refresh, ShardReader, Stream, encode, group_path, scale_body, settle, wait_until,
+};
+use serde_json::{Value, json};
+
+fn configure(daemon: DaemonBuilder) -> DaemonBuilder {
+    let daemon = daemon.lease(3_000, 6_000).short_routing_ttl();
+    // Killed coordinators leave their mutexes behind.
+    daemon.set("coordination", "mutex-ttl", "400ms").set("redis", "command-timeout", "300ms")
+}
+
+/// A stream with running consumers, and coordinators that crash on demand.
+struct Fixture {
+    redis: RedisServer,
+    fleet: Fleet,
+    faults: StepFaults,
+    stream: Stream,
+    balancer: LoadBalancer,
+    ledger: MessageLedger,
+    factories: Vec<(ConsumerFactory, Vec<Consumer>)>,
+}
+
+impl Fixture {
+    async fn new(shards: u32, instances: usize) -> Self {
+        let redis = RedisServer::start();
+        let mut creator = configure(Daemon::redis(&redis)).start();
+        let stream = Stream::create(&creator.api(), "orders", shards, &["a", "b"]).await;
+        creator.kill();
+        let (balancer, ledger) = (LoadBalancer::new(&[]), MessageLedger::default());
+        let faults = StepFaults::new(&stream.groups);
+        let fleet = Fleet::start(&redis, instances, &faults, &balancer, configure).await;
+        let reader = ShardReader::new(&redis, &ledger).await;
+        let mut factories = Vec::new();
+        for group in &stream.groups {
+            let mut factory = ConsumerFactory::with_reader(group, &balancer, &reader);
+            factory.request_timeout = Duration::from_secs(1);
+            let consumers = factory.start_many(2);
+            settle(&fleet.api(), group, &consumers, shards as usize).await;
+            factories.push((factory, consumers));
+        }
+        Fixture { redis, fleet, faults, stream, balancer, ledger, factories }
+    }
+
+    /// Posts `body` to `path`, crashes at each of `steps`, and waits until the stream has `shards`
+    /// shards.
+    async fn run_with_crashes(&mut self, steps: &[&str], path: &str, body: &Value, shards: u32) {
+        let producer =
+            Producer::new(&self.redis, self.stream.group(), &self.balancer, &self.ledger, Refresh::Late)
+                .await;
+        let producer = producer.run(Duration::from_millis(5));
+        let mut observers = Vec::new();
+        for group in &self.stream.groups {
+            observers.push(Observer::start(&self.redis, group).await);
+        }
+        let before = self.fleet.restarts;
+        let existing = self.migrations().await;
+        self.faults.crash_at(steps);
+        self.fleet.post_until_accepted(path, body).await;
+        self.settle_at(shards).await;
+        self.wait_for_crashes().await;
+        self.fleet.wait_for_restarts(before + self.faults.planned_crashes().len()).await;
+        self.faults.crash_at(&[]);
+        // A crash must not start a second migration.
+        let is_new = usize::from(path == self.scale_path());
+        assert_eq!(self.migrations().await, existing.map(|existing| existing + is_new));
+        wait_until("enough messages are published", async || self.ledger.len() > 50).await;
+        producer.stop().await;
+        self.expect_settled_at(shards).await;
+        for observer in observers {
+            observer.stop().await;
+        }
+    }
+
+    /// The last crash is recorded slightly after its commit becomes visible.
+    async fn wait_for_crashes(&self) {
+        let planned = self.faults.planned_crashes();
+        wait_until("all planned crashes have happened", async || self.faults.crashes() == planned).await;
+    }
+
+    /// Returns the number of stored migrations per group.
+    async fn migrations(&self) -> [usize; 2] {
+        let mut counts = [0; 2];
+        for (count, group) in counts.iter_mut().zip(&self.stream.groups) {
+            let snapshot = self.redis.snapshot(group).await.unwrap_or_default();
+            *count = snapshot["migrations"].as_object().map_or(0, serde_json::Map::len);
+        }
+        counts
+    }
+
+    async fn settle_at(&mut self, shards: u32) {
+        let (redis, groups) = (&self.redis, &self.stream.groups);
+        let has_settled = async || {
+            for group in groups {
+                let snapshot = redis.snapshot(group).await.unwrap_or_default();
+                if snapshot["shardCount"] != shards || !snapshot["activeReshardingId"].is_null() {
+                    return false;
+                }
+            }
+            true
+        };
+        self.fleet.supervise_until("the stream has settled", has_settled).await;
+    }
+
+    async fn expect_settled_at(&mut self, shards: u32) {
+        self.stream.connect_to(&self.fleet.api());
+        self.stream.expect_settled_at(shards).await;
+        for (factory, consumers) in &self.factories {
+            settle(&self.stream.api, &factory.group, consumers, shards as usize).await;
+        }
+        self.ledger.expect_all_read(&self.stream.groups).await;
+        for (factory, _) in &self.factories {
+            factory.journal.expect_no_overlap();
+        }
+    }
+
+    fn scale_path(&self) -> String {
+        format!("/coord/v1/streams/{}/scale", encode(&self.stream.prefix))
+    }
+}
+
+async fn scale_out(instances: usize) {
+    let mut fixture = Fixture::new(2, instances).await;
+    let path = fixture.scale_path();
+    fixture
+        .run_with_crashes(&["prepare", "provisioned", "activate", "finish"], &path, &scale_body(4), 4)
+        .await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, (0..4).collect());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_out_resumes_after_restart() {
+    scale_out(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_out_resumes_on_peer() {
+    scale_out(2).await;
+}
+
+async fn scale_in(instances: usize, steps: &[&str]) {
+    let mut fixture = Fixture::new(4, instances).await;
+    let path = fixture.scale_path();
+    let mut body = scale_body(2);
+    body["retire"] = json!("DELETE");
+    fixture.run_with_crashes(steps, &path, &body, 2).await;
+    assert_eq!(fixture.stream.shard_keys(&fixture.redis).await, BTreeSet::from([0, 1]));
+}
+
+const STEPS_BEFORE_DRAIN: [&str; 4] = ["prepare", "provisioned", "activate", "begin-drain"];
+const STEPS_AFTER_DRAIN: [&str; 3] = ["retire", "begin-delete", "finish"];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_in_start_resumes_after_restart() {
+    scale_in(1, &STEPS_BEFORE_DRAIN).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_in_start_resumes_on_peer() {
+    scale_in(2, &STEPS_BEFORE_DRAIN).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_in_finish_resumes_after_restart() {
+    scale_in(1, &STEPS_AFTER_DRAIN).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_in_finish_resumes_on_peer() {
+    scale_in(2, &STEPS_AFTER_DRAIN).await;
+}
+
+async fn rollback(instances: usize, from: u32, to: u32) {
+    let mut fixture = Fixture::new(from, instances).await;
+    let mut body = scale_body(i64::from(to));
+    body["deprecatedAfter"] = json!("2100-01-01T00:00:00Z");
+    let id =
+        fixture.fleet.scale("orders", &body).await["reshardingId"].as_str().unwrap_or_default().to_owned();
+    let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
+    // Rolling back a scale-in has no shards to drain.
+    let steps: &[&str] = if to > from {
+        &["rollback", "restore-count", "retire", "finish"]
+    } else {
+        &["rollback", "restore-count"]
+    };
+    let body = json!({"requestedBy": "test", "reason": "test"});
+    fixture.run_with_crashes(steps, &path, &body, from).await;
+    for row in fixture.stream.migration(&id).await {
+        assert_eq!(row.state, MigrationState::RolledBack, "{row:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_out_rollback_resumes_after_restart() {
+    rollback(1, 2, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_out_rollback_resumes_on_peer() {
+    rollback(2, 2, 4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scale_in_rollback_resumes_on_peer() {
+    rollback(2, 4, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_late_message_despite_crash_while_reopening() {
+    let mut fixture = Fixture::new(3, 2).await;
+    let now: (i64, i64) = fixture.redis.command(&["TIME"]).await;
+    let mut body = scale_body(1);
+    body["deprecatedAfter"] = json!(Timestamp::from_millis(now.0 * 1_000 + 4_000));
+    fixture.fleet.scale("orders", &body).await;
+    let (redis, groups) = (&fixture.redis, &fixture.stream.groups);
+    let retired = async || {
+        let mut flags = Vec::new();
+        for group in groups {
+            let snapshot = redis.snapshot(group).await.unwrap_or_default();
+            let id = snapshot["activeReshardingId"].as_str().unwrap_or_default();
+            flags.push(snapshot["migrations"][id]["retired"] != Value::Null);
+        }
+        flags.iter().all(|retired| *retired)
+    };
+    fixture.fleet.supervise_until("the shards are retired", retired).await;
+    fixture.faults.crash_at(&["reopen"]);
+    for shard in ["orders:1", "orders:2"] {
+        let id: String = fixture.redis.command(&["XADD", shard, "*", "k", "v"]).await;
+        fixture.ledger.record_published((shard.to_owned(), id));
+    }
+    fixture.settle_at(1).await;
+    fixture.wait_for_crashes().await;
+    fixture.fleet.wait_for_restarts(fixture.faults.planned_crashes().len()).await;
+    fixture.expect_settled_at(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rollback_reassigns_shards_before_restoring_routing() {
+    let mut fixture = Fixture::new(4, 1).await;
+    let extra = json!({"deprecatedAfter": "2100-01-01T00:00:00Z"});
+    fixture.stream.connect_to(&fixture.fleet.api());
+    let id = fixture.stream.scale_with(2, &extra).await.resharding_id;
+    fixture.stream.wait_until("the shards are retired", &id, |row| row.retired_shards.len() == 2).await;
+    fixture.faults.crash_at(&["restore-count"]);
+    let path = format!("{}/migrations/{}/rollback", group_path(fixture.stream.group()), encode(&id));
+    let body = json!({"requestedBy": "test", "reason": "test"});
+    let api = fixture.fleet.api();
+    let result = api.try_send(api.request(reqwest::Method::POST, &path).json(&body)).await;
+    assert!(result.is_err(), "the coordinator must crash before it restores the shard count: {result:?}");
+    for group in &fixture.stream.groups {
+        let snapshot = fixture.redis.snapshot(group).await.unwrap_or_default();
+        let targets = snapshot["targetAssignments"].as_object().cloned().unwrap_or_default();
+        let assigned: BTreeSet<u64> = targets
+            .values()
+            .flat_map(|shards| shards.as_array().cloned().unwrap_or_default())
+            .filter_map(|shard| shard["shardIndex"].as_u64())
+            .collect();
+        assert_eq!((&snapshot["shardCount"], assigned), (&json!(2), (0..4).collect()), "{group}");
+    }
+    fixture.settle_at(4).await;
+    fixture.fleet.wait_for_restarts(4).await;
+    fixture.expect_settled_at(4).await;
+}
