@@ -23,7 +23,7 @@ pub(crate) fn assignments(snapshot: &GroupSnapshot) -> Assignments {
         updated_at: group.updated_at,
         read_at: snapshot.read_at,
         expiry_suspended_until: snapshot.expiry_suspended_until,
-        blocked: snapshot.blocked.as_ref().map(|error| error.message.clone()),
+        blocked: snapshot.blocked.as_ref().map(ToString::to_string),
         served_elsewhere: snapshot.is_served_elsewhere,
         state: group.state,
         group_epoch: group.group_epoch,

@@ -16,7 +16,7 @@ pub(crate) fn members(snapshot: &GroupSnapshot) -> Members {
         updated_at: group.updated_at,
         read_at: snapshot.read_at,
         expiry_suspended_until: snapshot.expiry_suspended_until,
-        blocked: snapshot.blocked.as_ref().map(|error| error.message.clone()),
+        blocked: snapshot.blocked.as_ref().map(ToString::to_string),
         served_elsewhere: snapshot.is_served_elsewhere,
         warnings: group.warnings.iter().map(|warning| warning.message(group)).collect(),
         members: group.members.iter().map(|(id, member)| member_row(snapshot, id, member)).collect(),

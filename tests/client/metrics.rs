@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::support::{EventLog, consumer_builder};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rsc_client::consumer::{BoxError, DecodeError, Message};
 use rsc_client::producer::{self, Producer};
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+
+use crate::support::{EventLog, consumer_builder};
 
 /// Returns the code spans in `pages` that start with `prefix`.
 fn documented(pages: &[&str], prefix: &str) -> BTreeSet<String> {
@@ -85,10 +86,7 @@ async fn emitted_metrics_match_documentation() {
     for line in text.lines().filter(|line| line.starts_with("rsc_client_")) {
         assert!(line.contains("stream=\"orders\"") && line.contains("group=\"g\""), "{line}");
     }
-    let pages = [
-        include_str!("../../crates/client/src/consumer/mod.rs"),
-        include_str!("../../crates/client/src/producer/mod.rs"),
-    ];
+    let pages = [include_str!("../../docs/metrics.md")];
     let known = documented(&pages, "rsc_client_");
     let text = handle.render();
     let kinds = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());

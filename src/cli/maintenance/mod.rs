@@ -4,7 +4,7 @@ pub(crate) mod backup;
 mod backup_file;
 pub(crate) mod doctor;
 pub(crate) mod hash_password;
-mod look_up;
+mod lookup;
 pub(crate) mod repair;
 pub(crate) mod restore;
 mod scan;
@@ -16,7 +16,7 @@ use clap::{Args, ValueEnum};
 use rsc_core::Settings;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
-use rsc_store::{RedisAdmin, RedisStore, StoreError};
+use rsc_store::{RedisAdmin, RedisStore};
 use thiserror::Error;
 
 use crate::config::{Config, LoadedConfig, StoreType};
@@ -31,8 +31,8 @@ const INSTANCE: &str = "operator";
 pub(crate) struct UsageError(String);
 
 impl UsageError {
-    pub(crate) fn new(what: String) -> Self {
-        UsageError(what)
+    pub(crate) fn new(message: String) -> Self {
+        UsageError(message)
     }
 }
 
@@ -99,10 +99,7 @@ fn run(
 ) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let redis = RedisContext::new(loaded.config)?;
-    runtime.block_on(tool(&redis)).map_err(|error| match error.downcast_ref::<StoreError>() {
-        None | Some(StoreError::Misconfigured(_)) => error,
-        Some(failure) => anyhow::anyhow!("{failure}"),
-    })
+    runtime.block_on(tool(&redis))
 }
 
 /// Escapes control characters, so that key names and server messages cannot break the output.

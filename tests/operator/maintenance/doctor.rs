@@ -66,13 +66,13 @@ async fn connection_failure_is_the_only_finding() {
         report.findings[0].clone()
     };
     let port = redis.port();
-    let wrong = only(&format!("redis://anna:geheim@127.0.0.1:{port}"), "wrong user or password").await;
-    assert!(!format!("{wrong:?}").contains("geheim"), "{wrong:?}");
+    let wrong = only(&format!("redis://anna:hunter2@127.0.0.1:{port}"), "wrong user or password").await;
+    assert!(!format!("{wrong:?}").contains("hunter2"), "{wrong:?}");
     assert!(wrong.message.contains("redis.password"), "{wrong:?}");
     redis.command::<()>(&["CONFIG", "SET", "requirepass", "secret"]).await;
     assert!(only(&redis.url(), "NOAUTH").await.message.contains("redis.password"));
     redis.pause();
-    only(&redis.url(), "did not answer").await;
+    only(&redis.url(), "is unavailable").await;
     redis.resume();
     redis.kill();
     only(&redis.url(), "Connection refused").await;
@@ -128,7 +128,7 @@ async fn reports_replication_problems() {
     let report = default_tool(&replica).doctor().await;
     report.expect("role", "error", "is a replica");
     report.expect("writes", "error", "READONLY");
-    report.expect("acl", "unknown", "writes are refused");
+    report.expect("acl", "unknown", "writes are rejected");
 
     let report = default_tool(&master).doctor().await;
     assert_eq!(report.problems(), [""; 0], "{report:#?}");
@@ -318,8 +318,8 @@ async fn reports_missing_permissions() {
     for (keys, revoked, named) in [
         (all, "+hset +xadd +xinfo|stream", ": HSET, XADD"),
         (all, "+evalsha +script|load", ": EVALSHA, SCRIPT|LOAD"),
-        (all, "+set", ": SET; what else is missing can be tried only"),
-        (all, "+eval", ": EVAL; what else is missing can be tried only"),
+        (all, "+set", ": SET; grant these to check the remaining"),
+        (all, "+eval", ": EVAL; grant these to check the remaining"),
         (all, "+del +pexpire", ": PEXPIRE, DEL"),
         ("~orders:*", "", ": EVALSHA, EVAL"),
     ] {

@@ -8,7 +8,9 @@ use std::time::Duration;
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
-use rsc_store::{GroupStore, LockResult, ReadResult, RedisSettings, RedisStore, StoreError};
+use rsc_store::{
+    GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisSettings, RedisStore, StoreError,
+};
 use rsc_testkit::{Proxy, RedisServer, free_port};
 
 /// Waits out the reconnect backoff.
@@ -47,7 +49,7 @@ async fn connects_once_redis_becomes_available() {
     let store = store(server.url());
     let error = store.ping().await.unwrap_err();
     let port = server.port().to_string();
-    assert!(matches!(&error, StoreError::Unavailable(text) if text.contains(&port)), "{error}");
+    assert!(matches!(&error, StoreError::Unavailable(text) if text.to_string().contains(&port)), "{error}");
     server.start_again();
     wait_for_reconnect(&store).await;
     create_group(&store, &group("orders")).await;
@@ -87,7 +89,10 @@ async fn retries_authentication() {
     let store = RedisStore::new(&settings).unwrap();
     for _ in 0..2 {
         let error = store.ping().await.unwrap_err();
-        assert!(matches!(&error, StoreError::Misconfigured(text) if !text.contains("s3cret")), "{error:?}");
+        assert!(
+            matches!(&error, StoreError::Misconfigured(text) if !text.to_string().contains("s3cret")),
+            "{error:?}"
+        );
     }
     server.exec(&["ACL", "SETUSER", "rsc", "on", ">s3cret", "~*", "&*", "+@all"]);
     wait_for_reconnect(&store).await;
@@ -100,7 +105,10 @@ async fn retries_authentication() {
 async fn reports_missing_password() {
     let server = RedisServer::start_with_password("s3cret");
     let error = store(server.url()).ping().await.unwrap_err();
-    assert!(matches!(&error, StoreError::Misconfigured(text) if text.contains("NOAUTH")), "{error:?}");
+    assert!(
+        matches!(&error, StoreError::Misconfigured(text) if text.to_string().contains("NOAUTH")),
+        "{error:?}"
+    );
     let with_password = format!("redis://:s3cret@127.0.0.1:{}/5", server.port());
     let store = store(with_password);
     store.index_add(&group("orders")).await.unwrap();

@@ -3,15 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use redis::Value;
 use rsc_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
-use rsc_store::{GroupStore, StoreError};
+use rsc_store::{GroupIndex, MetadataStore, StoreError};
 
-use super::facts::{FailureBudget, Queried, text};
+use super::auxiliary_keys;
+use super::format::count;
+use super::query::{FailureBudget, key_type, ttl_ms};
 use super::report::Report;
-use super::{beside, count};
-use crate::cli::maintenance::look_up::{KeyState, StoredGroup, lookup};
+use crate::cli::maintenance::lookup::{KeyState, StoredGroup, lookup};
 use crate::cli::maintenance::scan::{ScanOptions, scan_group_keys_partial};
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
@@ -37,8 +37,8 @@ impl Inventory {
     /// Explains why groups may be missing from the inventory.
     pub(super) fn incomplete_reason(&self) -> Option<String> {
         let read_failures = (self.read_failures > 0).then(|| {
-            let records = count(self.read_failures, "group");
-            format!("{records} could not be read and were not checked; see the `records` check")
+            let groups = count(self.read_failures, "group");
+            format!("{groups} could not be read and were not checked; see the `records` check")
         });
         self.listing_error.clone().or(read_failures)
     }
@@ -82,7 +82,9 @@ pub(super) async fn check(
             report.info(
                 "index.empty",
                 redis.keys.groups(),
-                "no groups exist. If there were groups, Redis has lost them: rsc restore a backup, or `rsc delete --force` and recreate each group (docs/runbooks/metadata-lost-or-corrupt.md)",
+                "no groups exist. If there were groups, Redis has lost them: rsc restore a \
+                 backup, or `rsc delete --force` and recreate each group \
+                 (docs/runbooks/metadata-lost-or-corrupt.md)",
             );
         } else if report.is_clean_since(index_mark) {
             let message = format!("matches the stored metadata: {}", count(indexed.len(), "group"));
@@ -114,7 +116,7 @@ pub(super) async fn check(
         report.unknown("records", format!("{}:*", redis.keys.prefix()), reason);
     }
     let read_failures = reader.failed.len();
-    beside::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
+    auxiliary_keys::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
     if report.is_clean_since(mark) {
         let message = format!("valid metadata for {}", count(groups.len(), "group"));
         report.ok("records", format!("{}:*", redis.keys.prefix()), message);
@@ -137,8 +139,8 @@ impl KeyReader<'_> {
         }
         match self.budget.run(lookup(self.redis, key)).await {
             Ok(state) => Some(state),
-            Err(reason) => {
-                self.failed.insert(key.to_owned(), reason);
+            Err(error) => {
+                self.failed.insert(key.to_owned(), error.to_string());
                 None
             }
         }
@@ -160,7 +162,7 @@ async fn read_index(
     redis: &RedisContext,
     budget: &mut FailureBudget,
     report: &mut Report,
-) -> Queried<BTreeSet<String>> {
+) -> Result<BTreeSet<String>, StoreError> {
     let key = redis.keys.groups();
     if ttl_ms(redis, &key).await.is_ok_and(|left| left >= 0) {
         report.error(
@@ -172,8 +174,8 @@ async fn read_index(
     }
     match budget.run(redis.store.index()).await {
         Ok(entries) => Ok(entries.into_iter().collect()),
-        Err(words) => {
-            if words.starts_with("WRONGTYPE") {
+        Err(error) => {
+            if matches!(error, StoreError::WrongType(_)) {
                 report.error(
                     "index.type",
                     key,
@@ -181,9 +183,9 @@ async fn read_index(
                     "rename the key, then rsc repair index",
                 );
             } else {
-                report.unknown("index", key, words.clone());
+                report.unknown("index", key, error.to_string());
             }
-            Err(words)
+            Err(error)
         }
     }
 }
@@ -207,7 +209,7 @@ async fn compare_index(
     tokio::time::sleep(RECHECK_DELAY).await;
     let now_indexed = match reader.budget.run(reader.redis.store.index()).await {
         Ok(entries) => entries,
-        Err(reason) => return report.unknown("index", reader.redis.keys.groups(), reason),
+        Err(error) => return report.unknown("index", reader.redis.keys.groups(), error.to_string()),
     };
     let now_indexed: BTreeSet<String> = now_indexed.into_iter().collect();
     for key in unindexed.into_iter().filter(|key| !now_indexed.contains(*key)) {
@@ -268,7 +270,9 @@ fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
         LoadError::RevisionMismatch { .. } => ("record.revision", "rsc restore --force a backup of it"),
         LoadError::Collision { .. } | LoadError::Foreign { .. } => (
             "record.foreign",
-            "find out what copied the key. If a group of this name should exist, rsc restore --force a backup; otherwise RENAME the key and run rsc repair index --remove-missing",
+            "find out what copied the key. If a group of this name should exist, rsc restore \
+             --force a backup; otherwise RENAME the key and run rsc repair index \
+             --remove-missing",
         ),
         _ => ("record.unreadable", "rsc restore --force a backup, or force the group's deletion"),
     };
@@ -289,7 +293,8 @@ async fn check_metadata(
             key,
             "has a TTL: the group is lost when it expires",
             format!(
-                "PERSIST {}, and find out what sets the TTL; a running coordinator removes it with its next write",
+                "PERSIST {}, and find out what sets the TTL; a running coordinator removes it \
+                 with its next write",
                 shell_quote(key)
             ),
         );
@@ -350,18 +355,4 @@ async fn has_tombstone(redis: &RedisContext, group: &GroupKey, keys: Option<&BTr
         return false;
     }
     key_type(redis, &key).await.is_ok_and(|kind| kind == "hash")
-}
-
-/// Returns the `TYPE` of `key`.
-pub(super) async fn key_type(redis: &RedisContext, key: &str) -> Result<String, StoreError> {
-    let reply = redis.admin.send_by_key(key, redis::cmd("TYPE").arg(key)).await?;
-    text(&reply).ok_or_else(|| StoreError::Unexpected("expected a string from TYPE".to_owned()))
-}
-
-/// Returns the `PTTL` of `key`: -1 if it has no TTL, -2 if it does not exist.
-pub(super) async fn ttl_ms(redis: &RedisContext, key: &str) -> Result<i64, StoreError> {
-    match redis.admin.send_by_key(key, redis::cmd("PTTL").arg(key)).await? {
-        Value::Int(left) => Ok(left),
-        _ => Err(StoreError::Unexpected("expected an integer from PTTL".to_owned())),
-    }
 }

@@ -98,7 +98,8 @@ pub(super) struct Finding {
     pub(super) subject: String,
     pub(super) message: String,
     /// The suggested fix, if any.
-    pub(super) remedy: Option<String>,
+    #[serde(rename = "remedy")]
+    pub(super) hint: Option<String>,
 }
 
 /// All findings, in the order of the checks.
@@ -120,13 +121,7 @@ impl Report {
     ) {
         let id = id.into();
         debug_assert!(IDS.contains(&id.as_ref()) || id.starts_with("invariant."), "unknown finding ID {id}");
-        self.findings.push(Finding {
-            id,
-            level,
-            subject: subject.into(),
-            message: message.into(),
-            remedy: hint,
-        });
+        self.findings.push(Finding { id, level, subject: subject.into(), message: message.into(), hint });
     }
 
     pub(super) fn ok(&mut self, id: &'static str, subject: impl Into<String>, message: impl Into<String>) {
@@ -195,7 +190,7 @@ impl Report {
         for finding in &self.findings {
             let level = finding.level.label();
             let mut line = format!("{level:<8} {:<20} {}: {}", finding.id, finding.subject, finding.message);
-            if let Some(hint) = &finding.remedy {
+            if let Some(hint) = &finding.hint {
                 line.push_str("; hint: ");
                 line.push_str(hint);
             }

@@ -1,0 +1,46 @@
+//! An idle timeout, which distinguishes a long admin operation from an unresponsive Redis.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+tokio::task_local! {
+    static PROGRESS: Progress;
+}
+
+/// The time at which an operation last made progress.
+#[derive(Clone, Debug)]
+pub(crate) struct Progress(Arc<Mutex<Instant>>);
+
+impl Progress {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now())))
+    }
+
+    /// Runs `operation`, directing its calls of [`report_progress`] to this tracker.
+    pub(crate) async fn track<T>(self, operation: impl Future<Output = T>) -> T {
+        PROGRESS.scope(self, operation).await
+    }
+
+    /// Awaits `reply`. Returns `None` if the operation makes no progress for `idle_timeout`.
+    pub(crate) async fn with_idle_timeout<T>(
+        &self,
+        idle_timeout: Duration,
+        reply: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut reply = pin!(reply);
+        loop {
+            let remaining = idle_timeout.checked_sub(self.0.lock().elapsed())?;
+            if let Ok(value) = tokio::time::timeout(remaining, &mut reply).await {
+                return Some(value);
+            }
+        }
+    }
+}
+
+/// Resets the idle timeout of the current operation, if it has one.
+pub(crate) fn report_progress() {
+    let _ = PROGRESS.try_with(|progress| *progress.0.lock() = Instant::now());
+}

@@ -1,0 +1,51 @@
+//! Process-wide dependencies.
+
+use std::sync::{Arc, OnceLock};
+
+use actix::Recipient;
+use rsc_store::GroupStore;
+use tokio::sync::mpsc;
+
+use crate::config::CoordinatorSettings;
+use crate::handle::registry::Registry;
+use crate::health::Health;
+use crate::message::{ActorEnded, WatchStream};
+use crate::runtime::Runtime;
+
+/// The infrastructure that actors, queries and admin operations run on.
+///
+/// None of the fields depends on this struct. Group actors reach the layers above them only by
+/// message, through `supervisor` and `resharder`.
+pub(crate) struct Services {
+    pub(crate) settings: CoordinatorSettings,
+    pub(crate) store: Arc<dyn GroupStore>,
+    pub(crate) runtime: Runtime,
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) health: Health,
+    /// Set by the supervisor when it is started.
+    pub(crate) supervisor: OnceLock<Recipient<ActorEnded>>,
+    pub(crate) resharder: mpsc::UnboundedSender<WatchStream>,
+    #[cfg(test)]
+    pub(crate) hooks: crate::tests::Hooks,
+}
+
+impl Services {
+    pub(crate) fn start(
+        settings: CoordinatorSettings,
+        store: Arc<dyn GroupStore>,
+        resharder: mpsc::UnboundedSender<WatchStream>,
+    ) -> Arc<Self> {
+        let registry = Arc::<Registry>::default();
+        Arc::new(Self {
+            runtime: Runtime::start(&settings),
+            health: Health::new(&settings, Arc::clone(&store), Arc::clone(&registry)),
+            settings,
+            store,
+            registry,
+            supervisor: OnceLock::new(),
+            resharder,
+            #[cfg(test)]
+            hooks: crate::tests::Hooks::default(),
+        })
+    }
+}

@@ -1,0 +1,265 @@
+//! Long polling and backoff in the consumer state machine. Times are in seconds.
+
+use std::time::Duration;
+
+use rsc_client::state::{Action, ConsumerState, Event, Settings};
+use rsc_protocol::heartbeat::ShardRef;
+use rsc_protocol::{HeartbeatRequest, Status};
+
+use crate::at;
+use crate::consumer::{consumer_with, respond, sent};
+
+fn consumer(instance: &str) -> ConsumerState {
+    consumer_with(instance, Settings::default())
+}
+
+/// An `OK` response that offers long polls of up to `max_wait_ms`.
+fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
+    let Event::Response(mut response) = respond(request, Status::Ok, 5, 10, shards) else { unreachable!() };
+    response.max_wait_ms = max_wait_ms;
+    Event::Response(response)
+}
+
+/// Returns a member that reads `shards`, and the long poll it sent at second 0.1.
+fn long_polling(shards: &[u32]) -> (ConsumerState, HeartbeatRequest) {
+    let mut consumer = consumer("i");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
+    assert_eq!(join.wait_ms, None, "a join never long-polls");
+    let actions = consumer.handle(at(0.1), ok(&join, shards, 2_000));
+    let long_polling = sent(&actions).expect("polls immediately");
+    assert_eq!(long_polling.wait_ms, Some(2_000));
+    (consumer, long_polling)
+}
+
+#[test]
+fn keeps_a_long_poll_open() {
+    let (mut consumer, first) = long_polling(&[1]);
+    // After a full-length poll, the next one starts immediately.
+    let second = sent(&consumer.handle(at(2.1), ok(&first, &[1], 2_000))).expect("polls again");
+    assert_eq!(second.wait_ms, Some(2_000));
+    // The same applies after an early response with a change.
+    let actions = consumer.handle(at(2.3), ok(&second, &[1, 2], 2_000));
+    assert!(actions.iter().any(|action| matches!(action, Action::Start(shard) if shard.shard_index == 2)));
+    let third = sent(&actions).expect("polls again");
+    // After an early response without a change, the normal interval applies.
+    let actions = consumer.handle(at(2.4), ok(&third, &[1, 2], 2_000));
+    assert_eq!(sent(&actions), None);
+    assert!(sent(&consumer.handle(at(5.3), Event::Tick)).is_some());
+}
+
+#[test]
+fn polls_again_when_a_shard_becomes_pending() {
+    let (mut consumer, first) = long_polling(&[1]);
+    let pending = |request: &HeartbeatRequest| {
+        let Event::Response(mut response) = ok(request, &[1], 2_000) else { unreachable!() };
+        response.assignment.pending_shards = vec![ShardRef { shard_index: 2 }];
+        Event::Response(response)
+    };
+    let second = sent(&consumer.handle(at(0.2), pending(&first))).expect("polls for it");
+    assert_eq!(second.wait_ms, Some(2_000));
+    // A repeat of the same response is not a change.
+    assert_eq!(sent(&consumer.handle(at(0.3), pending(&second))), None);
+}
+
+#[test]
+fn member_without_shards_long_polls() {
+    let (_, request) = long_polling(&[]);
+    assert_eq!(request.wait_ms, Some(2_000));
+}
+
+#[test]
+fn long_poll_extends_timeout_but_not_lease() {
+    let (mut consumer, request) = long_polling(&[1]);
+    assert_eq!(consumer.next_wakeup(), Some(at(4.1)), "a 2 s poll plus a 2 s timeout");
+    assert_eq!(sent(&consumer.handle(at(4.0), Event::Tick)), None);
+    let _ = consumer.handle(at(4.05), ok(&request, &[1], 2_000));
+    // The lease starts at the send time.
+    assert_eq!(consumer.lease_until(), Some(at(15.1)));
+}
+
+#[test]
+fn state_change_replaces_open_long_poll() {
+    let (mut consumer, request) = long_polling(&[1, 2]);
+    let results = consumer.handle(at(1.0), ok(&request, &[1], 2_000));
+    assert!(results.contains(&Action::Drain(2)));
+    let next = sent(&results).expect("polls while it drains");
+    let report =
+        sent(&consumer.handle(at(1.2), Event::Drain { shard: 2, in_flight: 0 })).expect("immediately");
+    assert!(report.revoking_shards[0].is_finished());
+    // The response to the replaced request is ignored.
+    assert_eq!(consumer.handle(at(1.3), ok(&next, &[1, 2, 3], 2_000)), []);
+    let leave = sent(&consumer.handle(at(1.4), Event::Leave)).expect("immediately");
+    assert_eq!((leave.member_epoch, leave.wait_ms), (HeartbeatEpoch::LEAVE, None));
+}
+
+#[test]
+fn does_not_long_poll_unless_offered() {
+    let mut consumer = consumer("i");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
+    assert_eq!(sent(&consumer.handle(at(0.1), ok(&join, &[1], 0))), None);
+    let request = sent(&consumer.handle(at(3.0), Event::Tick)).expect("is due");
+    assert_eq!(request.wait_ms, None);
+}
+
+/// Returns the time of attempt number `count` when every attempt fails.
+fn attempt_time(instance: &str, count: usize) -> Duration {
+    let mut consumer = consumer(instance);
+    let mut now = at(0.0);
+    for _ in 1..count {
+        let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
+        let failed = Event::Failed { request_id: request.request_id, retry_after: None };
+        assert_eq!(consumer.handle(now, failed), []);
+        now = consumer.next_wakeup().expect("still running");
+    }
+    now
+}
+
+#[test]
+fn spreads_retries_across_clients() {
+    // All clients first fail at the same time.
+    for count in [2, 4, 8] {
+        let mut instants: Vec<u128> =
+            (0..200).map(|number| attempt_time(&format!("instance-{number}"), count).as_millis()).collect();
+        instants.sort_unstable();
+        let max =
+            instants.iter().map(|from| instants.iter().filter(|at| (*from..from + 100).contains(at)).count());
+        let max = max.max().expect("there are some");
+        assert!(max <= 70, "{max} of 200 within 100 ms at their try {count}");
+        assert!(instants[199] - instants[0] >= 400, "{instants:?}");
+    }
+}
+
+#[test]
+fn adds_jitter_to_retry_after() {
+    // `Retry-After` exceeds the heartbeat interval.
+    let back = |number: u32| {
+        let mut consumer = consumer(&format!("instance-{number}"));
+        let request = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
+        let failed = Event::Failed { request_id: request.request_id, retry_after: Some(at(5.0)) };
+        let _ = consumer.handle(at(0.0), failed);
+        consumer.next_wakeup().expect("still running").as_millis()
+    };
+    let instants: Vec<u128> = (0..200).map(back).collect();
+    let together = |from: &u128| instants.iter().filter(|at| (*from..from + 100).contains(at)).count();
+    let max = instants.iter().map(together).max().expect("there are some");
+    assert!(max <= 40, "{max} of 200 within 100 ms");
+    assert!(instants.iter().all(|at| (3_000..=4_500).contains(at)), "{instants:?}");
+}
+
+#[test]
+fn long_poll_is_skipped_after_failure_and_capped_by_lease() {
+    let (mut consumer, request) = long_polling(&[1]);
+    // The request times out two seconds after the poll should have ended.
+    let again = sent(&consumer.handle(at(4.2), Event::Tick)).expect("tries again");
+    assert_eq!(again.wait_ms, None);
+    assert_eq!(consumer.handle(at(4.3), ok(&request, &[1], 2_000)), [], "too late");
+    let next = sent(&consumer.handle(at(4.4), ok(&again, &[1], 2_000))).expect("polls again");
+    assert_eq!(next.wait_ms, Some(2_000));
+    // With a short lease, the poll leaves time for its own timeout and one retry.
+    let mut short = self::consumer("i");
+    let join = sent(&short.handle(at(0.0), Event::Tick)).expect("joins immediately");
+    let Event::Response(mut response) = ok(&join, &[1], 3_000) else { unreachable!() };
+    response.assignment_lease_ms = 5_400;
+    let request = sent(&short.handle(at(0.1), Event::Response(response))).expect("waits");
+    let wait = at(f64::from(u32::try_from(request.wait_ms.unwrap_or(0)).expect("small")) / 1_000.0);
+    let timeout = at(1.8);
+    assert!(at(0.1) + wait + timeout * 2 <= at(5.4), "{wait:?}");
+}
+
+#[test]
+fn unconfirmed_member_leaves_after_first_failure() {
+    let mut consumer = consumer("i");
+    let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
+    let _ = consumer.handle(at(0.1), Event::Failed { request_id: join.request_id, retry_after: None });
+    let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("leaves");
+    assert_eq!(leave.member_epoch, HeartbeatEpoch::LEAVE);
+    let actions = consumer.handle(at(0.3), Event::Failed { request_id: leave.request_id, retry_after: None });
+    assert_eq!(actions, [Action::Terminated(rsc_client::state::Termination::Left)]);
+}
+
+#[test]
+fn backoff_is_capped_and_resets_on_success() {
+    let mut consumer = consumer("i");
+    let mut now = at(0.0);
+    let fail = |consumer: &mut ConsumerState, now: Duration, retry_after| {
+        let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
+        let failed = Event::Failed { request_id: request.request_id, retry_after };
+        let _ = consumer.handle(now, failed);
+        consumer.next_wakeup().expect("still running") - now
+    };
+    for _ in 0..20 {
+        let delay = fail(&mut consumer, now, None);
+        assert!(delay < at(4.5), "{delay:?}");
+        now += delay;
+    }
+    let request = sent(&consumer.handle(now, Event::Tick)).expect("is due");
+    let _ = consumer.handle(now, ok(&request, &[1], 0));
+    now += at(3.0);
+    assert!(fail(&mut consumer, now, None) < at(0.75), "the backoff resets");
+    now = consumer.next_wakeup().expect("still running");
+    let delay = fail(&mut consumer, now, Some(at(2.0)));
+    assert!((at(2.0)..=at(3.0)).contains(&delay), "{delay:?}");
+    now += delay;
+    assert!(fail(&mut consumer, now, Some(at(60.0))) <= at(4.5), "Retry-After is capped");
+}
+
+/// Simulates a proxy that fails polls longer than `timeout`, for `until` seconds. Returns each
+/// heartbeat's send time and requested wait.
+fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Vec<(f64, f64)> {
+    let (mut consumer, mut request) = long_polling(&[1]);
+    let (mut now, mut requested) = (0.1, Vec::new());
+    while now < until {
+        let wait = request.wait_ms.map_or(0.0, |ms| f64::from(u32::try_from(ms).expect("small")) / 1_000.0);
+        requested.push((now, wait));
+        let (after, event) = if wait > timeout {
+            (timeout, Event::Failed { request_id: request.request_id.clone(), retry_after })
+        } else {
+            (wait, ok(&request, &[1], 2_000))
+        };
+        now += after + 0.001;
+        let mut actions = consumer.handle(at(now), event);
+        while sent(&actions).is_none() {
+            now = consumer.next_wakeup().expect("still running").as_secs_f64();
+            actions = consumer.handle(at(now), Event::Tick);
+        }
+        assert!(consumer.may_read(at(now)), "lease expired at {now}");
+        request = sent(&actions).expect("is due");
+    }
+    requested
+}
+
+#[test]
+fn adapts_long_poll_to_proxy_timeout() {
+    let requested = behind_a_proxy(1.6, 3_000.0, None);
+    let failed = requested.iter().filter(|(_, wait)| *wait > 1.6).count();
+    assert_eq!(failed, 2, "the limit is learned after two failures");
+    assert!(requested.iter().skip(6).all(|(_, wait)| (wait - 0.8).abs() < 0.01), "{:?}", &requested[..12]);
+    // The learned limit expires after an hour.
+    let requested = behind_a_proxy(1.6, 7_000.0, None);
+    assert_eq!(requested.iter().filter(|(_, wait)| *wait > 1.6).count(), 4);
+    // A very short limit disables long polling.
+    let requested = behind_a_proxy(0.5, 300.0, None);
+    assert!(requested.iter().skip(6).all(|(_, wait)| *wait == 0.0), "{:?}", &requested[..12]);
+    assert!(requested.len() < 110, "{}", requested.len());
+}
+
+#[test]
+fn retry_after_is_not_treated_as_proxy_timeout() {
+    let requested = behind_a_proxy(1.6, 60.0, Some(at(1.0)));
+    assert!(requested.iter().filter(|(_, wait)| *wait > 1.6).count() > 5, "{requested:?}");
+}
+
+#[test]
+fn max_wait_limits_or_disables_long_polling() {
+    for (max_wait, requested) in [(0.0, None), (0.7, None), (0.8, Some(800)), (60.0, Some(2_000))] {
+        let settings = Settings { max_wait: at(max_wait), ..Settings::default() };
+        let mut consumer = consumer_with("i", settings);
+        let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
+        let mut actions = consumer.handle(at(0.1), ok(&join, &[1], 2_000));
+        if requested.is_none() {
+            assert_eq!(sent(&actions), None, "waits for the interval");
+            actions = consumer.handle(at(3.0), Event::Tick);
+        }
+        assert_eq!(sent(&actions).expect("is due").wait_ms, requested);
+    }
+}

@@ -1,0 +1,223 @@
+//! TLS configuration and handshake errors.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use redis::RedisError;
+use rustls_pki_types::pem::{self, PemObject};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::WantsClientCert;
+use tokio_rustls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore};
+
+use crate::config::address::Address;
+use crate::error::{
+    Cause, ErrorDetail, Hint, InvalidValue, RedisClientError, Setting, SettingNameStyle, SettingsError,
+    TlsError,
+};
+
+const CHECK_CLIENT_CERTIFICATE: Hint = Hint::Check(&[Setting::CertificateFile, Setting::KeyFile]);
+
+/// TLS settings. All files are in PEM format.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TlsSettings {
+    /// Trusted CA certificates. Defaults to those of the operating system.
+    pub ca_file: Option<PathBuf>,
+    /// The client certificate chain, for servers with `tls-auth-clients`.
+    pub certificate_file: Option<PathBuf>,
+    /// The private key of the client certificate.
+    pub key_file: Option<PathBuf>,
+    /// The name to verify in server certificates. Defaults to each server's host.
+    pub server_name: Option<String>,
+}
+
+/// Wraps sockets in TLS.
+#[derive(Clone)]
+pub struct Tls {
+    connector: TlsConnector,
+    server_name: Option<ServerName<'static>>,
+    name_style: SettingNameStyle,
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Tls").field("server_name", &self.server_name).finish_non_exhaustive()
+    }
+}
+
+impl Tls {
+    /// Loads the configured files.
+    pub(crate) fn new(settings: &TlsSettings, name_style: SettingNameStyle) -> Result<Self, SettingsError> {
+        let invalid = |setting, problem| SettingsError::Invalid { setting, problem, name_style };
+        let requires = |setting, required| SettingsError::Requires { setting, required, name_style };
+        let trust = settings.ca_file.as_deref().map_or(Trust::System, Trust::File);
+        let builder = config_builder(trust).map_err(|error| invalid(Setting::CaFile, error.into()))?;
+        let config = match (&settings.certificate_file, &settings.key_file) {
+            (None, None) => builder.with_no_client_auth(),
+            (Some(chain_file), Some(key_file)) => {
+                let invalid_chain = |error: TlsError| invalid(Setting::CertificateFile, error.into());
+                let chain = load_certificates(chain_file).map_err(invalid_chain)?;
+                let key = PrivateKeyDer::from_pem_file(key_file)
+                    .map_err(|error| invalid(Setting::KeyFile, pem_error(key_file, error).into()))?;
+                builder
+                    .with_client_auth_cert(chain, key)
+                    .map_err(|error| invalid_chain(certificate_error(chain_file, error)))?
+            }
+            (Some(_), None) => return Err(requires(Setting::CertificateFile, Setting::KeyFile)),
+            (None, Some(_)) => return Err(requires(Setting::KeyFile, Setting::CertificateFile)),
+        };
+        let server_name = settings.server_name.clone().map(ServerName::try_from).transpose();
+        let server_name = server_name.map_err(|_| invalid(Setting::ServerName, InvalidValue::ServerName))?;
+        Ok(Tls { connector: TlsConnector::from(Arc::new(config)), server_name, name_style })
+    }
+
+    /// Performs the handshake.
+    pub(crate) async fn wrap(
+        &self,
+        address: &Address,
+        socket: TcpStream,
+    ) -> Result<TlsStream<TcpStream>, RedisClientError> {
+        let name = match &self.server_name {
+            Some(name) => name.clone(),
+            None => ServerName::try_from(address.host.clone())
+                .map_err(|_| ErrorDetail::at(address, Cause::InvalidServerName).misconfigured())?,
+        };
+        self.connector
+            .connect(name, socket)
+            .await
+            .map_err(|error| handshake_error(error, address, self.name_style))
+    }
+
+    /// Detects an alert after the handshake, which is how TLS 1.3 rejects a client certificate.
+    pub(crate) fn late_alert(
+        &self,
+        error: &RedisError,
+        server: impl fmt::Display,
+    ) -> Option<RedisClientError> {
+        // redis-rs keeps only the text of the rustls error.
+        let text = error.to_string();
+        let (_, alert) = text.split_once("received fatal alert: ")?;
+        let alert = alert.chars().take_while(char::is_ascii_alphanumeric).collect();
+        let detail = ErrorDetail::at(server, Cause::TlsAlert(alert));
+        Some(detail.hint(CHECK_CLIENT_CERTIFICATE, self.name_style).misconfigured())
+    }
+}
+
+/// Classifies TLS protocol errors as permanent and I/O errors as transient.
+fn handshake_error(error: io::Error, address: &Address, style: SettingNameStyle) -> RedisClientError {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    let error = Arc::new(error);
+    let detail = ErrorDetail::at(address, Cause::TlsHandshake(Arc::clone(&error)));
+    let Some(tls_error) = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) else {
+        let closed = matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe);
+        return detail.hint(closed.then_some(Hint::PORT_MAY_LACK_TLS), style).unavailable();
+    };
+    let detail = match tls_error {
+        rustls::Error::AlertReceived(_) => detail.hint(CHECK_CLIENT_CERTIFICATE, style),
+        // rustls has no variant for this webpki error.
+        rustls::Error::InvalidCertificate(reason) if format!("{reason:?}").contains("CaUsedAsEndEntity") => {
+            ErrorDetail::at(address, Cause::CaAsServerCertificate)
+                .hint(Hint::Text("give the server a certificate signed by that CA"), style)
+                .hint(Hint::Check(&[Setting::CaFile]), style)
+        }
+        rustls::Error::InvalidCertificate(_) => {
+            detail.hint(Hint::Check(&[Setting::CaFile, Setting::ServerName]), style)
+        }
+        _ => detail.hint(Hint::PORT_MAY_LACK_TLS, style),
+    };
+    detail.misconfigured()
+}
+
+/// The source of trusted CA certificates.
+#[derive(Clone, Copy, Debug)]
+pub enum Trust<'a> {
+    /// Trust nothing, for clients that never use TLS.
+    None,
+    /// The operating system's trust store.
+    System,
+    /// A PEM file.
+    File(&'a Path),
+}
+
+/// Builds a rustls configuration without a client certificate, for HTTP clients.
+///
+/// # Errors
+/// Fails if the trusted certificates cannot be loaded.
+pub fn client_config(trust: Trust<'_>) -> Result<ClientConfig, TlsError> {
+    Ok(config_builder(trust)?.with_no_client_auth())
+}
+
+fn config_builder(trust: Trust<'_>) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TlsError> {
+    let mut roots = RootCertStore::empty();
+    match trust {
+        Trust::None => {}
+        Trust::System => {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            if roots.is_empty() {
+                return Err(TlsError::NoSystemRoots);
+            }
+        }
+        Trust::File(path) => {
+            for certificate in load_certificates(path)? {
+                roots.add(certificate).map_err(|error| certificate_error(path, error))?;
+            }
+        }
+    }
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| TlsError::Provider(Arc::new(error)))?;
+    Ok(builder.with_root_certificates(roots))
+}
+
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let certificates: Vec<_> = CertificateDer::pem_file_iter(path)
+        .and_then(Iterator::collect)
+        .map_err(|error| pem_error(path, error))?;
+    if certificates.is_empty() {
+        return Err(TlsError::NoCertificate { path: path.to_owned() });
+    }
+    Ok(certificates)
+}
+
+fn pem_error(path: &Path, error: pem::Error) -> TlsError {
+    TlsError::Pem { path: path.to_owned(), error: Arc::new(error) }
+}
+
+fn certificate_error(path: &Path, error: rustls::Error) -> TlsError {
+    TlsError::Certificate { path: path.to_owned(), error: Arc::new(error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::{CertificateError, OtherError};
+
+    use super::*;
+
+    /// Stands in for the webpki error of the same name.
+    #[derive(Debug, thiserror::Error)]
+    #[error("unspecified")]
+    struct CaUsedAsEndEntity;
+
+    #[test]
+    fn explains_ca_certificate_used_by_server() {
+        let describe = |reason| {
+            let error = io::Error::other(rustls::Error::InvalidCertificate(reason));
+            handshake_error(error, &Address::new("a", 1), SettingNameStyle::ConfigKeys).to_string()
+        };
+        let message = describe(CertificateError::Other(OtherError(Arc::new(CaUsedAsEndEntity))));
+        assert!(message.contains("CA:TRUE") && !message.contains("CaUsedAsEndEntity"), "{message}");
+        let message = describe(CertificateError::Expired);
+        assert!(message.contains("invalid peer certificate"), "{message}");
+    }
+
+    #[test]
+    fn reports_path_that_resembles_a_setting_name_unchanged() {
+        let settings =
+            TlsSettings { ca_file: Some("/etc/redis.tls/ca.pem".into()), ..TlsSettings::default() };
+        let message = Tls::new(&settings, SettingNameStyle::CliFlags).unwrap_err().to_string();
+        assert!(message.starts_with("--redis-ca-file: /etc/redis.tls/ca.pem: "), "{message}");
+    }
+}

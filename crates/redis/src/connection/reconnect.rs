@@ -1,0 +1,402 @@
+//! A reconnecting connection that reports whether a failed command may have been executed.
+//!
+//! It wraps [`MultiplexedConnection`] instead of the redis-rs `ConnectionManager`, which in version
+//! 1.8.1 (ADR 0009):
+//! - does not distinguish a failed connect (not sent) from a failed request (outcome unknown),
+//! - caches non-I/O connect errors, such as a wrong password, forever, and
+//! - keeps an unresponsive connection until TCP times out after about 15 minutes.
+
+use std::fmt;
+use std::io;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+use rand::RngExt;
+use redis::aio::MultiplexedConnection;
+use redis::{Cmd, RedisError, RedisResult, Value};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::dial::{Dialer, Driver, Established};
+use crate::config::address::{Address, Endpoint};
+use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
+
+/// Commands with less time left are not sent: their timeout would close a shared connection.
+const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
+
+/// Extra wait after a deadline. If the I/O thread was paused, the reply may already have arrived.
+const REPLY_GRACE: Duration = Duration::from_millis(5);
+
+/// Disables the redis-rs response timeout in favour of [`await_reply`].
+const DISABLED_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// How long a connect error is cached. Jittered by 50% so that clients do not reconnect together.
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// Awaits `request` until `deadline` plus [`REPLY_GRACE`].
+async fn await_reply<T>(deadline: Instant, request: impl Future<Output = RedisResult<T>>) -> RedisResult<T> {
+    let mut request = pin!(request);
+    if let Ok(reply) = timeout_at(deadline, &mut request).await {
+        return reply;
+    }
+    timeout(REPLY_GRACE, request)
+        .await
+        .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
+}
+
+/// The reply to one command of a pipeline.
+pub type Reply = Result<Value, ServerError>;
+
+/// Returns exactly `count` results, treating missing replies as unknown outcomes.
+pub(crate) fn pad_replies(replies: Vec<Reply>, count: usize) -> Vec<Result<Value, CommandError>> {
+    let missing = || Err(CommandError::missing_reply());
+    let replies = replies.into_iter().map(|reply| reply.map_err(CommandError::Rejected));
+    replies.chain(std::iter::repeat_with(missing)).take(count).collect()
+}
+
+/// The deadlines for sending a request and for receiving its reply.
+#[derive(Clone, Copy)]
+pub struct Deadlines<'a> {
+    deadline: Instant,
+    send_budget: Option<&'a (dyn Fn() -> Duration + Send + Sync)>,
+}
+
+impl<'a> Deadlines<'a> {
+    /// Sends only while `send_budget` returns more than zero, and awaits the reply until
+    /// `deadline`.
+    ///
+    /// The budget is checked again just before sending, so it can use a clock that keeps running
+    /// while the machine is suspended.
+    pub fn with_send_budget(
+        send_budget: &'a (dyn Fn() -> Duration + Send + Sync),
+        deadline: Instant,
+    ) -> Self {
+        Deadlines { deadline, send_budget: Some(send_budget) }
+    }
+
+    /// Returns the deadline for the reply.
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Returns the deadline for sending, or `None` if the send budget is exhausted.
+    fn send_deadline(&self) -> Option<Instant> {
+        let Some(send_budget) = self.send_budget else { return Some(self.deadline) };
+        let remaining = send_budget();
+        (!remaining.is_zero()).then(|| self.deadline.min(Instant::now() + remaining))
+    }
+}
+
+impl From<Instant> for Deadlines<'_> {
+    fn from(deadline: Instant) -> Self {
+        Deadlines { deadline, send_budget: None }
+    }
+}
+
+impl fmt::Debug for Deadlines<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Deadlines").field("deadline", &self.deadline).finish_non_exhaustive()
+    }
+}
+
+/// Finds the current master. `Display` identifies the master in errors.
+pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
+    /// Returns the master's address.
+    fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
+}
+
+/// The server to connect to.
+#[derive(Clone, Debug)]
+pub enum Target {
+    /// A fixed endpoint.
+    Server(Endpoint),
+    /// The current master, resolved on every connection attempt.
+    Master(Arc<dyn MasterResolver>),
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Target::Server(endpoint) => endpoint.fmt(formatter),
+            Target::Master(resolver) => fmt::Display::fmt(resolver, formatter),
+        }
+    }
+}
+
+/// A connection that is opened on first use and reopened after a failure.
+pub struct Connection {
+    runtime: Handle,
+    dialer: Arc<Dialer>,
+    target: Target,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    state: State,
+    /// Number of connections opened so far.
+    generation: u64,
+    /// Limits the warning to one per outage.
+    failure_logged: bool,
+}
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Unconnected,
+    /// The last attempt failed. Callers receive its error until the backoff ends.
+    Failed {
+        error: RedisClientError,
+        until: Instant,
+    },
+    /// All callers share one attempt, which continues if they time out.
+    Connecting(Attempt),
+    Connected(Active),
+}
+
+type Attempt = Shared<BoxFuture<'static, Result<Active, RedisClientError>>>;
+
+#[derive(Clone)]
+struct Active {
+    connection: MultiplexedConnection,
+    /// Shared with in-flight requests, so a discarded connection closes after the last of them.
+    driver: Arc<Driver>,
+    endpoint: Endpoint,
+    generation: u64,
+    client_id: Option<i64>,
+}
+
+impl fmt::Debug for Connection {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Connection").field("target", &self.target).finish_non_exhaustive()
+    }
+}
+
+impl Connection {
+    /// Creates a connection without opening it.
+    pub fn new(dialer: Arc<Dialer>, target: Target) -> Self {
+        Connection { runtime: dialer.runtime.clone(), dialer, target, inner: Mutex::default() }
+    }
+
+    /// Like [`Connection::new`], but driven by `runtime`.
+    pub(crate) fn on_runtime(runtime: Handle, dialer: Arc<Dialer>, target: Target) -> Self {
+        Connection { runtime, ..Connection::new(dialer, target) }
+    }
+
+    pub(crate) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    pub(crate) fn name_style(&self) -> SettingNameStyle {
+        self.dialer.name_style
+    }
+
+    /// Opens the connection unless it is already open.
+    pub async fn connect(self: &Arc<Self>, deadline: Instant) -> Result<(), RedisClientError> {
+        self.ready(deadline.into()).await.map(|_| ()).map_err(CommandError::into_error)
+    }
+
+    /// Lets the next request reconnect immediately after a failed attempt.
+    pub fn reset_backoff(&self) {
+        let mut inner = self.inner.lock();
+        if matches!(inner.state, State::Failed { .. }) {
+            inner.state = State::Unconnected;
+        }
+    }
+
+    /// Disconnects if connected to anything but `endpoint`. Returns whether it disconnected.
+    pub fn disconnect_unless(&self, endpoint: &Endpoint) -> bool {
+        let mut inner = self.inner.lock();
+        let elsewhere = matches!(&inner.state, State::Connected(active) if active.endpoint != *endpoint);
+        if elsewhere {
+            inner.state = State::Unconnected;
+        }
+        elsewhere
+    }
+
+    /// Sends one command and awaits its reply until `deadline`.
+    pub async fn command(self: &Arc<Self>, command: &Cmd, deadline: Instant) -> Result<Value, CommandError> {
+        let (active, mut connection) = self.ready(deadline.into()).await?;
+        let reply = await_reply(deadline, command.query_async::<Value>(&mut connection)).await;
+        self.classify(&active, reply)
+    }
+
+    /// Sends a pipeline and returns one reply or server error per command.
+    pub async fn pipeline(
+        self: &Arc<Self>,
+        commands: &[Cmd],
+        deadlines: impl Into<Deadlines<'_>>,
+    ) -> Result<Vec<Reply>, CommandError> {
+        let deadlines = deadlines.into();
+        let (active, mut connection) = self.ready(deadlines).await?;
+        let mut pipeline = redis::pipe();
+        for command in commands {
+            pipeline.add_command(command.clone());
+        }
+        let request = pipeline.ignore_errors().query_async::<Vec<RedisResult<Value>>>(&mut connection);
+        let reply = await_reply(deadlines.deadline, request).await;
+        let replies = self.classify(&active, reply)?;
+        Ok(replies
+            .into_iter()
+            .map(|reply| reply.map_err(|error| self.server_error(&active, &error)))
+            .collect())
+    }
+
+    /// Returns the `CLIENT ID` of the open connection.
+    pub(crate) fn client_id(&self) -> Option<i64> {
+        match &self.inner.lock().state {
+            // A restarted server reuses IDs, so a closed connection's ID may belong to another
+            // client.
+            State::Connected(active) if !active.driver.is_finished() => active.client_id,
+            _ => None,
+        }
+    }
+
+    async fn ready(
+        self: &Arc<Self>,
+        deadlines: Deadlines<'_>,
+    ) -> Result<(Active, MultiplexedConnection), CommandError> {
+        let too_late = || CommandError::NotSent(self.unavailable(Cause::SendDeadline));
+        let send_deadline = deadlines.send_deadline().ok_or_else(too_late)?;
+        let active = match timeout_at(send_deadline, self.active()).await {
+            Ok(active) => active.map_err(CommandError::NotSent)?,
+            Err(_) => {
+                return Err(CommandError::NotSent(self.timed_out(Cause::CommandTimeout)));
+            }
+        };
+        deadlines.send_deadline().ok_or_else(too_late)?;
+        let remaining = deadlines.deadline.saturating_duration_since(Instant::now());
+        if remaining < MIN_SEND_BUDGET {
+            return Err(CommandError::NotSent(self.unavailable(Cause::CommandTimeout)));
+        }
+        let mut connection = active.connection.clone();
+        connection.set_response_timeout(DISABLED_TIMEOUT);
+        Ok((active, connection))
+    }
+
+    fn classify<T>(&self, active: &Active, reply: RedisResult<T>) -> Result<T, CommandError> {
+        let error = match reply {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        if ServerError::is_reply(&error) {
+            return Err(CommandError::Rejected(self.server_error(active, &error)));
+        }
+        self.disconnect(active);
+        Err(CommandError::Unknown(self.unavailable(Cause::Request(error))))
+    }
+
+    fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
+        let error = ServerError::from_redis(error, self.name_style());
+        // The master was demoted. Reconnecting may reach the new one.
+        if error.is_read_only() {
+            self.disconnect(active);
+        }
+        error
+    }
+
+    /// Returns the open connection, connecting first if necessary.
+    async fn active(self: &Arc<Self>) -> Result<Active, RedisClientError> {
+        let attempt = {
+            let mut inner = self.inner.lock();
+            match &inner.state {
+                State::Connected(active) if !active.driver.is_finished() => return Ok(active.clone()),
+                State::Connecting(attempt) => attempt.clone(),
+                State::Failed { error, until } if Instant::now() < *until => return Err(error.clone()),
+                State::Connected(_) | State::Unconnected | State::Failed { .. } => {
+                    let task = self.runtime.spawn(Arc::clone(self).connect_once());
+                    let connection = Arc::downgrade(self);
+                    let attempt =
+                        task.map(move |joined| joined.unwrap_or_else(|_| runtime_stopped(&connection)));
+                    let attempt = attempt.boxed().shared();
+                    inner.state = State::Connecting(attempt.clone());
+                    attempt
+                }
+            }
+        };
+        attempt.await
+    }
+
+    async fn connect_once(self: Arc<Self>) -> Result<Active, RedisClientError> {
+        let mut resolved = None;
+        let result = match timeout(self.dialer.connect_timeout, self.dial(&mut resolved)).await {
+            Ok(result) => result,
+            Err(_) => Err(self.timed_out(Cause::ConnectTimeout)),
+        };
+        let result = result.map_err(|error| match (error, resolved) {
+            (RedisClientError::Unavailable(detail), Some(master)) => {
+                detail.hint(Hint::MapAddress(master.to_string()), self.name_style()).unavailable()
+            }
+            (error, _) => error,
+        });
+        let outcome = if result.is_ok() { "connected" } else { "failed" };
+        metrics::counter!("rsc_redis_connect_total", "outcome" => outcome).increment(1);
+        let mut inner = self.inner.lock();
+        match result {
+            Ok((Established { connection, driver, client_id }, endpoint)) => {
+                tracing::info!(address = %endpoint, "connected to redis");
+                inner.failure_logged = false;
+                inner.generation += 1;
+                let driver = Arc::new(driver);
+                let active = Active { connection, driver, endpoint, generation: inner.generation, client_id };
+                inner.state = State::Connected(active.clone());
+                Ok(active)
+            }
+            Err(error) => {
+                let suppress_warnings = self.dialer.suppress_warnings.load(Ordering::Relaxed);
+                if !inner.failure_logged && !suppress_warnings {
+                    tracing::warn!(address = %self.target, %error, "cannot connect to redis");
+                }
+                inner.failure_logged |= !suppress_warnings;
+                let backoff = RECONNECT_BACKOFF.mul_f64(rand::rng().random_range(0.5..1.5));
+                inner.state = State::Failed { error: error.clone(), until: Instant::now() + backoff };
+                Err(error)
+            }
+        }
+    }
+
+    /// Stores the resolved master in `resolved`, so that it is known even if the attempt times out.
+    async fn dial(
+        &self,
+        resolved: &mut Option<Address>,
+    ) -> Result<(Established, Endpoint), RedisClientError> {
+        let endpoint = match &self.target {
+            Target::Server(endpoint) => endpoint.clone(),
+            Target::Master(resolver) => Endpoint::Tcp(resolved.insert(resolver.resolve().await?).clone()),
+        };
+        Ok((self.dialer.dial(&endpoint).await?, endpoint))
+    }
+
+    /// Makes the next request reconnect. In-flight requests are unaffected.
+    fn disconnect(&self, active: &Active) {
+        let mut inner = self.inner.lock();
+        if matches!(&inner.state, State::Connected(current) if current.generation == active.generation) {
+            tracing::debug!(address = %active.endpoint, "discarding redis connection");
+            inner.state = State::Unconnected;
+        }
+    }
+
+    /// A TLS handshake with a plaintext server also ends in a timeout.
+    fn timed_out(&self, cause: Cause) -> RedisClientError {
+        let hint = self.dialer.tls.is_some().then_some(Hint::PORT_MAY_LACK_TLS);
+        ErrorDetail::at(&self.target, cause).hint(hint, self.name_style()).unavailable()
+    }
+
+    fn unavailable(&self, cause: Cause) -> RedisClientError {
+        ErrorDetail::at(&self.target, cause).unavailable()
+    }
+}
+
+/// Handles a connection attempt that was cancelled by the shutdown of its runtime.
+fn runtime_stopped(connection: &Weak<Connection>) -> Result<Active, RedisClientError> {
+    if let Some(connection) = connection.upgrade() {
+        connection.inner.lock().state = State::Unconnected;
+    }
+    Err(ErrorDetail::new(Cause::ShuttingDown).unavailable())
+}

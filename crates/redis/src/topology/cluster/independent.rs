@@ -1,0 +1,73 @@
+//! Cluster routing for pipelines of independent commands on one key.
+
+use std::sync::Arc;
+
+use redis::{Cmd, Value};
+
+use super::{Cluster, MAX_REDIRECTIONS, is_redirection, key_slot};
+use crate::connection::pool::ConnectionRole;
+use crate::connection::reconnect::{Deadlines, pad_replies};
+use crate::error::{CommandError, ServerError};
+
+impl Cluster {
+    /// See [`RedisClient::send_independent`](crate::RedisClient::send_independent).
+    pub(crate) async fn send_independent(
+        self: &Arc<Self>,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        deadlines: Deadlines<'_>,
+    ) -> Vec<Result<Value, CommandError>> {
+        let slot = key_slot(key);
+        let mut outcomes = Vec::with_capacity(commands.len());
+        let (mut to, mut asking) = match self.owner(slot, deadlines.deadline()).await {
+            Ok(owner) => (owner, false),
+            Err(failure) => return vec![Err(failure); commands.len()],
+        };
+        let mut redirections = 0;
+        loop {
+            // Only a suffix is ever resent, which preserves the order.
+            let remaining = &commands[outcomes.len()..];
+            let reply = self.send(&to, asking, role, key, remaining, deadlines).await;
+            redirections += 1;
+            let unsettled = match reply {
+                Ok(replies) => {
+                    let settled = replies
+                        .iter()
+                        .rposition(|reply| !reply.as_ref().is_err_and(is_not_served))
+                        .map_or(0, |last| last + 1);
+                    let mut results = pad_replies(replies, remaining.len());
+                    let left = results.split_off(settled.min(results.len()));
+                    outcomes.extend(results);
+                    left
+                }
+                Err(failure) => vec![Err(failure); remaining.len()],
+            };
+            let action = match unsettled.first() {
+                None => return outcomes,
+                Some(Err(failure)) if redirections <= MAX_REDIRECTIONS => {
+                    self.classify(slot, &to, &Err(failure.clone()))
+                }
+                Some(_) => super::RetryAction::Done,
+            };
+            match self.prepare_retry(action, slot, &to, deadlines.deadline()).await {
+                Ok(Some(retry)) => {
+                    (to, asking) = (retry.to, retry.asking);
+                    if retry.waited {
+                        redirections = 0;
+                    }
+                }
+                // Nothing was resent, so the results of the last attempt are final.
+                Ok(None) | Err(_) => {
+                    outcomes.extend(unsettled);
+                    return outcomes;
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether the node rejected the command because it does not currently serve the slot.
+fn is_not_served(server_error: &ServerError) -> bool {
+    is_redirection(server_error) || server_error.code == "LOADING"
+}

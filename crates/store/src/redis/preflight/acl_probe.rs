@@ -1,0 +1,168 @@
+//! Finds missing ACL permissions by running harmless commands.
+//!
+//! `ACL DRYRUN` would be simpler, but needs Redis 7 and an administrative permission.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use redis::{Cmd, Value};
+use rsc_protocol::keys::shard_key;
+use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
+
+use crate::api::types::{MissingPermissions, StoreError};
+use crate::redis::RedisStore;
+use crate::redis::scripts::SCRIPTS;
+
+/// Number of key names tried to find one in the slots of each master.
+const MAX_PROBE_KEYS: u32 = 1_000;
+
+/// The result of trying the coordinator's commands on a scratch key.
+#[derive(Clone, Debug)]
+pub struct AclProbe {
+    /// The name and error of each command that failed.
+    pub failures: Vec<(String, ServerError)>,
+}
+
+impl AclProbe {
+    pub(crate) fn parse(reply: Value) -> Result<Self, StoreError> {
+        let pairs = reply.into_map_iter().map_err(|_| unexpected("expected pairs from the ACL probe"))?;
+        let failure = |(command, error)| {
+            Ok((text(command)?, ServerError::parse(text(error)?, SettingNameStyle::ConfigKeys)))
+        };
+        Ok(AclProbe { failures: pairs.map(failure).collect::<Result<_, StoreError>>()? })
+    }
+
+    /// The result if the script itself was denied. A denied key blocks both script commands.
+    fn script_denied(error: &ServerError) -> Self {
+        let message = error.message.to_uppercase();
+        let both = ["EVALSHA", "EVAL"];
+        let named = both.into_iter().find(|command| message.contains(&format!("'{command}'")));
+        let denied = both.into_iter().filter(|command| named.is_none_or(|named| named == *command));
+        AclProbe { failures: denied.map(|command| (command.to_owned(), error.clone())).collect() }
+    }
+
+    /// Returns the denied commands as permissions missing on all keys under `key_prefix`.
+    pub(crate) fn missing_permissions(&self, key_prefix: &str) -> Option<MissingPermissions> {
+        let denied = self.failures.iter().filter(|(_, error)| error.is_permission_denied());
+        let commands: Vec<String> = denied.map(|(command, _)| command.clone()).collect();
+        let pattern = format!("{key_prefix}:*");
+        (!commands.is_empty()).then(|| MissingPermissions {
+            key: pattern.clone(),
+            pattern,
+            stream_prefix: None,
+            commands,
+            key_denied: false,
+        })
+    }
+
+    /// Returns the error of the first write, unless it is about permissions.
+    pub(crate) fn write_error(&self) -> Option<StoreError> {
+        let (_, error) = self.failures.iter().find(|(command, _)| command == "SET")?;
+        (!error.is_permission_denied()).then(|| error.clone().into_error())
+    }
+}
+
+impl RedisStore {
+    /// Returns one scratch key for each master.
+    pub(crate) fn probe_keys(&self) -> Vec<String> {
+        self.client
+            .one_key_per_master((0..MAX_PROBE_KEYS).map(|number| self.probe_key(&format!("probe:{number}"))))
+    }
+
+    fn probe_key(&self, hash_tag: &str) -> String {
+        format!("{}:{{{hash_tag}}}:rights", self.keys.prefix())
+    }
+
+    pub(crate) async fn probe_acl(&self, key: &str) -> Result<AclProbe, StoreError> {
+        match self.run_script::<&str>(ConnectionRole::Default, &SCRIPTS.acl_probe, &[key], &[]).await {
+            Ok(reply) => AclProbe::parse(reply),
+            Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
+                Ok(AclProbe::script_denied(&error))
+            }
+            Err(error) => Err(error.with_key(key).into_error()),
+        }
+    }
+
+    /// Adds the key to a script's error, and the missing permissions if it is an ACL error.
+    ///
+    /// Redis 6.2 and 7.0 do not say which of a script's commands was denied.
+    pub(crate) async fn diagnose(&self, error: CommandError, keys: &[&str]) -> CommandError {
+        let key = keys.first().copied().unwrap_or_default();
+        let mut error = match error.with_key(key) {
+            CommandError::Rejected(error) if error.is_permission_denied() => error,
+            other => return other,
+        };
+        // Use the same hash tag to probe the same server.
+        let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map_or(key, |(tag, _)| tag);
+        let probe = self.probe_acl(&self.probe_key(tag)).await;
+        let missing = match probe.ok().and_then(|probe| probe.missing_permissions(self.keys.prefix())) {
+            None => self.missing_key_permissions(keys).await.unwrap_or_default().into_iter().next(),
+            missing => missing,
+        };
+        if let Some(missing) = missing {
+            error.diagnosis = Some(Arc::new(missing));
+        }
+        CommandError::Rejected(error)
+    }
+
+    /// Returns the permissions missing on shard 0 of each stream, which represents all its shards.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable.
+    pub async fn missing_shard_permissions(
+        &self,
+        stream_prefixes: &BTreeSet<&str>,
+        provisioning: bool,
+    ) -> Result<Vec<MissingPermissions>, StoreError> {
+        let (mut labels, mut commands) = (Vec::new(), Vec::new());
+        for prefix in stream_prefixes {
+            let key = shard_key(prefix, 0);
+            for (name, command) in shard_probes(&key, provisioning) {
+                labels.push((*prefix, name));
+                commands.push((key.clone(), command));
+            }
+        }
+        let mut missing = BTreeMap::new();
+        for ((prefix, name), reply) in labels.into_iter().zip(self.send_probes(&commands).await?) {
+            let Some(error) = reply.err().filter(ServerError::is_permission_denied) else { continue };
+            let entry = missing.entry(prefix).or_insert_with(|| MissingPermissions {
+                key: shard_key(prefix, 0),
+                pattern: format!("{prefix}:*"),
+                stream_prefix: Some(prefix.to_owned()),
+                commands: Vec::new(),
+                key_denied: true,
+            });
+            entry.commands.push(name.to_owned());
+            // Redis says "no permissions to access" for keys and "to run" for commands.
+            entry.key_denied &= error.message.contains("access");
+        }
+        Ok(missing.into_values().collect())
+    }
+}
+
+/// Returns a no-op form of each command that the coordinator runs on shards.
+///
+/// `UNLINK` has no such form. It is only needed for `retire: DELETE`.
+fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
+    let call = |name: &'static str, before: &[&str], after: &[&str]| {
+        let mut parts = name.split('|');
+        let mut command = redis::cmd(parts.next().unwrap_or_default());
+        command.arg(parts.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
+        (name, command)
+    };
+    let mut calls = vec![
+        call("EVALSHA", &["0000000000000000000000000000000000000000", "1"], &[]),
+        call("TYPE", &[], &[]),
+        call("XINFO|GROUPS", &[], &[]),
+        call("XINFO|STREAM", &[], &[]),
+        call("XRANGE", &[], &["0-1", "0-1"]),
+        call("XREVRANGE", &[], &["0-1", "0-1"]),
+        call("XPENDING", &[], &[""]),
+        call("XACK", &[], &["", "0-0"]),
+    ];
+    if provisioning {
+        // The invalid ID and the lack of `MKSTREAM` make this a no-op.
+        calls.push(call("XGROUP|CREATE", &[], &["", "x"]));
+    }
+    calls
+}

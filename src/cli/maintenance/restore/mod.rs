@@ -1,0 +1,229 @@
+//! `rsc restore`: restores each group of a backup atomically, under its mutex.
+
+mod decision;
+mod result;
+mod validate;
+mod write;
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::Args;
+use rsc_core::Tombstone;
+use rsc_protocol::GroupKey;
+use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
+use serde_json::json;
+
+use super::backup_file::{BackupFile, Entry, SavedGroup};
+use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
+use crate::cli::args::StoreArguments;
+use crate::config::LoadedConfig;
+use decision::{Backup, Current, Decision, classify_current, decide};
+use result::{GroupResult, Outcome, unchanged};
+
+const RESTORE_TOMBSTONE: &str = include_str!("restore_tombstone.lua");
+
+/// Arguments of `rsc restore`.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RestoreArguments {
+    #[command(flatten)]
+    pub(crate) config: StoreArguments,
+    /// File written by `rsc backup`, or - for standard input
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Show the changes without applying them
+    #[arg(long)]
+    dry_run: bool,
+    /// Overwrite newer or corrupt metadata, and restore deleted groups
+    #[arg(long)]
+    force: bool,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
+    #[command(flatten)]
+    filter: GroupFilter,
+}
+
+/// Restores a backup. Exits with 1 if any group was not fully restored.
+///
+/// # Errors
+/// Fails without changes if the file is invalid or incomplete.
+pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow::Result<ExitCode> {
+    let display = arguments.file.display().to_string();
+    super::run(loaded, async |redis| {
+        let text = read_text(&arguments.file).with_context(|| format!("cannot read {display}"))?;
+        let file = BackupFile::read(&text).with_context(|| display.clone())?;
+        let (configured, backed_up) = (redis.keys.prefix(), file.header.key_prefix.as_str());
+        if configured != backed_up {
+            let problem = format!(
+                "{display} has key prefix {backed_up:?}, but store.key-prefix is {configured:?}: \
+                 they must match"
+            );
+            return Err(UsageError(problem).into());
+        }
+        // Report a configuration error once instead of for every group.
+        if let Err(error @ StoreError::Misconfigured(_)) = redis.store.ping().await {
+            return Err(error.into());
+        }
+        let mut results = Vec::new();
+        for saved in file.entries() {
+            let result = match saved? {
+                Entry::Group(saved) => restore(redis, arguments, &saved).await,
+                Entry::Tombstone(tombstone) => restore_tombstone(redis, arguments, &tombstone).await,
+            };
+            if let Some(result) = result {
+                if arguments.output == Output::Text {
+                    crate::print(&line(&result))?;
+                }
+                results.push(result);
+            }
+        }
+        if arguments.output == Output::Json {
+            let document = json!({
+                "version": 1,
+                "dryRun": arguments.dry_run,
+                "backupCreatedAt": file.header.created_at,
+                "groups": results,
+            });
+            crate::print(&format!("{document:#}\n"))?;
+        }
+        if results.is_empty() {
+            anyhow::bail!(
+                "{display}: nothing to restore; check the file, --stream-prefix and --consumer-group"
+            );
+        }
+        let has_failure = results.iter().any(|result| result.outcome.is_failure());
+        Ok(if has_failure { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    })
+}
+
+fn read_text(path: &Path) -> std::io::Result<String> {
+    let mut text = String::new();
+    if path == Path::new("-") {
+        std::io::stdin().lock().read_to_string(&mut text)?;
+    } else {
+        text = std::fs::read_to_string(path)?;
+    }
+    Ok(text)
+}
+
+fn line(result: &GroupResult) -> String {
+    let group = format!("{}:{}", result.stream_prefix, result.consumer_group);
+    format!("{:<13} {}: {}\n", result.outcome.label(), one_line(&group), one_line(&result.message))
+}
+
+async fn restore(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    saved: &SavedGroup,
+) -> Option<GroupResult> {
+    let group = match GroupKey::new(saved.stream_prefix.as_str(), saved.consumer_group.as_str()) {
+        Ok(group) => group,
+        Err(error) => {
+            return Some(GroupResult {
+                stream_prefix: saved.stream_prefix.clone(),
+                consumer_group: saved.consumer_group.clone(),
+                outcome: Outcome::Refused,
+                message: format!("invalid group name: {error}"),
+            });
+        }
+    };
+    if !arguments.filter.matches(&group) {
+        return None;
+    }
+    let fields = saved.fields();
+    let loaded = match (&saved.unusable, rsc_core::load(&group, &fields, &redis.timing)) {
+        (None, Ok(loaded)) => loaded,
+        (Some(unusable), _) => {
+            let message = format!("the metadata was already corrupt when it was backed up: {unusable}");
+            return Some(GroupResult::new(&group, Outcome::Refused, message));
+        }
+        (None, Err(error)) => {
+            let message = format!("invalid metadata in the backup: {error}");
+            return Some(GroupResult::new(&group, Outcome::Refused, message));
+        }
+    };
+    if loaded.store_version.live_revision >= MAX_COUNTER {
+        // Restoring increments the counter, which would make the metadata unreadable.
+        let message = "invalid metadata in the backup: liveRevision is at its maximum";
+        return Some(GroupResult::new(&group, Outcome::Refused, message));
+    }
+    let backup = Backup { group, saved, fields, loaded };
+    if !arguments.dry_run {
+        return Some(write::restore_group(redis, arguments.force, &backup).await);
+    }
+    let result = dry_run(redis, arguments, &backup).await;
+    Some(result.unwrap_or_else(|error| GroupResult::new(&backup.group, Outcome::Failed, error.to_string())))
+}
+
+async fn dry_run(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    backup: &Backup<'_>,
+) -> Result<GroupResult, StoreError> {
+    let group = &backup.group;
+    let (now, current) = match redis.store.read(group).await? {
+        ReadResult::Metadata { now, fields, .. } => (now, classify_current(redis, backup, &fields)),
+        ReadResult::Missing { now, tombstone } => {
+            (now, Current::Missing(tombstone.filter(|it| it.belongs_to(group))))
+        }
+        ReadResult::WrongType { now, found } => (now, Current::WrongType(found)),
+    };
+    if let Some(reason) = validate::rejection_reason(redis, arguments.force, &backup.loaded.group, now) {
+        return Ok(GroupResult::new(group, Outcome::Refused, reason));
+    }
+    Ok(match decide(&backup.loaded, &current, arguments.force) {
+        Decision::Restore { reason, .. } => GroupResult::new(group, Outcome::WouldBeRestored, reason),
+        Decision::Unchanged => unchanged(group),
+        Decision::Reject(reason) => GroupResult::new(group, Outcome::Refused, reason),
+    })
+}
+
+async fn restore_tombstone(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    tombstone: &Tombstone,
+) -> Option<GroupResult> {
+    let names = (tombstone.stream_prefix.as_str(), tombstone.consumer_group.as_str());
+    let group = GroupKey::new(names.0, names.1).ok().filter(|group| arguments.filter.matches(group))?;
+    let result = match write_tombstone(redis, arguments, &group, tombstone).await {
+        Ok((outcome, message)) => GroupResult::new(&group, outcome, format!("tombstone: {message}")),
+        Err(error) => GroupResult::new(&group, Outcome::Failed, format!("tombstone: {error}")),
+    };
+    Some(result)
+}
+
+async fn write_tombstone(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    group: &GroupKey,
+    tombstone: &Tombstone,
+) -> Result<(Outcome, &'static str), StoreError> {
+    let (day, now) = (i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX), redis.store.ping().await?);
+    let left = day.saturating_sub(now.since(tombstone.deleted_at)).min(day);
+    if left <= 0 {
+        return Ok((Outcome::Skipped, "the group was deleted more than a day ago"));
+    }
+    if arguments.dry_run {
+        return Ok(match redis.store.read(group).await? {
+            ReadResult::Missing { tombstone: None, .. } => (Outcome::WouldBeRestored, "it was missing"),
+            _ => (Outcome::Skipped, "metadata or a tombstone already exists"),
+        });
+    }
+    let metadata = redis.keys.metadata(group);
+    let mut call = redis::cmd("EVAL");
+    call.arg(RESTORE_TOMBSTONE).arg(2).arg(&metadata).arg(redis.keys.tombstone(group)).arg(left);
+    let Ok(serde_json::Value::Object(fields)) = serde_json::to_value(tombstone) else {
+        return Err(StoreError::Unexpected("the tombstone is not a JSON object".to_owned()));
+    };
+    for (name, value) in fields {
+        call.arg(name).arg(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    }
+    Ok(match rsc_redis::text(redis.admin.send_by_key(&metadata, &call).await?)?.as_str() {
+        "restored" => (Outcome::Restored, "it was missing"),
+        _ => (Outcome::Skipped, "metadata or a tombstone already exists"),
+    })
+}
