@@ -3,7 +3,7 @@
 use rsc_core::{Command, Settings, response_without_group};
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse, GroupState};
 use rsc_protocol::heartbeat::HeartbeatRequest;
-use rsc_protocol::{GroupKey, HeartbeatResponse, Status, Timestamp};
+use rsc_protocol::{Epoch, GroupKey, HeartbeatResponse, MetadataVersion, Status, StoreRevision, Timestamp};
 use tokio::sync::oneshot;
 use tracing::Span;
 
@@ -135,15 +135,15 @@ pub(crate) fn unhealthy_response(
         stream_prefix: group.stream_prefix().to_owned(),
         consumer_group: group.consumer_group().to_owned(),
         state: GroupState::Empty,
-        group_epoch: 0,
-        assignment_epoch: 0,
-        metadata_version: 0,
+        group_epoch: Epoch(0),
+        assignment_epoch: Epoch(0),
+        metadata_version: MetadataVersion(0),
         shard_count: 0,
         active_migration: None,
         target_assignment_summary: Default::default(),
         current_assignment_summary: Default::default(),
         metadata_token: String::new(),
-        store_revision: 0,
+        store_revision: StoreRevision(0),
         live_members: 0,
         healthy: false,
         error_code: None,

@@ -7,7 +7,7 @@ use rsc_core::{
 };
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
-use rsc_protocol::{GroupKey, RevokingState, Timestamp};
+use rsc_protocol::{GroupKey, MetadataVersion, RevokingState, Timestamp};
 use serde_json::{Value, json};
 
 use super::{shard_rows, shard_states};
@@ -28,7 +28,7 @@ fn join(group: &mut Group, id: &str, target: &[u32]) {
         instance_id: None,
         superseded: Vec::new(),
         join_request_id: "join".to_owned(),
-        join_metadata_version: 1,
+        join_metadata_version: MetadataVersion(1),
         has_heartbeat: true,
         reported_ownership: true,
         current: ShardSet::new(),
@@ -89,8 +89,8 @@ fn shard_reassigned_to_draining_member_waits_for_heartbeat() {
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
     a.current.insert(0);
-    a.granted.insert(0, Grant { metadata_version: 1, revoked: false });
-    a.granted.insert(1, Grant { metadata_version: 1, revoked: true });
+    a.granted.insert(0, Grant { metadata_version: MetadataVersion(1), revoked: false });
+    a.granted.insert(1, Grant { metadata_version: MetadataVersion(1), revoked: true });
     a.revoking.insert(1, Revoking { state: RevokingState::Draining, in_flight: 3 });
 
     let row = first_member(&group);
@@ -295,7 +295,8 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
-    a.granted.extend([0, 1].map(|shard| (shard, Grant { metadata_version: 1, revoked: false })));
+    a.granted
+        .extend([0, 1].map(|shard| (shard, Grant { metadata_version: MetadataVersion(1), revoked: false })));
     a.unconfirmed = Some(UnconfirmedGrants { since: NOW, logged: true });
     let reported = |group: &mut Group, after| {
         let at = NOW.plus(after);
@@ -338,7 +339,7 @@ fn repeated_fencing_replaces_other_reasons() {
     join(&mut group, "a", &[0]);
     join(&mut group, "b", &[1]);
     member(&mut group, "b").current.insert(1);
-    member(&mut group, "a").granted.insert(0, Grant { metadata_version: 1, revoked: false });
+    member(&mut group, "a").granted.insert(0, Grant { metadata_version: MetadataVersion(1), revoked: false });
     let warning = Warning {
         kind: WarningKind::FencedAgain,
         has_other_ids: false,
@@ -370,7 +371,7 @@ fn reasons_mention_missing_heartbeats() {
     let mut group = group();
     join(&mut group, "a", &[0, 1]);
     let a = member(&mut group, "a");
-    a.granted.insert(1, Grant { metadata_version: 1, revoked: false });
+    a.granted.insert(1, Grant { metadata_version: MetadataVersion(1), revoked: false });
     group.updated_at = NOW.plus(800);
     let silence = "; its last heartbeat was 0s ago and it will expire in 1s";
     let reported = reasons(&group);
@@ -395,8 +396,8 @@ fn reports_holds_and_pending_grants() {
 
     group.holds.clear();
     let a = member(&mut group, "a");
-    a.granted.insert(0, Grant { metadata_version: 1, revoked: false });
-    a.granted.insert(1, Grant { metadata_version: 1, revoked: false });
+    a.granted.insert(0, Grant { metadata_version: MetadataVersion(1), revoked: false });
+    a.granted.insert(1, Grant { metadata_version: MetadataVersion(1), revoked: false });
     a.current.insert(0);
     let reported = reasons(&group);
     assert_eq!(reported.len(), 1, "{reported:?}");
@@ -435,7 +436,9 @@ fn every_reconciling_group_has_a_reason() {
                 }
                 if has(of_member + 4 + shard) {
                     let left_out = shard == 1 && has(of_member);
-                    member.granted.insert(shard, Grant { metadata_version: 1, revoked: left_out });
+                    member
+                        .granted
+                        .insert(shard, Grant { metadata_version: MetadataVersion(1), revoked: left_out });
                 }
                 if has(of_member + 6 + shard) {
                     member.revoking.insert(shard, Revoking { state: RevokingState::Draining, in_flight: 0 });

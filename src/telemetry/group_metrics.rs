@@ -228,9 +228,9 @@ impl Families {
             let is_in_it = if record.state == state { 1.0 } else { 0.0 };
             set(&self.state, &[stream, name, &word(&state)], is_in_it);
         }
-        set(&self.group_epoch, &group, whole(record.group_epoch));
-        set(&self.assignment_epoch, &group, whole(record.assignment_epoch));
-        set(&self.metadata_version, &group, whole(record.metadata_version));
+        set(&self.group_epoch, &group, whole(record.group_epoch.0));
+        set(&self.assignment_epoch, &group, whole(record.assignment_epoch.0));
+        set(&self.metadata_version, &group, whole(record.metadata_version.0));
         set(&self.shard_count, &group, f64::from(record.shard_count));
         set(&self.correction, &group, if record.metadata_correction.is_some() { 1.0 } else { 0.0 });
         self.add_shards(record, overview.now);

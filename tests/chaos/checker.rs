@@ -243,6 +243,8 @@ fn fencing_token_regressions(observations: &Observations) -> Vec<String> {
 mod tests {
     use std::sync::Arc;
 
+    use rsc_protocol::{FencingToken, MetadataVersion};
+
     use super::super::log::Grant;
     use super::*;
     use crate::history::Correction;
@@ -250,7 +252,7 @@ mod tests {
     const LOST: Loss = Loss::NotReplicated { term: 1 };
 
     fn transition(version: u64) -> Transition {
-        Transition { version, token: format!("token {version}") }
+        Transition { version: MetadataVersion(version), token: format!("token {version}") }
     }
 
     /// Versions 1 to 9, written at 1 s to 9 s. Version 5 is lost: the second master was promoted at
@@ -276,7 +278,7 @@ mod tests {
     fn interval(reader: &str, version: u64, from_us: u64, until_us: u64) -> ReadInterval {
         let grant = Grant {
             transition: transition(version),
-            fencing_token: version,
+            fencing_token: FencingToken(version),
             sent_us: from_us - 1_000,
             received_us: from_us,
         };
@@ -354,7 +356,7 @@ mod tests {
     #[test]
     fn reports_fencing_token_regression() {
         let mut intervals = [interval("a", 1, 1_000_000, 2_000_000), interval("b", 2, 2_500_000, 3_000_000)];
-        intervals[1].grant.fencing_token = 1;
+        intervals[1].grant.fencing_token = FencingToken(1);
         expect_one(&violations(history(&[]), &intervals), "regressed");
     }
 }

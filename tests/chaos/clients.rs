@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use reqwest::{Method, StatusCode};
 use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
-use rsc_protocol::{CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{CapacityReport, FencingToken, GroupKey, HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant as Timer, sleep_until};
@@ -311,7 +311,12 @@ impl ClientTask {
     fn grant_of(&self, response: &HeartbeatResponse) -> Grant {
         let transition =
             Transition { version: response.metadata_version, token: response.metadata_token.clone() };
-        Grant { transition, fencing_token: 0, sent_us: self.sent_us, received_us: monotonic_us() }
+        Grant {
+            transition,
+            fencing_token: FencingToken(0),
+            sent_us: self.sent_us,
+            received_us: monotonic_us(),
+        }
     }
 
     /// Sends a heartbeat to a random coordinator, cancelling any in-flight request.

@@ -143,11 +143,13 @@ impl History {
 
 #[cfg(test)]
 mod tests {
+    use rsc_protocol::MetadataVersion;
+
     use super::*;
     use crate::write_monitor::MetadataChange;
 
     fn commit(server: usize, at_us: u64, live_revision: u64, version: u64, token: &str) -> Commit {
-        let transition = Transition { version, token: token.to_owned() };
+        let transition = Transition { version: MetadataVersion(version), token: token.to_owned() };
         let change = Some(MetadataChange { revision: live_revision, transition, correction: None });
         Commit { server, at_us, live_revision, change }
     }

@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle, sleep};
 use std::time::Duration;
 
-use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, MetadataVersion};
 use serde_json::Value;
 
 use super::log::Transition;
@@ -144,7 +144,7 @@ impl ServerMonitor {
             MetadataChange {
                 revision: aggregate["storeRevision"].as_u64().unwrap(),
                 transition: Transition {
-                    version: aggregate["metadataVersion"].as_u64().unwrap(),
+                    version: MetadataVersion(aggregate["metadataVersion"].as_u64().unwrap()),
                     token: aggregate["metadataToken"].as_str().unwrap().to_owned(),
                 },
                 correction: aggregate["metadataCorrection"]["requestedAt"].as_str().map(str::to_owned),

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use rsc_client::consumer::{BoxError, Consumer, ConsumerBuilder, Message, Shard};
+use rsc_protocol::FencingToken;
 use rsc_testkit::{Daemon, DaemonBuilder, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 /// A callback or handler invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ConsumerEvent {
-    Assigned { member: String, shard: u32, fencing: u64 },
+    Assigned { member: String, shard: u32, fencing: FencingToken },
     Revoked { member: String, shard: u32 },
     Lost { member: String, shard: u32 },
     Delivered { member: String, stream: String, id: String, number: u64, deliveries: u64 },

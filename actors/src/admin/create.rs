@@ -126,7 +126,7 @@ pub(crate) fn stream_response(prefix: &str, groups: &[Group]) -> CreateStreamRes
     CreateStreamResponse {
         stream_prefix: prefix.to_owned(),
         shard_count: groups.first().map_or(0, |group| group.shard_count),
-        metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or(0),
+        metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
         consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
     }
 }

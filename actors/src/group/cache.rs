@@ -5,7 +5,7 @@
 use rsc_core::{
     Changes, Group, Loaded, Settings, StoreVersion, Validator, Write, WriteKind, catch_up, changelog_fields,
 };
-use rsc_protocol::Timestamp;
+use rsc_protocol::{MetadataVersion, Timestamp};
 
 pub(super) enum GroupCache {
     /// The group has not been loaded, or does not exist.
@@ -80,7 +80,7 @@ pub(super) struct CachedGroup {
     /// cheaper than cloning a large group for every transaction.
     scratch: Option<Group>,
     /// The metadata version that was cached before the last full load.
-    version_before_load: u64,
+    version_before_load: MetadataVersion,
     /// The stored hash may contain changelog fields.
     has_changelog: bool,
 }
@@ -102,7 +102,7 @@ impl CachedGroup {
         self.scratch.take().unwrap_or_else(|| self.loaded.group.clone())
     }
 
-    pub(super) fn highest_version_seen(&self) -> u64 {
+    pub(super) fn highest_version_seen(&self) -> MetadataVersion {
         self.loaded.group.metadata_version.max(self.version_before_load)
     }
 

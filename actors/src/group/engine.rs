@@ -108,7 +108,7 @@ fn check_invariants(before: &Group, decision: &Decision, now: Timestamp, validat
 pub(crate) fn log_transitions(decision: &Decision) {
     use rsc_core::Transition as T;
     metrics::decided(&decision.stats);
-    let (group, version) = (&decision.group.key, decision.group.metadata_version);
+    let (group, version) = (&decision.group.key, decision.group.metadata_version.0);
     for transition in &decision.transitions {
         match transition {
             T::GroupCreated { shard_count } => tracing::info!(%group, version, shard_count, "group created"),
@@ -133,10 +133,10 @@ pub(crate) fn log_transitions(decision: &Decision) {
             // Every member that saw the lost writes reports them, so only the first report is a
             // warning.
             T::CorrectionBegun { observed_metadata_version, again: true } => {
-                tracing::debug!(%group, version, observed_metadata_version, "restarting metadata correction");
+                tracing::debug!(%group, version, observed_metadata_version = observed_metadata_version.0, "restarting metadata correction");
             }
             T::CorrectionBegun { observed_metadata_version, again: false } => {
-                tracing::warn!(%group, version, observed_metadata_version, "Redis lost writes; starting metadata correction");
+                tracing::warn!(%group, version, observed_metadata_version = observed_metadata_version.0, "Redis lost writes; starting metadata correction");
             }
             T::CorrectionEnded {} => tracing::info!(%group, version, "metadata correction finished"),
             T::Held { member_id, shards } => {

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use rsc_core::AnomalyTracker;
+use rsc_protocol::MetadataVersion;
 use rsc_store::{MutexToken, MutexTokens};
 
 use super::cache::GroupCache;
@@ -24,7 +25,7 @@ pub(crate) struct ActorState {
     pub(super) anomalies: AnomalyTracker,
     /// The highest metadata version seen before Redis lost writes. Set from the detection of the
     /// loss until a transaction has started the metadata correction.
-    pub(super) lost_version: Option<u64>,
+    pub(super) lost_version: Option<MetadataVersion>,
     /// When a transaction last found that a peer had written to the group.
     pub(super) peer_wrote_at: Option<Instant>,
     /// When the store last declined a fast-path write.

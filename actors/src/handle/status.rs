@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use rsc_core::StoreVersion;
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_protocol::{ErrorCode, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use serde::Serialize;
 
 use crate::error::CoordinatorError;
@@ -26,11 +26,14 @@ pub struct ActorStatus {
     /// The number of queued requests.
     pub mailbox_depth: usize,
     /// The cached `storeRevision`.
-    pub revision: Option<u64>,
+    #[schema(value_type = Option<u64>)]
+    pub revision: Option<StoreRevision>,
     /// The cached `liveRevision`.
-    pub live_revision: Option<u64>,
+    #[schema(value_type = Option<u64>)]
+    pub live_revision: Option<LiveRevision>,
     /// The cached `metadataVersion`.
-    pub metadata_version: Option<u64>,
+    #[schema(value_type = Option<u64>)]
+    pub metadata_version: Option<MetadataVersion>,
     /// When the last transaction ended, in estimated Redis time.
     pub last_turn_at: Option<Timestamp>,
     /// The duration of the last transaction, in milliseconds.
@@ -72,7 +75,7 @@ pub(crate) struct ActorStats {
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
     pub(crate) has_members: bool,
-    pub(crate) metadata_version: Option<u64>,
+    pub(crate) metadata_version: Option<MetadataVersion>,
     pub(crate) last_txn_at: Option<Timestamp>,
     pub(crate) last_txn_duration: Option<Duration>,
     pub(crate) last_batch_size: Option<usize>,

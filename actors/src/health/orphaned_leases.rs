@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::HeartbeatRequest;
+use rsc_protocol::{GroupKey, HeartbeatEpoch};
 
 /// Bounds memory, since clients choose the names. Beyond it, one deadline applies to all groups.
 const MAX_GROUPS: usize = 1_000;
@@ -27,7 +27,7 @@ struct Deadlines {
 impl OrphanedLeases {
     /// Tracks a heartbeat for a group that has neither metadata nor a tombstone.
     pub(crate) fn track(&self, group: &GroupKey, request: &HeartbeatRequest, lease: Duration) {
-        if request.member_epoch <= 0 {
+        if request.member_epoch <= HeartbeatEpoch::JOIN {
             return;
         }
         let now = Instant::now();

@@ -13,7 +13,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
     ConsumptionResponse, EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
 };
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
 use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
 use tokio::sync::Semaphore;
 
@@ -34,7 +34,7 @@ const MAX_CACHED_MESSAGES_KIB: u64 = 64 * 1024;
 const SCAN_WINDOW: u32 = 256;
 
 /// A group and its metadata version.
-type GroupVersion = (GroupKey, u64);
+type GroupVersion = (GroupKey, MetadataVersion);
 
 /// Runs and caches the queries.
 pub(crate) struct StreamReader {

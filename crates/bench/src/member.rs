@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 use rsc_protocol::heartbeat::{CapacityReport, RevokingReport, RevokingState, ShardRef};
-use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion, Status};
 
 #[derive(Debug)]
 pub(crate) struct Member {
@@ -19,8 +19,8 @@ impl Member {
             request_id: String::new(),
             member_id: name.to_owned(),
             member_name: None,
-            member_epoch: 0,
-            metadata_version: 0,
+            member_epoch: HeartbeatEpoch::JOIN,
+            metadata_version: MetadataVersion(0),
             runtime_consumer_capacity: CapacityReport {
                 runtime_max_concurrency: 4,
                 available_concurrency: 4,
@@ -79,7 +79,7 @@ impl Member {
             Status::Retry => return Ok(ResponseKind::Retry),
             // The lease expired under load, so rejoin like a real client.
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
-                self.state.member_epoch = 0;
+                self.state.member_epoch = HeartbeatEpoch::JOIN;
                 self.state.owned_shards.clear();
                 self.state.revoking_shards.clear();
                 return Ok(ResponseKind::Changed);

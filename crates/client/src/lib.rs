@@ -24,12 +24,12 @@ pub mod producer;
 pub mod state;
 mod transport;
 
-pub use rsc_protocol::FencingToken;
 pub use error::{RequestError, StartError};
 #[cfg(feature = "https")]
 pub use http::install_crypto_provider;
 #[doc(inline)]
 pub use http::{TransportError, UrlError};
+pub use rsc_protocol::FencingToken;
 pub use rsc_redis::{
     ConnectionSettings, RedisClientError, RedisMode, ServerError, SettingNameStyle, SettingsError, TlsError,
     TlsSettings,

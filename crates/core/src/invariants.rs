@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use rsc_protocol::{ShardSet, Timestamp};
+use rsc_protocol::{Epoch, ShardSet, StoreRevision, Timestamp};
 
 use crate::codec::write::Write;
 use crate::model::group::Group;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::admin::{GroupState, MemberState};
-use crate::{RevokingState, ShardProgress, ShardSet, Timestamp};
+use crate::{Epoch, MetadataVersion, RevokingState, ShardProgress, ShardSet, Timestamp};
 
 /// A group's shard ownership and the reasons why it is not stable.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -17,7 +17,8 @@ pub struct Assignments {
     /// The consumer group.
     pub consumer_group: String,
     /// Version of the group metadata.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// Store time of the last metadata write.
     pub updated_at: Timestamp,
     /// Store time of this read. Relative times count from here.
@@ -34,9 +35,11 @@ pub struct Assignments {
     /// State of the group.
     pub state: GroupState,
     /// Increases whenever the target assignment has to be recomputed.
-    pub group_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub group_epoch: Epoch,
     /// The group epoch for which the target assignment was computed.
-    pub assignment_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub assignment_epoch: Epoch,
     /// The shard count that producers use.
     pub shard_count: u32,
     /// Shards that each member should own.
@@ -165,10 +168,12 @@ pub enum HoldCause {
 pub struct Correction {
     /// The stored version when the correction started.
     #[serde(default)]
-    pub target_metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub target_metadata_version: MetadataVersion,
     /// The highest version seen from a client or coordinator.
     #[serde(default)]
-    pub observed_metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub observed_metadata_version: MetadataVersion,
     /// When the correction last started or restarted. Also identifies it.
     #[serde(default)]
     pub requested_at: Timestamp,
@@ -377,7 +382,8 @@ pub struct Members {
     /// The consumer group.
     pub consumer_group: String,
     /// Version of the group metadata.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// Store time of the last metadata write.
     pub updated_at: Timestamp,
     /// Store time of this read. Relative times count from here.
@@ -417,11 +423,14 @@ pub struct MemberRow {
     /// State of the member.
     pub state: MemberState,
     /// The latest epoch sent to the member.
-    pub member_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub member_epoch: Epoch,
     /// The latest epoch that the member has sent back.
-    pub confirmed_member_epoch: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub confirmed_member_epoch: Epoch,
     /// The metadata version that the member last reported.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// Reported number of workers.
     pub runtime_max_concurrency: u32,
     /// Reported number of busy workers.
@@ -485,7 +494,8 @@ pub struct GrantRow {
     /// The shard.
     pub shard_index: u32,
     /// The metadata version of the grant.
-    pub metadata_version: u64,
+    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
+    pub metadata_version: MetadataVersion,
     /// Whether a later heartbeat response revoked the shard.
     pub left_out: bool,
 }

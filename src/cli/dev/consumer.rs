@@ -7,8 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
 use rsc_client::state::{self, Action, Event, Identity, Settings, ShardState, Termination};
-use rsc_protocol::heartbeat::EPOCH_JOIN;
-use rsc_protocol::{CapacityReport, ErrorBody, HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_protocol::{CapacityReport, ErrorBody, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant as Timer, sleep, sleep_until};
@@ -25,7 +24,7 @@ const WORKERS: u32 = 4;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DemoEvent {
     /// Joined with this member epoch.
-    Joined(i64),
+    Joined(HeartbeatEpoch),
     Started(Shards),
     /// Stopped reading these shards and started draining in-flight work.
     Revoking(Shards),
@@ -74,7 +73,7 @@ struct Session {
     drains: BTreeMap<u32, Duration>,
     /// The in-flight heartbeat, if any.
     request: JoinSet<Event>,
-    sent_epoch: i64,
+    sent_epoch: HeartbeatEpoch,
 }
 
 impl Consumer {
@@ -153,7 +152,7 @@ impl Session {
             state: state::ConsumerState::new(identity, settings, capacity),
             drains: BTreeMap::new(),
             request: JoinSet::new(),
-            sent_epoch: EPOCH_JOIN,
+            sent_epoch: HeartbeatEpoch::JOIN,
         }
     }
 
@@ -230,7 +229,9 @@ impl Session {
 
     fn events_from(&self, response: &HeartbeatResponse) -> Vec<DemoEvent> {
         match response.status {
-            Status::Ok if self.sent_epoch == EPOCH_JOIN => vec![DemoEvent::Joined(response.member_epoch)],
+            Status::Ok if self.sent_epoch == HeartbeatEpoch::JOIN => {
+                vec![DemoEvent::Joined(response.member_epoch)]
+            }
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
                 vec![DemoEvent::Fenced(response.reason.clone())]
             }

@@ -244,6 +244,8 @@ fn header(line: &str) -> Result<Header, FileError> {
 
 #[cfg(test)]
 mod tests {
+    use rsc_protocol::Epoch;
+
     use super::*;
 
     fn written() -> String {
@@ -254,7 +256,7 @@ mod tests {
         let group = SavedGroup::new("orders", "billing", Timestamp::from_millis(5), fields);
         let mut writer = Writer::new(Vec::new(), Timestamp::from_millis(3), "p").unwrap();
         writer.group(group).unwrap();
-        writer.tombstone(Tombstone { group_epoch: 7, ..Tombstone::default() }).unwrap();
+        writer.tombstone(Tombstone { group_epoch: Epoch(7), ..Tombstone::default() }).unwrap();
         String::from_utf8(writer.finish().unwrap()).unwrap()
     }
 
@@ -268,7 +270,7 @@ mod tests {
         let [Entry::Group(group), Entry::Tombstone(tombstone)] = &entry[..] else { panic!("{entry:?}") };
         assert_eq!(group.fields()["aggregate"], "{\"a\": \"ä\n\"}".as_bytes());
         assert_eq!(group.fields()["bytes"], [0, 255, 10]);
-        assert_eq!(tombstone.group_epoch, 7);
+        assert_eq!(tombstone.group_epoch, Epoch(7));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use clap::{Args, ValueEnum};
 use rsc_client::consumer::{
     AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Shard,
 };
+use rsc_protocol::FencingToken;
 use rsc_protocol::pluralize;
 use serde::Serialize;
 use tokio::sync::Notify;
@@ -121,7 +122,7 @@ struct LogLine<'a> {
     shard: u32,
     stream: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
-    fencing_token: Option<u64>,
+    fencing_token: Option<FencingToken>,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -9,7 +9,7 @@ use rsc_core::Termination;
 use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
 use rsc_protocol::monitoring::{EntryId, RecordOrder, ShardOffsets};
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_protocol::{Epoch, ErrorCode, GroupKey, MetadataVersion, Timestamp};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -37,9 +37,12 @@ pub(crate) struct FlatGroupRow {
     shard_count: u32,
     active_migration: Option<String>,
     metadata_sync_in_progress: bool,
-    metadata_version: u64,
-    group_epoch: u64,
-    assignment_epoch: u64,
+    #[schema(value_type = u64)]
+    metadata_version: MetadataVersion,
+    #[schema(value_type = u64)]
+    group_epoch: Epoch,
+    #[schema(value_type = u64)]
+    assignment_epoch: Epoch,
     updated_at: Timestamp,
 }
 
@@ -53,7 +56,8 @@ pub(crate) struct FlatMemberRow {
     state: MemberState,
     /// Why the member terminated; `null` while it is active.
     termination: Option<Termination>,
-    member_epoch: u64,
+    #[schema(value_type = u64)]
+    member_epoch: Epoch,
     /// Shards that the member may read.
     assigned_shards: usize,
     /// Target shards that are not granted yet.

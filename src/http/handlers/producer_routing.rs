@@ -51,12 +51,18 @@ fn matches_if_none_match(request: &HttpRequest, tag: &EntityTag) -> bool {
 mod tests {
     use actix_web::http::header::IF_NONE_MATCH;
     use actix_web::test::TestRequest;
-    use rsc_protocol::GroupKey;
+    use rsc_protocol::{GroupKey, MetadataVersion};
 
     use super::*;
 
     fn routing(shards: u32, version: u64, token: &str, ttl_ms: u64) -> ProducerRouting {
-        ProducerRouting::new(&GroupKey::new("p", "g").unwrap(), shards, version, token, ttl_ms)
+        ProducerRouting::new(
+            &GroupKey::new("p", "g").unwrap(),
+            shards,
+            MetadataVersion(version),
+            token,
+            ttl_ms,
+        )
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use rsc_client::consumer::{AckMode, BoxError, Consumer, FailureMode, Message, Shard};
 use rsc_client::{ConnectionSettings, RedisMode};
+use rsc_protocol::FencingToken;
 use rsc_testkit::{RedisServer, wait_until};
 
 use crate::support::{
@@ -29,7 +30,11 @@ async fn reading_and_handoff_wait_for_callbacks() {
             let (gate, log) = (Arc::clone(&gated), open.clone());
             async move {
                 gate.acquire().await.unwrap().forget();
-                log.push(ConsumerEvent::Assigned { member: "a".into(), shard: shard.index(), fencing: 0 });
+                log.push(ConsumerEvent::Assigned {
+                    member: "a".into(),
+                    shard: shard.index(),
+                    fencing: FencingToken(0),
+                });
             }
         })
         .start(recording_handler(&log))
@@ -47,7 +52,10 @@ async fn reading_and_handoff_wait_for_callbacks() {
             .all()
             .iter()
             .position(|event| matches!(event, ConsumerEvent::Delivered { number: n, .. } if *n == number));
-        assert!(at(&ConsumerEvent::Assigned { member: "a".into(), shard, fencing: 0 }) < given.unwrap());
+        assert!(
+            at(&ConsumerEvent::Assigned { member: "a".into(), shard, fencing: FencingToken(0) })
+                < given.unwrap()
+        );
     }
     a.stop().await;
     let revoke_gate = Arc::new(tokio::sync::Semaphore::new(0));

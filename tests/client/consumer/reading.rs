@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
@@ -56,8 +57,8 @@ async fn delivers_once_and_in_order_across_rebalances() {
     all.sort_unstable();
     assert_eq!(all, (0..6_000).collect::<Vec<_>>(), "no duplicates");
     // Each shard alternates between assigned and revoked, with an increasing fencing token.
-    let mut open = BTreeMap::<u32, u64>::new();
-    let mut last = BTreeMap::<u32, u64>::new();
+    let mut open = BTreeMap::<u32, FencingToken>::new();
+    let mut last = BTreeMap::<u32, FencingToken>::new();
     for event in log.all() {
         match event {
             ConsumerEvent::Assigned { shard, fencing, .. } => {

@@ -6,7 +6,7 @@ use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditOutcome;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::MigrationState;
-use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatRequest};
+use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, Response, Stream, heartbeat_until_stable, scale_body, wait_until,
 };
@@ -174,7 +174,7 @@ async fn responses_match_schemas() {
         contract.read_everything(&api, "p", "g", "none").await;
     }
     let unknown_member = Member::new(&api, &group, "x").request();
-    let unknown_member = HeartbeatRequest { member_epoch: 9, ..unknown_member };
+    let unknown_member = HeartbeatRequest { member_epoch: HeartbeatEpoch(9), ..unknown_member };
     contract.check_as("heartbeat", 200, &api.try_heartbeat(&group, &unknown_member).await);
     let mut scale = scale_body(2);
     scale["dryRun"] = json!(true);

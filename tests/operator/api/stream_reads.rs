@@ -401,7 +401,7 @@ async fn history_pages_newest_first() {
         let path = format!("{}/history", monitoring_path(&group));
         let whole: HistoryResponse = api.get(&path).await.parse();
         assert_eq!(whole.next, None);
-        assert_eq!(whole.entries[0].entry["metadataVersion"], version);
+        assert_eq!(whole.entries[0].entry["metadataVersion"], version.0);
         assert_eq!(whole.entries.last().unwrap().entry["metadataVersion"], 1);
         assert!(whole.entries[0].entry["transitions"].is_array(), "{whole:?}");
         let (mut seen, mut before) = (Vec::new(), String::new());

@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, Status, Timestamp};
+use rsc_protocol::{GroupKey, HeartbeatEpoch, MetadataVersion, Status, Timestamp};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, group_path, heartbeat_until_stable, monitoring_path, wait_until,
 };
 use serde_json::{Value, json};
 
-const EPOCH: i64 = 12;
-const VERSION: u64 = 41;
+const EPOCH: HeartbeatEpoch = HeartbeatEpoch(12);
+const VERSION: MetadataVersion = MetadataVersion(41);
 
 fn shards(indexes: &[u32]) -> Value {
     indexes.iter().map(|index| json!({"shardIndex": index})).collect()
@@ -110,7 +110,7 @@ async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
     }
     let view = api.group(group).await;
     assert_eq!((view.state, view.shard_count, view.live_members), (GroupState::Stable, 4, 2));
-    assert_eq!((view.metadata_version, view.group_epoch), (VERSION, EPOCH.unsigned_abs()));
+    assert_eq!((view.metadata_version, view.group_epoch), (VERSION, EPOCH.to_epoch()));
     let routing = api.get(&format!("{}/producer-routing", group_path(group))).await.success();
     assert_eq!((&routing["shardCount"], &routing["metadataVersion"]), (&json!(4), &json!(VERSION)));
 
@@ -127,8 +127,8 @@ async fn expect_served(redis: &RedisServer, api: &Api, group: &GroupKey) {
         assert_eq!(snapshot["members"][id]["rackName"], "r7", "{id}");
     }
     assert_eq!(snapshot["members"]["gone"]["state"], "EXPIRED");
-    assert!(snapshot["metadataVersion"].as_u64().unwrap() > VERSION);
-    assert!(snapshot["groupEpoch"].as_i64().unwrap() > EPOCH);
+    assert!(snapshot["metadataVersion"].as_u64().unwrap() > VERSION.0);
+    assert!(snapshot["groupEpoch"].as_i64().unwrap() > EPOCH.0);
     let version: Vec<String> =
         redis.command(&["HMGET", &key, "revision", "schemaVersion", "layoutVersion"]).await;
     assert_eq!(version[0], snapshot["storeRevision"].to_string());

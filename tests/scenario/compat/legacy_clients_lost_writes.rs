@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use crate::support::LegacyClient;
-use rsc_protocol::GroupKey;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::keys::Keys;
+use rsc_protocol::{GroupKey, MetadataVersion};
 use rsc_testkit::{Api, Daemon, Member, OwnershipJournal, Proxy, RedisServer, group_path, wait_until};
 use serde_json::json;
 
@@ -76,8 +76,8 @@ impl Fixture {
         self.front.set_upstream(Some(self.daemon.port()));
     }
 
-    async fn version(&self) -> u64 {
-        self.redis.snapshot(&self.group).await.unwrap()["metadataVersion"].as_u64().unwrap()
+    async fn version(&self) -> MetadataVersion {
+        MetadataVersion(self.redis.snapshot(&self.group).await.unwrap()["metadataVersion"].as_u64().unwrap())
     }
 
     async fn metric(&self, name: &str) -> f64 {
@@ -190,7 +190,7 @@ async fn higher_epoch_resyncs_without_interruption() {
 
 /// Grants half of the shards to `o0` without changing its epoch, then loses that write and replaces
 /// the coordinator. Also returns the lost version.
-async fn lose_grant() -> (Fixture, LegacyClient, u64) {
+async fn lose_grant() -> (Fixture, LegacyClient, MetadataVersion) {
     let mut fixture = Fixture::start(SHARDS, LONG_MS).await;
     let mut old_owner = Member::new(&fixture.api, &fixture.group, "old-owner");
     old_owner.drains_slowly = true;
@@ -232,11 +232,11 @@ async fn fences_client_with_divergent_ownership() {
     // Reach the same version through different transitions. Without a token, the divergence is not
     // visible in the version.
     let mut newcomers = Vec::new();
-    while fixture.version().await < version {
+    while fixture.version().await < MetadataVersion(version) {
         newcomers.push(Member::new(&fixture.api, &fixture.group, &format!("n{}", newcomers.len())));
         newcomers.last_mut().unwrap().heartbeat().await;
     }
-    assert_eq!(fixture.version().await, version);
+    assert_eq!(fixture.version().await, MetadataVersion(version));
     assert!(!newcomers.is_empty());
     fixture.reconnect_clients();
     wait_until("o0 is fenced", async || event_count(&o0, "FENCED_MEMBER_EPOCH") >= 1).await;

@@ -62,7 +62,7 @@ async fn repeats_drain_after_lost_response() {
 
     let again = a.heartbeat_ignoring_response().await;
     assert_eq!(again.status, Status::Ok);
-    assert_eq!(again.metadata_version, stored["metadataVersion"].as_u64().unwrap());
+    assert_eq!(again.metadata_version.0, stored["metadataVersion"].as_u64().unwrap());
     assert_eq!((assigned(&again).len(), revoking(&again).len()), (1, 1));
     // Responses are derived from the metadata, so they can be repeated any number of times.
     let once_more = a.heartbeat().await;

@@ -119,7 +119,7 @@ async fn handoff_wakes_old_and_new_owner() {
     assert_eq!((grant.status, &newcomer.owned), (Status::Ok, &moved));
     // The grant in the response is persisted.
     let snapshot = redis.snapshot(&group).await.unwrap();
-    assert_eq!(grant.metadata_version, snapshot["metadataVersion"].as_u64().unwrap());
+    assert_eq!(grant.metadata_version.0, snapshot["metadataVersion"].as_u64().unwrap());
     let granted = &snapshot["members"]["newcomer"]["grantedAssignment"];
     assert_eq!(granted[0]["shardIndex"].as_u64(), moved.first().map(|shard| u64::from(*shard)), "{granted}");
 }

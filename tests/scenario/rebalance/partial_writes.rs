@@ -101,5 +101,5 @@ async fn tools_and_downgrade_handle_deltas() {
     assert_eq!(redis.metadata_field(&group, "layoutVersion").await.as_deref(), Some("2"));
     let snapshot = redis.snapshot(&group).await.unwrap();
     assert_eq!(snapshot["members"].as_object().unwrap().len(), 12 + guests);
-    assert_eq!(snapshot["groupEpoch"], before.group_epoch);
+    assert_eq!(snapshot["groupEpoch"], before.group_epoch.0);
 }

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, RevokingState, Status};
+use rsc_protocol::{
+    ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatResponse, MetadataVersion, RevokingState, Status,
+};
 use rsc_testkit::{
     Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, Replay, encode, group_path,
     heartbeat_until_stable, monitoring_path, settle, wait_until,
@@ -65,8 +67,8 @@ impl Fixture {
         self.redis.snapshot(&self.group).await.unwrap()
     }
 
-    async fn version(&self) -> u64 {
-        self.snapshot().await["metadataVersion"].as_u64().unwrap()
+    async fn version(&self) -> MetadataVersion {
+        MetadataVersion(self.snapshot().await["metadataVersion"].as_u64().unwrap())
     }
 
     /// Returns the shards that each member owns, is granted or is draining, ordered by member id.
@@ -102,7 +104,7 @@ async fn start_handoff(fixture: &Fixture) -> Vec<Member> {
     wait_until("the handoff has started", async || {
         b.heartbeat().await;
         let response = a.heartbeat().await;
-        a.draining.len() == 2 && a.epoch == b.epoch && a.epoch as u64 == response.assignment_epoch
+        a.draining.len() == 2 && a.epoch == b.epoch && a.epoch.to_epoch() == response.assignment_epoch
     })
     .await;
     vec![a, b]
@@ -249,7 +251,7 @@ async fn correction_blocks_grants_and_admin_changes() {
     assert_eq!(fixture.loss_metrics().await, [2.0, 1.0, 0.0], "two reports start one correction");
     let correction = fixture.snapshot().await["metadataCorrection"].clone();
     assert_eq!(correction["targetMetadataVersion"], json!(stored), "{correction}");
-    assert!(correction["observedMetadataVersion"].as_u64() > Some(stored), "{correction}");
+    assert!(correction["observedMetadataVersion"].as_u64() > Some(stored.0), "{correction}");
     let view = fixture.api.checked_assignments(&fixture.group).await;
     assert_eq!(view["metadataCorrection"], correction);
 
@@ -349,7 +351,7 @@ async fn implausible_version_does_not_start_correction() {
     let mut members = vec![fixture.member("a")];
     heartbeat_until_stable(&fixture.api, &fixture.group, &mut members).await;
     let mut unknown = fixture.member("unknown");
-    unknown.epoch = 3;
+    unknown.epoch = HeartbeatEpoch(3);
     unknown.metadata_version = fixture.version().await + 2_000_000;
     unknown.owned = BTreeSet::from([0]);
     assert_eq!(unknown.heartbeat_ignoring_response().await.status, Status::UnknownMemberId);
@@ -381,7 +383,7 @@ async fn higher_epoch_starts_correction() {
     fixture.roll_back_with_new_coordinator(&dump, &mut members).await;
     let response = members[0].heartbeat().await;
     assert_eq!((response.status, response.metadata_version), (Status::SyncMetadata, version));
-    assert_eq!(response.member_epoch as u64, response.assignment_epoch, "the epoch is issued again");
+    assert_eq!(response.member_epoch.to_epoch(), response.assignment_epoch, "the epoch is issued again");
     assert_eq!(assigned(&response), BTreeSet::from([0]), "the member keeps its shard");
     assert_eq!(fixture.loss_metrics().await, [1.0, 1.0, 0.0]);
     assert_eq!(members[0].heartbeat().await.status, Status::RevokePending);

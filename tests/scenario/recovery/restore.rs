@@ -175,8 +175,8 @@ async fn forced_restore_resyncs_members() {
     fixture.restore(true).await;
     let snapshot = fixture.redis.snapshot(&group).await.unwrap();
     let version = snapshot["metadataVersion"].as_u64().unwrap();
-    assert!(version < reached, "the restore keeps the backup's version");
-    assert_eq!(snapshot["metadataCorrection"]["observedMetadataVersion"].as_u64(), Some(reached));
+    assert!(version < reached.0, "the restore keeps the backup's version");
+    assert_eq!(snapshot["metadataCorrection"]["observedMetadataVersion"].as_u64(), Some(reached.0));
     let admin =
         api.delete(&group_path(&group), &json!({"requestedBy": "t", "reason": "t", "force": true})).await;
     admin.expect_error(ErrorCode::MetadataSyncInProgress);

@@ -1,3 +1,5 @@
+use rsc_protocol::{LiveRevision, StoreRevision};
+
 use super::*;
 
 const LEASE: Duration = Duration::from_secs(15);
@@ -30,7 +32,11 @@ impl Fixture {
 }
 
 fn version(revision: u64, live_revision: u64, write_id: &str) -> StoreVersion {
-    StoreVersion { revision, live_revision, write_id: write_id.to_owned() }
+    StoreVersion {
+        revision: StoreRevision(revision),
+        live_revision: LiveRevision(live_revision),
+        write_id: write_id.to_owned(),
+    }
 }
 
 #[test]

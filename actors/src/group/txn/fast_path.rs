@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use rsc_core::{Group, Loaded, Write};
-use rsc_protocol::heartbeat::EPOCH_JOIN;
+use rsc_protocol::HeartbeatEpoch;
 use rsc_store::{RenewOutcome, WriteOutcome};
 
 use super::batch::{Batch, Committed, Proposal};
@@ -73,7 +73,7 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
 fn looks_like_renewal(group: &Group, request: &Request) -> bool {
     let Some(request) = request.as_heartbeat() else { return false };
     group.members.get(&request.member_id).is_some_and(|member| {
-        request.member_epoch > EPOCH_JOIN
+        request.member_epoch > HeartbeatEpoch::JOIN
             && request.owned_shards.len() == member.current.len()
             && request.revoking_shards.len() == member.revoking.len()
     })

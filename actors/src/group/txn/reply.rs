@@ -1,8 +1,8 @@
 //! Builds a transaction's replies.
 
 use rsc_core::{Decision, Reply as EngineReply};
-use rsc_protocol::heartbeat::{EPOCH_JOIN, HeartbeatRequest, ShardRef};
-use rsc_protocol::{HeartbeatResponse, Status};
+use rsc_protocol::heartbeat::{HeartbeatRequest, ShardRef};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatResponse, Status};
 
 use super::batch::{Batch, Committed};
 use super::context::Txn;
@@ -89,5 +89,6 @@ fn ok_heartbeats<'a>(
 
 fn is_reading(request: &HeartbeatRequest, shard: u32) -> bool {
     // A joining member owns nothing, whatever it reports.
-    request.member_epoch > EPOCH_JOIN && request.owned_shards.iter().any(|owned| owned.shard_index == shard)
+    request.member_epoch > HeartbeatEpoch::JOIN
+        && request.owned_shards.iter().any(|owned| owned.shard_index == shard)
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rsc_core::{StoreVersion, Tombstone};
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 
 use crate::group::state::ActorState;
 use crate::runtime::time::millis;
@@ -12,17 +12,17 @@ use crate::runtime::time::millis;
 /// The highest values that the group's counters may have reached.
 #[derive(Default)]
 pub(super) struct CounterBounds {
-    group_epoch: u64,
-    metadata_version: u64,
-    store_revision: u64,
-    live_revision: u64,
+    group_epoch: Epoch,
+    metadata_version: MetadataVersion,
+    store_revision: StoreRevision,
+    live_revision: LiveRevision,
 }
 
 #[derive(serde::Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct HistoryCounters {
-    group_epoch: u64,
-    metadata_version: u64,
+    group_epoch: Epoch,
+    metadata_version: MetadataVersion,
     /// Later versions may exist that have no history entry.
     #[serde(default)]
     more_versions_follow: bool,
@@ -39,36 +39,36 @@ impl CounterBounds {
         // Larger values cannot be genuine, and would leave a recreated group too little headroom.
         let entries: Vec<HistoryCounters> = entries
             .filter_map(|json| serde_json::from_str::<HistoryCounters>(json).ok())
-            .filter(|entry| entry.group_epoch.max(entry.metadata_version) <= MAX_COUNTER / 2)
+            .filter(|entry| entry.group_epoch.0.max(entry.metadata_version.0) <= MAX_COUNTER / 2)
             .collect();
         let newest = entries.first().filter(|newest| newest.more_versions_follow);
         let unlogged = newest.map_or(0, |newest| u64::try_from(now.since(newest.at)).unwrap_or(0));
         let fallback = u64::try_from(now.as_millis()).unwrap_or(0);
         Self {
-            group_epoch: entries.iter().map(|entry| entry.group_epoch).max().unwrap_or(fallback),
+            group_epoch: entries.iter().map(|entry| entry.group_epoch).max().unwrap_or(Epoch(fallback)),
             metadata_version: entries
                 .iter()
                 .map(|entry| entry.metadata_version + unlogged)
                 .max()
-                .unwrap_or(fallback),
+                .unwrap_or(MetadataVersion(fallback)),
             ..Self::default()
         }
     }
 
     pub(super) fn include_state(&mut self, state: &ActorState) {
         if let Some(seen) = state.cache.last_seen() {
-            raise(&mut self.group_epoch, seen.group.group_epoch);
-            raise(&mut self.metadata_version, seen.group.metadata_version);
+            raise(&mut self.group_epoch.0, seen.group.group_epoch.0);
+            raise(&mut self.metadata_version.0, seen.group.metadata_version.0);
             self.include_version(&seen.store_version);
         }
         if let Some(version) = state.lost_version {
-            raise(&mut self.metadata_version, version);
+            raise(&mut self.metadata_version.0, version.0);
         }
     }
 
     pub(super) fn include_version(&mut self, version: &StoreVersion) {
-        raise(&mut self.store_revision, version.revision);
-        raise(&mut self.live_revision, version.live_revision);
+        raise(&mut self.store_revision.0, version.revision.0);
+        raise(&mut self.live_revision.0, version.live_revision.0);
     }
 
     pub(super) fn into_tombstone(self, group: &GroupKey, now: Timestamp, lease: Duration) -> Tombstone {
@@ -102,7 +102,7 @@ mod tests {
         let now = Timestamp::from_millis(1_800_000_000_000);
         let bounds = |entries: &[&str]| {
             let bounds = CounterBounds::from_history(entries.iter().copied(), now);
-            (bounds.group_epoch, bounds.metadata_version)
+            (bounds.group_epoch.0, bounds.metadata_version.0)
         };
         let older = r#"{"groupEpoch":5,"metadataVersion":8}"#;
         let newer = r#"{"groupEpoch":6,"metadataVersion":9,"x":1}"#;
@@ -121,11 +121,19 @@ mod tests {
     fn ignores_out_of_range_revisions() {
         let group = GroupKey::new("orders", "billing").unwrap();
         let revisions = |revision, live_revision| {
-            let mut bounds = CounterBounds { group_epoch: 1, metadata_version: 2, ..Default::default() };
-            bounds.include_version(&StoreVersion { revision, live_revision, write_id: String::new() });
+            let mut bounds = CounterBounds {
+                group_epoch: Epoch(1),
+                metadata_version: MetadataVersion(2),
+                ..Default::default()
+            };
+            bounds.include_version(&StoreVersion {
+                revision: StoreRevision(revision),
+                live_revision: LiveRevision(live_revision),
+                write_id: String::new(),
+            });
             let tombstone = bounds.into_tombstone(&group, Timestamp::default(), Duration::from_secs(15));
-            assert_eq!((tombstone.group_epoch, tombstone.metadata_version), (1, 2));
-            (tombstone.store_revision, tombstone.live_revision)
+            assert_eq!((tombstone.group_epoch, tombstone.metadata_version), (Epoch(1), MetadataVersion(2)));
+            (tombstone.store_revision.0, tombstone.live_revision.0)
         };
         assert_eq!(revisions(7, 9), (7, 9));
         assert_eq!(revisions(MAX_COUNTER, 9), (0, 9), "the next revision would not load");

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
+use rsc_protocol::{MetadataVersion, Status};
 
 use crate::tests::*;
 
@@ -47,7 +47,7 @@ fn provisions_every_group_on_every_shard() {
             .create_stream("orders", stream_request(Some(3), &["billing", "audit"]))
             .await
             .unwrap();
-        assert_eq!((created.shard_count, created.metadata_version), (3, 1));
+        assert_eq!((created.shard_count, created.metadata_version), (3, MetadataVersion(1)));
         assert_eq!(created.consumer_groups, ["billing", "audit"]);
         assert_eq!(consumer_groups(&server, 3), vec![vec!["audit", "billing"]; 3]);
         for name in ["billing", "audit"] {

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
+use rsc_protocol::{MetadataVersion, Status};
 
 use crate::tests::*;
 
@@ -176,7 +176,7 @@ fn deletes_once_after_unknown_outcome() {
             assert!(!server.exists(&keys.mutex(&orders())));
             let version: u64 =
                 server.run(redis::cmd("HGET").arg(keys.tombstone(&orders())).arg("metadataVersion"));
-            assert_eq!(version, before.metadata_version, "{fault:?}");
+            assert_eq!(MetadataVersion(version), before.metadata_version, "{fault:?}");
         }
     });
 }
@@ -227,7 +227,7 @@ fn deletes_missing_group_known_only_from_index() {
         let mut member = MemberState::new("m1");
         assert_eq!(code(member.heartbeat(&other, &orders()).await), "GROUP_METADATA_MISSING");
         let snapshot = other.delete_group(&orders(), delete_request(false)).await.unwrap();
-        assert_eq!((snapshot.healthy, snapshot.metadata_version), (false, 0));
+        assert_eq!((snapshot.healthy, snapshot.metadata_version), (false, MetadataVersion(0)));
         assert_eq!(member.heartbeat(&other, &orders()).await.unwrap().status, Status::UnknownMemberId);
         create(&other, &orders(), 4).await;
     });

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use rsc_core::Group;
-use rsc_protocol::Status;
+use rsc_protocol::{Epoch, HeartbeatEpoch, MetadataVersion, Status, StoreRevision};
 
 use crate::Coordinator;
 use crate::tests::*;
 
 /// Metadata version, group epoch and revision, plus each member's ID, epoch and shards.
-type Fingerprint = ([u64; 3], Vec<(String, u64, Vec<u32>)>);
+type Fingerprint = ((MetadataVersion, Epoch, StoreRevision), Vec<(String, Epoch, Vec<u32>)>);
 
 /// Extracts the deterministic parts of a group, for comparing runs.
 fn fingerprint(group: &Group) -> Fingerprint {
@@ -18,7 +18,7 @@ fn fingerprint(group: &Group) -> Fingerprint {
         .iter()
         .map(|(id, member)| (id.clone(), member.lease.member_epoch, member.ownership().iter().collect()))
         .collect();
-    ([group.metadata_version, group.group_epoch, group.store_revision], members)
+    ((group.metadata_version, group.group_epoch, group.store_revision), members)
 }
 
 async fn with_one_member(server: &RedisServer) -> (std::sync::Arc<FaultyStore>, Coordinator, MemberState) {
@@ -48,7 +48,11 @@ fn applies_join_once_after_unknown_outcome() {
             assert!(store.all_faults_fired());
             let group = stored_group(&coordinator, &orders()).await;
             assert_eq!(response.metadata_version, group.metadata_version, "{fault:?}");
-            assert_eq!(response.member_epoch, 2 + 1, "{fault:?}: epoch 1 at creation, 2 for m1, 3 for m2");
+            assert_eq!(
+                response.member_epoch,
+                HeartbeatEpoch(2 + 1),
+                "{fault:?}: epoch 1 at creation, 2 for m1, 3 for m2"
+            );
             assert_eq!(
                 &fingerprint(&group),
                 expected.get_or_insert_with(|| fingerprint(&group)),
@@ -189,7 +193,7 @@ fn unverifiable_commit_fails() {
         let version = stored_group(&coordinator, &orders()).await.metadata_version;
         let response = coordinator.heartbeat(&orders(), "m2", again).await.unwrap();
         assert_eq!(response.status, Status::Ok);
-        assert_eq!((response.member_epoch, response.metadata_version), (3, version));
+        assert_eq!((response.member_epoch, response.metadata_version), (HeartbeatEpoch(3), version));
     });
 }
 

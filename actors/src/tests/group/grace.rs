@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{Status, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, Status, Timestamp};
 use rsc_store::MemoryStore;
 use rsc_store::memory::{Clock, ManualClock};
 
@@ -214,7 +214,7 @@ fn clock_jump_suspends_expiry_and_grants() {
         m2.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
         // The shards of a leaving member are not granted for one lease.
-        m2.epoch = -1;
+        m2.epoch = HeartbeatEpoch::LEAVE;
         m2.owned.clear();
         m2.heartbeat_ok(&coordinator, &orders()).await;
         let waiting = m1.heartbeat_ok(&coordinator, &orders()).await;

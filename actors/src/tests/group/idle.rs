@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use rsc_protocol::{HeartbeatEpoch, MetadataVersion};
+
 use crate::tests::*;
 
 /// Waits for the supervisor's first index read, so that it is not counted against the group.
@@ -27,7 +29,7 @@ fn empty_group_makes_no_store_calls() {
         wait_for_index_refresh(&store).await;
         create(&coordinator, &orders(), 4).await;
         let mut unknown_member = MemberState::new("unknown");
-        unknown_member.epoch = 7;
+        unknown_member.epoch = HeartbeatEpoch(7);
         unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
         wait_until_idle(&coordinator, &orders()).await;
         let before = store.all_calls();
@@ -88,7 +90,7 @@ fn unknown_groups_start_no_actors() {
             let group = key("unknown", &format!("g{n}"));
             let response = MemberState::new("m1").heartbeat(&coordinator, &group).await.unwrap();
             assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
-            assert_eq!(response.metadata_version, 0);
+            assert_eq!(response.metadata_version, MetadataVersion(0));
             assert_eq!(code(coordinator.group(&group).await), "GROUP_NOT_FOUND");
             assert_eq!(code(coordinator.actor(&group).await), "GROUP_NOT_FOUND");
             let deleted = coordinator.delete_group(&group, delete_request(true)).await;

@@ -1,5 +1,7 @@
 //! Recovery of a mutex that stays locked because a request or reply was lost.
 
+use rsc_protocol::HeartbeatEpoch;
+
 use crate::tests::*;
 
 #[test]
@@ -32,7 +34,7 @@ fn releases_group_mutex_without_further_requests() {
             create(&one, &orders(), 4).await;
             // This heartbeat writes nothing and the group is empty, so no regular tick will be due.
             let mut unknown_member = MemberState::new("unknown");
-            unknown_member.epoch = 7;
+            unknown_member.epoch = HeartbeatEpoch(7);
             store.fail_next(call, fault);
             let _result = unknown_member.heartbeat(&one, &orders()).await;
             assert!(store.all_faults_fired());

@@ -1,6 +1,6 @@
 //! `redis.wait-replicas` when a commit's reply is lost, so its replication is unconfirmed.
 
-use rsc_protocol::Status;
+use rsc_protocol::{MetadataVersion, Status};
 
 use crate::tests::*;
 use crate::{Coordinator, CoordinatorSettings};
@@ -41,10 +41,10 @@ fn withholds_grants_after_unknown_outcome() {
             assert_eq!(heartbeat(&mut member, &coordinator).await, (0, 4), "{fault:?}: grants are withheld");
             assert!(store.all_faults_fired(), "{fault:?}");
             let after = stored_group(&coordinator, &orders()).await;
-            assert_eq!(after.metadata_version, 2, "{fault:?}: one creation and one join");
+            assert_eq!(after.metadata_version, MetadataVersion(2), "{fault:?}: one creation and one join");
             assert_eq!(
                 server.versions(&orders()),
-                (1..=after.metadata_version).collect::<Vec<_>>(),
+                (1..=after.metadata_version.0).collect::<Vec<_>>(),
                 "{fault:?}"
             );
             assert_eq!(coordinator.actor(&orders()).await.unwrap().unknown_outcomes, 1, "{fault:?}");
@@ -55,7 +55,7 @@ fn withholds_grants_after_unknown_outcome() {
             let later = stored_group(&coordinator, &orders()).await;
             assert_eq!(
                 server.versions(&orders()),
-                (1..=later.metadata_version).collect::<Vec<_>>(),
+                (1..=later.metadata_version.0).collect::<Vec<_>>(),
                 "{fault:?}"
             );
 
@@ -102,7 +102,7 @@ fn peer_also_withholds_unreplicated_grants() {
         let group = stored_group(&one, &orders()).await;
         assert_eq!(
             server.versions(&orders()),
-            (1..=group.metadata_version).collect::<Vec<_>>(),
+            (1..=group.metadata_version.0).collect::<Vec<_>>(),
             "each transition once"
         );
 
@@ -115,6 +115,6 @@ fn peer_also_withholds_unreplicated_grants() {
         .await;
         assert!(first.owned.is_disjoint(&second.owned));
         let group = stored_group(&one, &orders()).await;
-        assert_eq!(server.versions(&orders()), (1..=group.metadata_version).collect::<Vec<_>>());
+        assert_eq!(server.versions(&orders()), (1..=group.metadata_version.0).collect::<Vec<_>>());
     });
 }

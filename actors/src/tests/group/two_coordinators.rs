@@ -8,8 +8,8 @@ use futures_util::future::join_all;
 use rand::RngExt;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rsc_protocol::Status;
 use rsc_protocol::admin::GroupState;
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 use crate::Coordinator;
 use crate::tests::*;
@@ -48,10 +48,10 @@ async fn run_member(
     let mut rng = StdRng::seed_from_u64(seed);
     let mut member = MemberState::new(&id);
     for _ in 0..heartbeats {
-        if member.epoch > 0 && rng.random_bool(0.03) {
+        if member.epoch > HeartbeatEpoch::JOIN && rng.random_bool(0.03) {
             readers.stop(&id, std::mem::take(&mut member.owned));
             member.draining.clear();
-            member.epoch = if rng.random_bool(0.5) { -1 } else { 0 };
+            member.epoch = if rng.random_bool(0.5) { HeartbeatEpoch::LEAVE } else { HeartbeatEpoch::JOIN };
         }
         let coordinator = &coordinators[rng.random_range(0..coordinators.len())];
         let before = member.clone();
@@ -59,9 +59,9 @@ async fn run_member(
         // Some heartbeats use long polling.
         request.wait_ms = rng.random_bool(0.3).then_some(rng.random_range(1..30));
         let Ok(response) = coordinator.heartbeat(&orders(), &id, request).await else { continue };
-        if before.epoch == -1 {
+        if before.epoch == HeartbeatEpoch::LEAVE {
             if response.status == Status::Ok {
-                member.epoch = 0;
+                member.epoch = HeartbeatEpoch::JOIN;
             }
             continue;
         }
@@ -88,7 +88,7 @@ async fn churn(
     let members = join_all(tasks).await.into_iter().map(Result::unwrap).collect();
     let versions = server.versions(&orders());
     let group = stored_group(&coordinators[0], &orders()).await;
-    assert_eq!(versions, (1..=group.metadata_version).collect::<Vec<_>>());
+    assert_eq!(versions, (1..=group.metadata_version.0).collect::<Vec<_>>());
     members
 }
 
@@ -97,8 +97,8 @@ async fn converge(coordinators: &[Coordinator], readers: &Readers, mut members: 
     for round in 0.. {
         assert!(round < 100, "does not become stable: {:?}", stored_group(&coordinators[0], &orders()).await);
         for (at, member) in members.iter_mut().enumerate() {
-            if member.epoch < 0 {
-                member.epoch = 0;
+            if member.epoch < HeartbeatEpoch::JOIN {
+                member.epoch = HeartbeatEpoch::JOIN;
             }
             let before = member.owned.clone();
             let coordinator = &coordinators[at % coordinators.len()];

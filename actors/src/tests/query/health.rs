@@ -1,7 +1,7 @@
 //! Missing, corrupt and colliding metadata.
 
-use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 use crate::tests::*;
 
@@ -196,7 +196,7 @@ fn removes_ttl_from_metadata_key() {
         let _: i64 = server.run(redis::cmd("EXPIRE").arg(&metadata_key).arg(1_000));
         assert!(ttl() > 0);
         let mut unknown_member = MemberState::new("unknown");
-        unknown_member.epoch = 9;
+        unknown_member.epoch = HeartbeatEpoch(9);
         let response = unknown_member.heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
         assert_eq!(ttl(), -1);

@@ -10,7 +10,7 @@ use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rsc_protocol::Status;
+use rsc_protocol::{FencingToken, Status};
 use thiserror::Error;
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::JoinSet;
@@ -295,7 +295,7 @@ async fn all_finished(sessions: &[Arc<ShardSession>]) {
 pub struct Shard {
     index: u32,
     stream_key: String,
-    fencing_token: Option<u64>,
+    fencing_token: Option<FencingToken>,
     member_id: String,
     consumer: Option<Consumer>,
 }
@@ -315,7 +315,7 @@ impl Shard {
 
     /// Returns the shard's [fencing token](super::Message::fencing_token).
     #[must_use]
-    pub fn fencing_token(&self) -> Option<u64> {
+    pub fn fencing_token(&self) -> Option<FencingToken> {
         self.fencing_token
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rsc_protocol::AssignedShard;
+use rsc_protocol::{AssignedShard, FencingToken};
 use tokio::sync::watch;
 
 use crate::clock::Clock;
@@ -48,7 +48,7 @@ pub(crate) enum Phase {
 
 struct State {
     phase: Phase,
-    fencing_token: Option<u64>,
+    fencing_token: Option<FencingToken>,
     drain_timed_out: bool,
 }
 
@@ -71,7 +71,7 @@ impl ShardLease {
         self.state.borrow().phase
     }
 
-    pub(crate) fn fencing_token(&self) -> Option<u64> {
+    pub(crate) fn fencing_token(&self) -> Option<FencingToken> {
         self.state.borrow().fencing_token
     }
 

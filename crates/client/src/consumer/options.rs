@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use rsc_protocol::FencingToken;
 use crate::clock::MAX_DURATION;
 
 /// The command used to acknowledge messages.

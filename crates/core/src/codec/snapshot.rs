@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{GroupKey, SCHEMA_VERSION, ShardSet, Timestamp};
+use rsc_protocol::{
+    Epoch, FencingToken, GroupKey, MetadataVersion, SCHEMA_VERSION, ShardSet, StoreRevision, Timestamp,
+};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 

@@ -4,7 +4,7 @@
 //! [`AnomalyTracker`] counts these in memory and promotes persistent ones to a stored [`Warning`],
 //! which every instance can report.
 
-use rsc_protocol::{HeartbeatRequest, ShardSet};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet};
 
 use super::event::Transition;
 use super::ownership;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, ShardSet, Status, Timestamp};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, MetadataVersion, ShardSet, Status, Timestamp};
 
 use super::error::CommandError;
 use super::event::{DecisionStats, Transition};

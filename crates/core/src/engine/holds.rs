@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::heartbeat::EPOCH_JOIN;
-use rsc_protocol::{HeartbeatRequest, ShardSet};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet};
 
 use super::txn::GroupTxn;
 use crate::config::millis;

@@ -1,6 +1,6 @@
 //! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
-use rsc_protocol::{AssignedShard, ShardSet, Timestamp};
+use rsc_protocol::{AssignedShard, FencingToken, ShardSet, Timestamp};
 
 use super::correction::claims;
 use super::event::Transition;

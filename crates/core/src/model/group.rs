@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 pub use rsc_protocol::diagnostics::{Correction, CorrectionParty, HoldCause};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, ShardSet, Timestamp};
+use rsc_protocol::{Epoch, FencingToken, GroupKey, MetadataVersion, ShardSet, StoreRevision, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::member::Member;

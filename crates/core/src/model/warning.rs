@@ -1,6 +1,6 @@
 //! Warnings about misbehaving consumers (ADR 0030). No protocol rule depends on them.
 
-use rsc_protocol::{ShardSet, Timestamp};
+use rsc_protocol::{HeartbeatEpoch, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::{Group, Hold, HoldCause};

@@ -9,7 +9,7 @@ use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ReasonR
 use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
-use rsc_protocol::{ErrorCode, Timestamp};
+use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
 
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
@@ -39,7 +39,7 @@ pub(crate) struct ShowGroupArguments {
 
 /// Returns whether the group's metadata was ever loaded. If not, its counts are placeholders.
 pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
-    group.healthy || group.metadata_version > 0
+    group.healthy || group.metadata_version > MetadataVersion(0)
 }
 
 fn health(group: &GroupResponse) -> &'static str {

@@ -1,7 +1,7 @@
 //! Decides whether a backup may overwrite the stored state.
 
 use rsc_core::{LoadError, Loaded, RawFields, Tombstone};
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, MetadataVersion};
 
 use crate::cli::maintenance::RedisContext;
 use crate::cli::maintenance::backup_file::SavedGroup;
@@ -58,7 +58,7 @@ pub(super) enum Current {
 pub(super) enum Decision {
     Restore {
         /// The highest metadata version known to have existed.
-        observed: u64,
+        observed: MetadataVersion,
         /// Describes the state that is replaced.
         reason: String,
     },
@@ -70,7 +70,7 @@ pub(super) enum Decision {
 /// overwritten.
 pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
     let version = backup.group.metadata_version;
-    let restore = |reached: u64, replaced: &str| Decision::Restore {
+    let restore = |reached: MetadataVersion, replaced: &str| Decision::Restore {
         observed: reached.max(version),
         reason: format!("metadataVersion {version}, {replaced}"),
     };
@@ -78,7 +78,7 @@ pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decisio
         Current::KeyCollision(owner) => {
             Decision::Reject(format!("the key belongs to group {owner}, whose name maps to the same key"))
         }
-        Current::Missing(None) => restore(0, "the metadata was missing"),
+        Current::Missing(None) => restore(MetadataVersion(0), "the metadata was missing"),
         Current::Missing(Some(tombstone)) if force => {
             restore(tombstone.metadata_version, "the group had been deleted")
         }
@@ -86,11 +86,13 @@ pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decisio
             "the group was deleted at {}: use --force to restore it",
             tombstone.deleted_at
         )),
-        Current::Unreadable(error) if force => restore(0, &format!("replacing corrupt metadata: {error}")),
+        Current::Unreadable(error) if force => {
+            restore(MetadataVersion(0), &format!("replacing corrupt metadata: {error}"))
+        }
         Current::Unreadable(error) => {
             Decision::Reject(format!("the stored metadata is corrupt ({error}): use --force to overwrite it"))
         }
-        Current::WrongType(found) if force => restore(0, &format!("replacing a {found}")),
+        Current::WrongType(found) if force => restore(MetadataVersion(0), &format!("replacing a {found}")),
         Current::WrongType(found) => Decision::Reject(format!(
             "the key holds a {found}, not group metadata: use --force to overwrite it"
         )),
@@ -109,7 +111,7 @@ fn decide_overwrite(
     backup: &Loaded,
     stored: &Loaded,
     force: bool,
-    restore: impl Fn(u64, &str) -> Decision,
+    restore: impl Fn(MetadataVersion, &str) -> Decision,
 ) -> Decision {
     let (revision, version) = (stored.store_version.revision, stored.group.metadata_version);
     let (created, saved) = (stored.group.created_at, backup.group.created_at);
@@ -133,7 +135,7 @@ fn decide_overwrite(
 #[cfg(test)]
 mod tests {
     use rsc_core::{Settings, StoreVersion, lifecycle};
-    use rsc_protocol::{GroupKey, Timestamp};
+    use rsc_protocol::{GroupKey, LiveRevision, StoreRevision, Timestamp};
 
     use super::*;
 
@@ -141,8 +143,12 @@ mod tests {
         let key = GroupKey::new("orders", "billing").unwrap();
         let now = Timestamp::from_millis(1_000);
         let mut group = lifecycle::create(&key, 4, now, "token", None, &Settings::default()).group;
-        (group.store_revision, group.metadata_version) = (revision, version);
-        let store_version = StoreVersion { revision, live_revision: 5, write_id: write_id.to_owned() };
+        (group.store_revision, group.metadata_version) = (StoreRevision(revision), MetadataVersion(version));
+        let store_version = StoreVersion {
+            revision: StoreRevision(revision),
+            live_revision: LiveRevision(5),
+            write_id: write_id.to_owned(),
+        };
         Loaded::from_snapshot(group, store_version)
     }
 
@@ -198,9 +204,9 @@ mod tests {
             Decision::Restore { observed, .. } => observed,
             other => panic!("{other:?}"),
         };
-        assert_eq!(observed(&stored(12, 31)), 31);
-        assert_eq!(observed(&stored(2, 3)), 20);
-        let tombstone = Tombstone { metadata_version: 40, ..Tombstone::default() };
-        assert_eq!(observed(&Current::Missing(Some(tombstone))), 40);
+        assert_eq!(observed(&stored(12, 31)), MetadataVersion(31));
+        assert_eq!(observed(&stored(2, 3)), MetadataVersion(20));
+        let tombstone = Tombstone { metadata_version: MetadataVersion(40), ..Tombstone::default() };
+        assert_eq!(observed(&Current::Missing(Some(tombstone))), MetadataVersion(40));
     }
 }

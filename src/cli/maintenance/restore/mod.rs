@@ -12,8 +12,8 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::Args;
 use rsc_core::Tombstone;
-use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::{GroupKey, LiveRevision};
 use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
 use serde_json::json;
 
@@ -146,7 +146,7 @@ async fn restore(
             return Some(GroupResult::new(&group, Outcome::Refused, message));
         }
     };
-    if loaded.store_version.live_revision >= MAX_COUNTER {
+    if loaded.store_version.live_revision >= LiveRevision(MAX_COUNTER) {
         // Restoring increments the counter, which would make the metadata unreadable.
         let message = "invalid metadata in the backup: liveRevision is at its maximum";
         return Some(GroupResult::new(&group, Outcome::Refused, message));

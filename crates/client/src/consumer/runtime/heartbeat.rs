@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse};
-use rsc_protocol::heartbeat::EPOCH_JOIN;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{
-    AssignedShard, CapacityReport, HeartbeatRequest, HeartbeatResponse, ShardProgress, ShardRef, Status,
-    Timestamp,
+    AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, ShardProgress,
+    ShardRef, Status, Timestamp,
 };
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -162,7 +161,8 @@ impl<'a> HeartbeatLoop<'a> {
 
     fn log_reason(&mut self, request: &HeartbeatRequest, response: &HeartbeatResponse) {
         // A join needs no prior membership, so this status can only refer to the group.
-        let group_missing = response.status == Status::UnknownMemberId && request.member_epoch == EPOCH_JOIN;
+        let group_missing =
+            response.status == Status::UnknownMemberId && request.member_epoch == HeartbeatEpoch::JOIN;
         let previous = std::mem::replace(&mut self.logged_reason, (response.reason.clone(), group_missing));
         if response.reason.is_empty() || previous == self.logged_reason {
             return;
@@ -241,7 +241,7 @@ impl<'a> HeartbeatLoop<'a> {
         let timeout = self.state.response_timeout().mul_f64(0.95)
             + Duration::from_millis(request.wait_ms.unwrap_or_default());
         let call = async move {
-            if request.member_epoch == EPOCH_JOIN {
+            if request.member_epoch == HeartbeatEpoch::JOIN {
                 wait_for_lost_shards(member).await;
             }
             let result = member.shared.coordinator.heartbeat(&request, timeout).await;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use rsc_protocol::{AssignedShard, FencingToken};
 use parking_lot::Mutex;
+use rsc_protocol::AssignedShard;
 use tokio::sync::{Notify, watch};
 
 use crate::consumer::context::Context;
