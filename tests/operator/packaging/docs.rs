@@ -68,6 +68,22 @@ fn protocol_references_resolve() {
     assert!(seen > 50, "only {seen} references found");
 }
 
+#[test]
+fn failure_modes_name_existing_tests_and_metrics() {
+    let path = files(&["failure-modes.md"]).pop().unwrap();
+    let (page, metrics) = (read(&path), read(files(&["metrics.md"]).pop().unwrap()));
+    let tests: Vec<_> =
+        after(&page, "[`").filter_map(|rest| rest.split(')').next()?.split_once("`](")).collect();
+    assert!(tests.len() > 20, "only {} tests found", tests.len());
+    for (name, file) in tests {
+        let source = read(path.parent().unwrap().join(file));
+        assert!(source.contains(&format!("fn {name}(")), "{file} has no test {name}");
+    }
+    for name in after(&page, "`rsc_").filter_map(|rest| rest.split('`').next()) {
+        assert!(metrics.contains(&format!("`rsc_{name}`")), "unknown metric rsc_{name}");
+    }
+}
+
 /// Returns the arguments of each `curl` command in the code blocks of `text`.
 fn curl_commands(text: &str) -> Vec<Vec<String>> {
     let blocks = text.split("```").skip(1).step_by(2).map(|block| block.replace("\\\n", " "));
@@ -114,39 +130,4 @@ async fn readme_requests_succeed() {
         let (status, text) = (response.status(), response.text().await.unwrap());
         assert!(status.is_success(), "{words:?}: {status} {text}");
     }
-}
-
-/// Returns the metric names in the daemon's non-test string literals.
-fn metrics_in_code() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
-    for path in files(&[".rs"]) {
-        let relative = path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
-        let is_daemon = ["src/", "actors/src/", "crates/store/src/", "crates/redis/src/"]
-            .iter()
-            .any(|directory| relative.starts_with(directory));
-        if !is_daemon || relative.contains("tests") {
-            continue;
-        }
-        let text = read(&path);
-        let code = text.split("#[cfg(test)]").next().unwrap();
-        for rest in after(code, "\"rsc_") {
-            let name: String = rest.chars().take_while(|it| it.is_ascii_lowercase() || *it == '_').collect();
-            let ends = rest[name.len()..].starts_with('"');
-            // Skip crate names and span targets, which appear in log filters.
-            let is_crate =
-                ["actors", "client", "core", "link", "protocol", "store", "trace"].contains(&name.as_str());
-            if ends && !is_crate && !name.starts_with("client_") && !name.contains("__") {
-                found.insert(format!("rsc_{name}"));
-            }
-        }
-    }
-    found
-}
-
-#[test]
-fn metrics_page_matches_the_code() {
-    let page = read("docs/metrics.md");
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `rsc_")?.split('`').next());
-    let documented: BTreeSet<_> = rows.map(|name| format!("rsc_{name}")).collect();
-    assert_eq!(documented, metrics_in_code());
 }

@@ -116,9 +116,9 @@ fn tombstone_keeps_final_counters() {
     settle(&mut fixture, &mut [&mut p]);
     let leave = p.request(&mut fixture, true).epoch(HeartbeatEpoch::LEAVE).owned(&[]);
     fixture.send(leave);
-    let (group, stamp) = (fixture.group(), store_version(&fixture));
-    assert!(stamp.live_revision > LiveRevision(0));
-    let tombstone = delete(&group, &stamp, fixture.now.plus(7), false).unwrap();
+    let (group, version) = (fixture.group(), store_version(&fixture));
+    assert!(version.live_revision > LiveRevision(0));
+    let tombstone = delete(&group, &version, fixture.now.plus(7), false).unwrap();
     assert_eq!(
         tombstone,
         Tombstone {
@@ -127,13 +127,13 @@ fn tombstone_keeps_final_counters() {
             group_epoch: group.group_epoch,
             metadata_version: group.metadata_version,
             store_revision: group.store_revision,
-            live_revision: stamp.live_revision,
+            live_revision: version.live_revision,
             deleted_at: fixture.now.plus(7),
             reading_until: Timestamp::MIN,
         }
     );
     assert!(tombstone.belongs_to(&group.key));
-    let earlier = delete(&group, &stamp, fixture.now.plus(-60_000), false).unwrap();
+    let earlier = delete(&group, &version, fixture.now.plus(-60_000), false).unwrap();
     assert_eq!(earlier.deleted_at, group.updated_at, "time does not run backwards");
     // These two groups share a Redis key.
     let colliding =
@@ -179,7 +179,7 @@ fn recreated_group_waits_for_old_leases() {
     let mut fixture = Fixture::new(4);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    let lease_end = fixture.group().members["p"].lease.member_lease_expires_at;
+    let lease_end = lease_end(&fixture, "p");
     let tombstone = delete(&fixture.group(), &store_version(&fixture), fixture.now, true).unwrap();
     assert_eq!(tombstone.reading_until, lease_end);
     let mut again = created_again(&fixture, &tombstone);

@@ -13,6 +13,8 @@ use super::{Fixture, START};
 /// The default routing lease plus publish margin, in milliseconds.
 pub const ROUTING_WAIT: i64 = 30_000 + 5_000;
 
+pub const GROUPS: [&str; 2] = ["billing", "mail"];
+
 /// One Redis stream key.
 #[derive(Clone, Debug, Default)]
 pub struct Shard {
@@ -300,14 +302,14 @@ impl Stream {
     /// Checks all groups, then starts the rollback in the first.
     pub fn roll_back(&mut self, id: &str) -> Result<(), ErrorCode> {
         let groups = self.loaded();
-        let records: Vec<_> = groups.iter().filter_map(|group| Some((group, group.migration(id)?))).collect();
+        let copies: Vec<_> = groups.iter().filter_map(|group| Some((group, group.migration(id)?))).collect();
         let is_irreversible =
             |state, deleting, repairs| state == MigrationState::Deprecated || deleting || repairs;
-        if records.iter().any(|(_, it)| is_irreversible(it.state, it.deleting, it.repairs)) {
+        if copies.iter().any(|(_, it)| is_irreversible(it.state, it.deleting, it.repairs)) {
             return Err(ErrorCode::RollbackNotAllowed);
         }
-        let Some((first, migration)) = records.first() else { return Err(ErrorCode::MigrationNotFound) };
-        let published = records.iter().any(|(_, migration)| migration.activated_at.is_some());
+        let Some((first, migration)) = copies.first() else { return Err(ErrorCode::MigrationNotFound) };
+        let published = copies.iter().any(|(_, migration)| migration.activated_at.is_some());
         let cached = migration.from_shard_count.max(migration.to_shard_count);
         if published {
             self.provision(&first.key, &(0..cached).into()).map_err(|(code, _)| code)?;
@@ -362,4 +364,14 @@ impl Stream {
         assert!(self.read_sets().iter().all(|reads| *reads == only), "{:?}", self.read_sets());
         assert_eq!(self.unread(), [], "unread messages");
     }
+}
+
+/// Two groups with a message in every shard and a prepared migration, and the migration id.
+pub fn prepared_stream(from: u32, to: u32, retire: Retire) -> (Stream, String) {
+    let mut stream = Stream::new(from, &GROUPS);
+    stream.traffic();
+    let mut spec = stream.spec(to);
+    spec.retire = retire;
+    stream.prepare(&spec).unwrap();
+    (stream, spec.resharding_id)
 }
