@@ -40,10 +40,10 @@ export default async function ({ page, url, until }) {
   await page.getByRole("button", { name: "Roll back" }).click();
   assert.match(await dialog.innerText(), /Producers go back to 4 shards.*the added shards are drained/);
   assert.equal(await dialog.getByLabel("Requested by").inputValue(), "ops", "the name is remembered");
-  await dialog.getByLabel("Reason").fill("thought better of it");
+  await dialog.getByLabel("Reason").fill("no longer needed");
   await press("Roll back");
   await dialog.waitFor({ state: "detached" });
-  await until("the rollback is shown", async () => (await page.locator(".migrations").innerText()).includes("thought better of it"));
+  await until("the rollback is shown", async () => (await page.locator(".migrations").innerText()).includes("no longer needed"));
   await until("the old count is in force", async () => (await count()) === 4);
   await heartbeats.stop();
 

@@ -78,7 +78,8 @@ async fn reports_reader_per_group() {
         let mut shown = String::new();
         wait_until("the drain check has run for both groups", async || {
             shown = cli.run(arguments).await.expect_success().stdout;
-            let is_listed = |group: &&str| shown.contains(&format!("consumer group \"{group}\" has"));
+            let is_listed =
+                |group: &&str| shown.contains(&format!("consumer group \"{group}\" has 1 undelivered"));
             ["idle", "reads"].iter().all(is_listed) && !shown.contains("is waiting to drain")
         })
         .await;
@@ -86,7 +87,7 @@ async fn reports_reader_per_group() {
     };
     let shown = wait_for_backlog(&["migrations", "orders"]).await;
     let line = |shown: &str, group: &str| {
-        let needle = format!("consumer group \"{group}\" has");
+        let needle = format!("consumer group \"{group}\" has 1 undelivered");
         let lines: Vec<&str> = shown.lines().filter(|line| line.contains(&needle)).collect();
         assert_eq!(lines.len(), 1, "expected one line per group: {shown}");
         lines[0].to_owned()
@@ -277,5 +278,5 @@ async fn wait_fails_on_rollback() {
     };
     let (waited, ()) = tokio::join!(waiting, back);
     assert_eq!(waited.code, 4, "{waited:?}");
-    assert!(waited.stderr.contains("is being rolled back (test: thought better of it)"), "{waited:?}");
+    assert!(waited.stderr.contains("is being rolled back (test: no longer needed)"), "{waited:?}");
 }
