@@ -101,9 +101,9 @@ fn record_group(overview: &GroupOverview, per_member: bool) {
     let Ok(group) = &overview.metadata else { return };
 
     labels.count_by("rsc_group_state", "state", &GROUP_STATES, [group.state]);
-    labels.set("rsc_group_epoch", group.group_epoch as f64);
-    labels.set("rsc_group_assignment_epoch", group.assignment_epoch as f64);
-    labels.set("rsc_group_metadata_version", group.metadata_version as f64);
+    labels.set("rsc_group_epoch", group.group_epoch.0 as f64);
+    labels.set("rsc_group_assignment_epoch", group.assignment_epoch.0 as f64);
+    labels.set("rsc_group_metadata_version", group.metadata_version.0 as f64);
     labels.set("rsc_group_correction_running", group.metadata_correction.is_some());
     labels.set("rsc_group_routed_shards", group.shard_count);
     labels.count_by("rsc_group_shards", "state", &SHARD_STATES, shard_states(group, now));

@@ -29,6 +29,7 @@ pub use error::{RequestError, StartError};
 pub use http::install_crypto_provider;
 #[doc(inline)]
 pub use http::{TransportError, UrlError};
+pub use rsc_protocol::FencingToken;
 pub use rsc_redis::{
     ConnectionSettings, RedisClientError, RedisMode, ServerError, SettingNameStyle, SettingsError, TlsError,
     TlsSettings,

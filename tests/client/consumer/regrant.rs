@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rsc_client::consumer::{BoxError, Consumer, Message};
+use rsc_protocol::FencingToken;
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
@@ -46,7 +47,7 @@ async fn resumes_with_new_token_and_prefetched_messages() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
     let (log, gate) = (EventLog::default(), Arc::new(Semaphore::new(0)));
-    let tokens: Arc<Mutex<Vec<u64>>> = Arc::default();
+    let tokens: Arc<Mutex<Vec<FencingToken>>> = Arc::default();
     let (seen, gated, seen_tokens) = (log.clone(), Arc::clone(&gate), Arc::clone(&tokens));
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redeliver_after(Duration::from_secs(600))

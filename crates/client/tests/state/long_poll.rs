@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Settings};
 use rsc_protocol::heartbeat::ShardRef;
-use rsc_protocol::{HeartbeatRequest, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, MetadataVersion, Status};
 
 use crate::at;
 use crate::consumer::{consumer_with, respond, sent};
@@ -15,7 +15,11 @@ fn consumer(instance: &str) -> ConsumerState {
 
 /// An `OK` response that offers long polls of up to `max_wait_ms`.
 fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
-    let Event::Response(mut response) = respond(request, Status::Ok, 5, 10, shards) else { unreachable!() };
+    let Event::Response(mut response) =
+        respond(request, Status::Ok, HeartbeatEpoch(5), MetadataVersion(10), shards)
+    else {
+        unreachable!()
+    };
     response.max_wait_ms = max_wait_ms;
     Event::Response(response)
 }
@@ -89,7 +93,7 @@ fn state_change_replaces_open_long_poll() {
     // The response to the replaced request is ignored.
     assert_eq!(consumer.handle(at(1.3), ok(&next, &[1, 2, 3], 2_000)), []);
     let leave = sent(&consumer.handle(at(1.4), Event::Leave)).expect("immediately");
-    assert_eq!((leave.member_epoch, leave.wait_ms), (-1, None));
+    assert_eq!((leave.member_epoch, leave.wait_ms), (HeartbeatEpoch::LEAVE, None));
 }
 
 #[test]
@@ -172,7 +176,7 @@ fn unconfirmed_member_leaves_after_first_failure() {
     let join = sent(&consumer.handle(at(0.0), Event::Tick)).expect("joins immediately");
     let _ = consumer.handle(at(0.1), Event::Failed { request_id: join.request_id, retry_after: None });
     let leave = sent(&consumer.handle(at(0.2), Event::Leave)).expect("leaves");
-    assert_eq!(leave.member_epoch, -1);
+    assert_eq!(leave.member_epoch, HeartbeatEpoch::LEAVE);
     let actions = consumer.handle(at(0.3), Event::Failed { request_id: leave.request_id, retry_after: None });
     assert_eq!(actions, [Action::Terminated(rsc_client::state::Termination::Left)]);
 }

@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
-use rsc_protocol::GroupKey;
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{GroupKey, MetadataVersion};
 
 use crate::at;
 
 fn routing(request: u64, shards: u32, version: u64, token: &str) -> ProducerEvent {
     let group = GroupKey::new("orders", "billing").expect("plain names");
-    let routing = ProducerRouting::new(&group, shards, version, token, 30_000);
+    let routing = ProducerRouting::new(&group, shards, MetadataVersion(version), token, 30_000);
     ProducerEvent::Routing { request, routing: Box::new(routing), etag: Some(format!("{version}-{token}")) }
 }
 

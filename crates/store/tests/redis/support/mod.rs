@@ -7,7 +7,7 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use rsc_core::{StoreVersion, Write, WriteKind};
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{GroupStore, LockResult, MutexToken, WriteOutcome};
 
 /// Polls `condition` until it holds. Panics after 20 seconds.
@@ -32,7 +32,7 @@ pub(crate) fn token() -> MutexToken {
 
 /// Builds a write that replaces the snapshot.
 pub(crate) fn full_write(aggregate: &str, revision: u64) -> Write {
-    let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision };
+    let kind = WriteKind::Full { snapshot: aggregate.to_owned(), revision: StoreRevision(revision) };
     Write::new(kind, None, Timestamp::from_millis(1_700_000_000_000))
 }
 
