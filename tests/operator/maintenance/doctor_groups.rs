@@ -133,38 +133,16 @@ async fn ignores_group_that_is_being_created() {
 async fn reports_corrupt_metadata() {
     let fixture = Fixture::new().await;
     let key = fixture.key();
-    fixture
-        .with_corruption(
-            async || fixture.set("aggregate", "{").await,
-            async || {
-                fixture.expect("record.unreadable", "error", &key).await;
-            },
-        )
-        .await;
-    fixture
-        .with_corruption(
-            async || fixture.run(&["HDEL", &key, "revision"]).await,
-            async || {
-                fixture.expect("record.unreadable", "error", "revision is absent").await;
-            },
-        )
-        .await;
-    fixture
-        .with_corruption(
-            async || fixture.set("schemaVersion", "2").await,
-            async || {
-                fixture.expect("record.schema", "error", "schemaVersion 2").await;
-            },
-        )
-        .await;
-    fixture
-        .with_corruption(
-            async || fixture.set("layoutVersion", "4").await,
-            async || {
-                fixture.expect("record.layout", "error", "layoutVersion 4").await;
-            },
-        )
-        .await;
+    for (command, id, message) in [
+        (&["HSET", &key, "aggregate", "{"][..], "record.unreadable", key.as_str()),
+        (&["HDEL", &key, "revision"], "record.unreadable", "revision is absent"),
+        (&["HSET", &key, "schemaVersion", "2"], "record.schema", "schemaVersion 2"),
+        (&["HSET", &key, "layoutVersion", "4"], "record.layout", "layoutVersion 4"),
+        (&["HSET", &key, "revision", "77"], "record.revision", "revision is 77"),
+    ] {
+        let verify = async || fixture.expect(id, "error", message).await;
+        fixture.with_corruption(async || fixture.run(command).await, verify).await;
+    }
     fixture
         .with_corruption(
             async || fixture.run(&["HDEL", &key, "layoutVersion"]).await,
@@ -172,14 +150,6 @@ async fn reports_corrupt_metadata() {
                 let report = fixture.doctor().await;
                 report.expect("record.layout", "info", "absent");
                 assert_eq!(report.problems(), ["persistence"]);
-            },
-        )
-        .await;
-    fixture
-        .with_corruption(
-            async || fixture.set("revision", "77").await,
-            async || {
-                fixture.expect("record.revision", "error", "revision is 77").await;
             },
         )
         .await;

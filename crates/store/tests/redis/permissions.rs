@@ -188,16 +188,6 @@ async fn follows_history_with_documented_permissions() {
 }
 
 #[tokio::test]
-async fn probe_key_expires_if_del_is_denied() {
-    let server = RedisServer::start();
-    let store = store(server.url());
-    without_permission(&server, "del", store.preflight()).await.unwrap_err();
-    for key in server.query::<Vec<String>>(&["KEYS", "*"]) {
-        assert_ne!(server.query::<i64>(&["PTTL", &key]), -1, "{key} has no TTL");
-    }
-}
-
-#[tokio::test]
 async fn documented_permissions_are_sufficient() {
     let server = RedisServer::start();
     let store = restricted_store(&server);

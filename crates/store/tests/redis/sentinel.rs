@@ -48,7 +48,7 @@ async fn unreachable_master_suggests_node_mappings() {
     let address = redis.server_urls()[0].trim_start_matches("redis://").to_owned();
     assert!(
         matches!(&error, StoreError::Unavailable(text) if text.to_string().contains("redis.node-mappings")
-            && text.to_string().contains(&format!("the sentinels name {address} as master"))),
+            && text.to_string().contains(&format!("the master announced as {address}"))),
         "{error:?}"
     );
     // The hint does not apply when no sentinel replies.
@@ -156,7 +156,7 @@ async fn distinguishes_misconfiguration_from_outage() {
             settings.connection.password = None;
         })
         .await,
-        &["is a sentinel", "redis.mode"],
+        &["a sentinel server", "redis.mode"],
     );
     // One wrong address among good ones does not matter.
     check(&|settings| settings.connection.urls[0] = "redis://127.0.0.1:1".into()).await.unwrap();

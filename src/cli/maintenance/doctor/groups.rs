@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rsc_core::{Group, LoadError};
 use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
-use rsc_store::{GroupIndex, MetadataStore, StoreError};
+use rsc_store::{GroupIndex, StoreError};
 
 use super::auxiliary_keys;
 use super::format::count;
