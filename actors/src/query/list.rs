@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt;
 use rsc_core::Group;
-use rsc_protocol::admin::GroupResponse;
 pub use rsc_protocol::instance::GroupList;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::StoreError;
