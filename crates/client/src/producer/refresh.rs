@@ -97,17 +97,17 @@ fn validate(routing: &ProducerRouting) -> Result<(), RequestError> {
 #[cfg(test)]
 mod tests {
 
-    use rsc_protocol::GroupKey;
+    use rsc_protocol::{GroupKey, MetadataVersion};
 
     use super::*;
 
     #[test]
     fn rejects_incomplete_routing_and_unknown_hash() {
         let group = GroupKey::new("orders", "billing").unwrap();
-        let valid = ProducerRouting::new(&group, 4, 1, "a", 30_000);
+        let valid = ProducerRouting::new(&group, 4, MetadataVersion(1), "a", 30_000);
         validate(&valid).unwrap();
         validate(&ProducerRouting { hash: String::new(), ..valid.clone() }).unwrap();
-        validate(&ProducerRouting::new(&group, 0, 1, "a", 30_000)).unwrap();
+        validate(&ProducerRouting::new(&group, 0, MetadataVersion(1), "a", 30_000)).unwrap();
         assert!(validate(&ProducerRouting { hash: "crc32".to_owned(), ..valid.clone() }).is_err());
         assert!(validate(&ProducerRouting { shard_count: 5, ..valid.clone() }).is_err());
         let mut twice = valid;
