@@ -142,7 +142,7 @@ export class ShardMap {
         context.moveTo(x + inner, y);
         context.lineTo(x + inner, y + inner);
         context.lineTo(x, y + inner);
-        context.updateCells();
+        context.fill();
       } else {
         context.strokeStyle = shard.state === "HELD" ? theme.HELD : shard.state === "PENDING" ? colour(shard.target) : theme.alarm;
         context.lineWidth = 2;

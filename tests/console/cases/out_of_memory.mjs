@@ -11,7 +11,7 @@ export default async function ({ page, url, ask, until }) {
   await page.locator(".cells .cell").first().waitFor();
   await ask("full");
   await member.beat().then(() => assert.fail("the heartbeat should fail"), () => null);
-  await until("the cause is shown", async () => /maxmemory.*give it more, or remove data/.test(await page.locator(".group-page .error").innerText()));
+  await until("the cause is shown", async () => /maxmemory.*raise it or remove data/.test(await page.locator(".group-page .error").innerText()));
   const { reason } = await call(url, "GET", "monitoring/health");
   assert.ok((await page.locator(".group-page .error").innerText()).includes(reason), "matches the health endpoint");
   assert.match(await page.locator(".group-head").innerText(), /REDIS_UNAVAILABLE/);

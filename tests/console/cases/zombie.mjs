@@ -18,7 +18,7 @@ export default async function ({ page, url, until }) {
   assert.equal(lines, 1, "numbers must not wrap");
   await first.locator("a").click();
   const reason = page.locator('.reasons li[data-reason="ZOMBIE"]');
-  await until("the member is named", async () => /"zombie".*granted to "worker-b": two may be reading.*end its process/.test(await reason.innerText()));
+  await until("the member is named", async () => /"zombie".*granted to "worker-b", so two consumers may be reading.*stop its process/.test(await reason.innerText()));
   assert.match(await page.locator(".group-head").innerText(), /needs attention/i);
   assert.match(await page.locator(".members tr", { hasText: "zombie" }).innerText(), /still reports 0–3/);
   await zombie.stop();
