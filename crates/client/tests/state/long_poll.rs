@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rsc_client::state::{Action, ConsumerState, Event, Settings};
 use rsc_protocol::heartbeat::ShardRef;
-use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, MetadataVersion, Status};
+use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, Status};
 
 use crate::at;
 use crate::consumer::{consumer_with, respond, sent};
@@ -15,11 +15,7 @@ fn consumer(instance: &str) -> ConsumerState {
 
 /// An `OK` response that offers long polls of up to `max_wait_ms`.
 fn ok(request: &HeartbeatRequest, shards: &[u32], max_wait_ms: u64) -> Event {
-    let Event::Response(mut response) =
-        respond(request, Status::Ok, HeartbeatEpoch(5), MetadataVersion(10), shards)
-    else {
-        unreachable!()
-    };
+    let Event::Response(mut response) = respond(request, Status::Ok, 5, 10, shards) else { unreachable!() };
     response.max_wait_ms = max_wait_ms;
     Event::Response(response)
 }
