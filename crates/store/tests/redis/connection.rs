@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::support::stores::{settings, store};
 use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
-use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
+use rsc_protocol::GroupKey;
 use rsc_store::{
     GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisSettings, RedisStore, StoreError,
 };
@@ -276,14 +276,7 @@ async fn mutex_serialises_concurrent_instances() {
                     let token = token();
                     match store.lock_and_load(&group, &token, None, None).await.unwrap() {
                         LockResult::Loaded { fields, .. } => {
-                            let number = |name: &str| {
-                                String::from_utf8(fields[name].clone()).unwrap().parse::<u64>().unwrap()
-                            };
-                            let version = rsc_core::StoreVersion {
-                                revision: StoreRevision(number("revision")),
-                                live_revision: LiveRevision(number("liveRevision")),
-                                write_id: String::from_utf8(fields["writeId"].clone()).unwrap(),
-                            };
+                            let version = rsc_core::read_version(&fields).unwrap();
                             let write = full_write("{}", version.revision.0 + 1);
                             expect_applied(store.commit(&group, &token, &version, &write).await);
                             written += 1;

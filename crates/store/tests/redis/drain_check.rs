@@ -4,7 +4,7 @@
 use crate::support::stores::store;
 use rsc_core::ShardSet;
 use rsc_store::BlockReason::{GroupMissing, Pending, Undelivered, WrongType};
-use rsc_store::{BlockReason, DrainBlocker, DrainStatus, MetadataStore, RedisStore, StoreError, StreamAdmin};
+use rsc_store::{BlockReason, DrainBlocker, DrainStatus, RedisStore, StoreError, StreamAdmin};
 use rsc_testkit::{RedisServer, free_port};
 
 const KEY: &str = "orders:0";

@@ -18,7 +18,7 @@ fn loaded(lock_result: LockResult) -> rsc_core::RawFields {
 }
 
 #[track_caller]
-fn assert_conflict(outcome: &WriteOutcome, expected: Conflict) {
+pub(super) fn assert_conflict(outcome: &WriteOutcome, expected: Conflict) {
     match outcome {
         WriteOutcome::Conflict(conflict) if *conflict == expected => {}
         other => panic!("expected {expected:?}, got {other:?}"),

@@ -18,11 +18,8 @@ pub(crate) async fn missing_shard_is_drained(fixture: &Backend) {
     }
     let none = fixture.store.check_drained("orders", &ShardSet::new(), &coordinated()).await.unwrap();
     assert!(none.is_empty());
-    let deletion = fixture
-        .store
-        .delete_shard("orders", 5, &coordinated(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
-        .await
-        .unwrap();
+    let deletion =
+        fixture.store.delete_shard("orders", 5, &coordinated(), rsc_protocol::Timestamp::MAX).await.unwrap();
     assert_eq!(deletion, ShardDeletion::Absent);
 }
 
@@ -39,18 +36,12 @@ pub(crate) async fn deletes_empty_shard_before_deadline(fixture: &Backend) {
     let expected = if exists { ShardDeletion::TooLate } else { ShardDeletion::Absent };
     assert_eq!(late, expected);
     assert_eq!(fixture.key_type("orders:3"), if exists { "stream" } else { "none" });
-    let deletion = fixture
-        .store
-        .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
-        .await
-        .unwrap();
+    let deletion =
+        fixture.store.delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX).await.unwrap();
     let expected = if exists { ShardDeletion::Deleted } else { ShardDeletion::Absent };
     assert_eq!(deletion, expected);
     assert_eq!(fixture.key_type("orders:3"), "none");
-    let again = fixture
-        .store
-        .delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
-        .await
-        .unwrap();
+    let again =
+        fixture.store.delete_shard("orders", 3, &coordinated(), rsc_protocol::Timestamp::MAX).await.unwrap();
     assert_eq!(again, ShardDeletion::Absent);
 }

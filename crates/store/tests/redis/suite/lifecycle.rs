@@ -4,18 +4,11 @@ use rsc_core::{StoreVersion, Tombstone};
 use rsc_protocol::{Epoch, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use rsc_store::{Conflict, LockResult, ReadResult, StoreError, WriteOutcome};
 
+use super::commit::assert_conflict;
 use crate::support::backend::Backend;
 use crate::support::{
     create_group, expect_applied, full_write, group, is_unlocked, lease_write, lock_and_load, token,
 };
-
-#[track_caller]
-fn assert_conflict(outcome: &WriteOutcome, expected: Conflict) {
-    match outcome {
-        WriteOutcome::Conflict(conflict) if *conflict == expected => {}
-        other => panic!("expected {expected:?}, got {other:?}"),
-    }
-}
 
 fn tombstone(group: &GroupKey) -> Tombstone {
     Tombstone {
