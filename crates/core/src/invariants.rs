@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use rsc_protocol::{ShardSet, Timestamp};
+use rsc_protocol::{Epoch, ShardSet, StoreRevision, Timestamp};
 
 use crate::codec::write::Write;
 use crate::model::group::Group;
@@ -50,7 +50,7 @@ pub const INVARIANTS: &[&str] = &[
 #[derive(Debug, Default)]
 pub struct Validator {
     /// `storeRevision` of the last group that was checked, if it was valid.
-    valid_revision: Option<u64>,
+    valid_revision: Option<StoreRevision>,
 }
 
 impl Validator {
@@ -165,12 +165,12 @@ impl Group {
         findings.require(assigned == read, "legal-target", || {
             let twice: BTreeSet<u32> =
                 assigned.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();
-            let in_none = read.iter().filter(|shard| assigned.binary_search(shard).is_err());
+            let unassigned = read.iter().filter(|shard| assigned.binary_search(shard).is_err());
             let unread: BTreeSet<&u32> =
                 assigned.iter().filter(|shard| read.binary_search(shard).is_err()).collect();
             format!(
                 "unassigned shards: {}; assigned more than once: {}; assigned outside the read set: {}",
-                listed(in_none),
+                listed(unassigned),
                 listed(twice),
                 listed(unread)
             )
@@ -328,7 +328,7 @@ fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut
 }
 
 type Observable<'g> =
-    ((u64, u64, u32), &'g Targets, Vec<(&'g String, bool, ShardSet)>, &'g BTreeMap<String, Migration>);
+    ((Epoch, Epoch, u32), &'g Targets, Vec<(&'g String, bool, ShardSet)>, &'g BTreeMap<String, Migration>);
 
 /// Returns the client-visible state, which must not change without a new metadata version.
 fn observable(group: &Group) -> Observable<'_> {

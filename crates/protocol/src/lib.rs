@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod audit;
 pub mod auth;
+mod counters;
 pub mod diagnostics;
 pub mod error;
 pub mod hash;
@@ -22,6 +23,7 @@ pub mod routing;
 mod shard_set;
 pub mod time;
 
+pub use counters::{Epoch, FencingToken, HeartbeatEpoch, LiveRevision, MetadataVersion, StoreRevision};
 pub use error::{ClientAction, ErrorBody, ErrorCode};
 pub use heartbeat::{
     AssignedShard, Assignment, CapacityReport, HeartbeatRequest, HeartbeatResponse, RevokingReport,

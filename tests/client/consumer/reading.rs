@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
@@ -56,8 +57,8 @@ async fn delivers_once_and_in_order_across_rebalances() {
     all.sort_unstable();
     assert_eq!(all, (0..6_000).collect::<Vec<_>>(), "no duplicates");
     // Each shard alternates between assigned and revoked, with an increasing fencing token.
-    let mut open = BTreeMap::<u32, u64>::new();
-    let mut last = BTreeMap::<u32, u64>::new();
+    let mut open = BTreeMap::<u32, FencingToken>::new();
+    let mut last = BTreeMap::<u32, FencingToken>::new();
     for event in log.all() {
         match event {
             ConsumerEvent::Assigned { shard, fencing, .. } => {
@@ -244,8 +245,8 @@ async fn claims_previous_owners_messages_first_and_removes_its_name() {
     wait_until_acked(&redis, 1).await;
     assert_eq!(log.numbers(), (0..300).collect::<Vec<_>>(), "in the order of the stream, no duplicates");
     let deliveries = |wanted: u64| {
-        let is = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries, .. } if *deliveries == wanted);
-        log.all().iter().filter(|event| is(event)).count()
+        let has_count = |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries: n, .. } if *n == wanted);
+        log.all().iter().filter(|event| has_count(event)).count()
     };
     assert_eq!((deliveries(1), deliveries(2)), (100, 200));
     wait_until("only its own name is left", async || {

@@ -276,15 +276,8 @@ async fn mutex_serialises_concurrent_instances() {
                     let token = token();
                     match store.lock_and_load(&group, &token, None, None).await.unwrap() {
                         LockResult::Loaded { fields, .. } => {
-                            let number = |name: &str| {
-                                String::from_utf8(fields[name].clone()).unwrap().parse::<u64>().unwrap()
-                            };
-                            let version = rsc_core::StoreVersion {
-                                revision: number("revision"),
-                                live_revision: number("liveRevision"),
-                                write_id: String::from_utf8(fields["writeId"].clone()).unwrap(),
-                            };
-                            let write = full_write("{}", version.revision + 1);
+                            let version = rsc_core::read_version(&fields).unwrap();
+                            let write = full_write("{}", version.revision.0 + 1);
                             expect_applied(store.commit(&group, &token, &version, &write).await);
                             written += 1;
                         }

@@ -8,7 +8,7 @@ use crate::support::{
     create_group, eventually, expect_applied, full_write, group, lease_write, lock_and_load, token,
 };
 use rsc_core::{ShardSet, StoreVersion, Tombstone};
-use rsc_protocol::GroupKey;
+use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ProvisionError, RedisMode, RedisStore,
     ShardDeletion, StoreError, StreamAdmin, StreamReads,
@@ -90,10 +90,7 @@ async fn reloads_flushed_scripts() {
     store.check_drained("orders", &ShardSet::from([0]), &[]).await.unwrap();
     flush();
     assert_eq!(
-        store
-            .delete_shard("orders", 0, &[], rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
-            .await
-            .unwrap(),
+        store.delete_shard("orders", 0, &[], rsc_protocol::Timestamp::MAX).await.unwrap(),
         ShardDeletion::Absent
     );
 }
@@ -134,7 +131,7 @@ async fn survives_script_flush_under_load() {
         .collect();
     for worker in workers {
         let version: StoreVersion = worker.await.unwrap();
-        assert_eq!((version.revision, version.live_revision), (150, 150));
+        assert_eq!((version.revision, version.live_revision), (StoreRevision(150), LiveRevision(150)));
     }
     done.store(true, Ordering::SeqCst);
     assert!(flushing.join().unwrap() > 10);
@@ -184,12 +181,7 @@ async fn script_keys_share_one_slot() {
         assert!(checks.values().all(|check| matches!(check, DrainStatus::Empty { key_exists: true, .. })));
         for shard in shards.iter() {
             let deletion = store
-                .delete_shard(
-                    stream_prefix,
-                    shard,
-                    &coordinated,
-                    rsc_protocol::Timestamp::from_millis(i64::MAX / 2),
-                )
+                .delete_shard(stream_prefix, shard, &coordinated, rsc_protocol::Timestamp::MAX)
                 .await
                 .unwrap();
             assert_eq!(deletion, ShardDeletion::Deleted);

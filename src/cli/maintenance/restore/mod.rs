@@ -146,7 +146,7 @@ async fn restore(
             return Some(GroupResult::new(&group, Outcome::Refused, message));
         }
     };
-    if loaded.store_version.live_revision >= MAX_COUNTER {
+    if loaded.store_version.live_revision.0 >= MAX_COUNTER {
         // Restoring increments the counter, which would make the metadata unreadable.
         let message = "invalid metadata in the backup: liveRevision is at its maximum";
         return Some(GroupResult::new(&group, Outcome::Refused, message));

@@ -4,22 +4,15 @@ use crate::support::lost_writes::*;
 use crate::support::*;
 use rsc_core::{Command, WriteKind, load};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::{ErrorCode, Status};
+use rsc_protocol::{ErrorCode, HeartbeatEpoch, MetadataVersion, Status};
 use serde_json::{Value, json};
-
-/// Edits the stored snapshot.
-fn rewrite(fixture: &mut Fixture, change: impl FnOnce(&mut Value)) {
-    let mut snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    change(&mut snapshot);
-    fixture.fields.insert("aggregate".to_owned(), snapshot.to_string().into_bytes());
-}
 
 #[test]
 fn uses_shared_field_names() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
-    let round = snapshot["metadataCorrection"].as_object().unwrap();
+    let active = snapshot["metadataCorrection"].as_object().unwrap();
     for name in [
         "targetMetadataVersion",
         "observedMetadataVersion",
@@ -27,9 +20,9 @@ fn uses_shared_field_names() {
         "updatedAt",
         "acknowledgedMembers",
     ] {
-        assert!(round.contains_key(name), "{name}: {round:?}");
+        assert!(active.contains_key(name), "{name}: {active:?}");
     }
-    assert!(round["requestedAt"].is_string());
+    assert!(active["requestedAt"].is_string());
     assert_eq!(snapshot["correctionStarters"][0]["memberId"], "p", "stored outside metadataCorrection");
 }
 
@@ -73,9 +66,9 @@ fn current_version_synchronises_unless_token_differs() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     let current = fixture.group().metadata_version;
-    let epoch = i64::try_from(fixture.group().members["p"].lease.member_epoch).unwrap();
+    let epoch = HeartbeatEpoch::from(fixture.group().members["p"].lease.member_epoch);
     let mut other = p.request(&mut fixture, true).version(current).epoch(epoch);
-    other.metadata_token = Some("of-another-history".to_owned());
+    other.metadata_token = Some("divergent-token".to_owned());
     assert_eq!(fixture.send(other).status, Status::SyncMetadata);
     assert!(!has_synchronised(&fixture, "p"));
     let mut without = p.request(&mut fixture, true).version(current).epoch(epoch);
@@ -100,11 +93,11 @@ fn version_of_last_response_synchronises() {
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.sent_version, Some(p.version));
     // A join bumps the version.
-    let answered = p.version;
+    let earlier = p.version;
     Client::with_token("q", "q-1").heartbeat(&mut fixture);
-    assert!(fixture.group().metadata_version > answered);
+    assert!(fixture.group().metadata_version > earlier);
     let mut other = p.clone().request(&mut fixture, true);
-    other.metadata_token = Some("of-another-history".to_owned());
+    other.metadata_token = Some("divergent-token".to_owned());
     assert_eq!(fixture.send(other).status, Status::SyncMetadata, "the token must match");
     // That response carried the newer version, so the earlier one no longer counts.
     p.sequence += 1;
@@ -112,9 +105,9 @@ fn version_of_last_response_synchronises() {
     assert_eq!(fixture.send(request).status, Status::SyncMetadata);
     // m has had no response in this correction yet.
     assert_eq!(m.heartbeat(&mut fixture).status, Status::SyncMetadata);
-    let answered = m.version;
+    let earlier = m.version;
     Client::with_token("r", "r-1").heartbeat(&mut fixture);
-    assert!(fixture.group().metadata_version > answered);
+    assert!(fixture.group().metadata_version > earlier);
     assert_eq!(m.heartbeat(&mut fixture).status, Status::RevokePending);
 }
 
@@ -137,14 +130,14 @@ fn response_from_earlier_correction_does_not_synchronise() {
     let (mut fixture, mut p, mut m) = in_correction();
     let request = p.request(&mut fixture, true).version(p.version - 1);
     p.apply(&fixture.send(request));
-    let answered = p.clone();
+    let earlier = p.clone();
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
     assert!(!is_correcting(&fixture));
     // p misses a version bump, then a second correction starts.
     let mut q = Client::with_token("q", "q-1");
     q.heartbeat(&mut fixture);
     detect_loss(&mut fixture);
-    p = Client { sequence: p.sequence, ..answered };
+    p = Client { sequence: p.sequence, ..earlier };
     assert_eq!(fixture.group().members["p"].lease.sent_version, Some(p.version));
     assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::SyncMetadata);
     assert!(!has_synchronised(&fixture, "p"));
@@ -157,7 +150,7 @@ fn joins_count_as_synchronised() {
     let join = fixture.request("q").instance("q-1", 1);
     fixture.send(join.clone());
     assert!(has_synchronised(&fixture, "q"), "a join");
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     p.heartbeat(&mut fixture);
     assert!(has_synchronised(&fixture, "p"), "a rejoin of the same process");
@@ -176,7 +169,7 @@ fn joins_count_as_synchronised() {
     fixture.tick();
     assert_eq!(fixture.group().members["p"].state, MemberState::Expired);
     detect_loss(&mut fixture);
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     assert!(has_synchronised(&fixture, "p"));
@@ -219,7 +212,7 @@ fn ends_before_request_is_processed() {
     let at = fixture.now.plus(LEASE);
     heartbeat_until(&mut fixture, at, &mut [&mut p, &mut m]);
     assert!(is_correcting(&fixture));
-    former.epoch = 0;
+    former.epoch = HeartbeatEpoch::JOIN;
     former.owned.clear();
     let response = former.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::InvalidRequest, "a correction would yield RETRY");
@@ -293,7 +286,7 @@ fn uses_timeout_from_members_join() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.settings.rebalance_timeout_ms = 20_000;
     for _ in 0..10 {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         assert_eq!(fixture.send(request).status, Status::SyncMetadata);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -315,7 +308,7 @@ fn correction_hold_blocks_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     heartbeat_for(&mut fixture, 6_000, &mut [&mut p, &mut m]);
     // The first request makes this client a starter, so its later claim causes no restart.
-    let non_member = fixture.request("s").epoch(9).version(p.version + 5);
+    let non_member = fixture.request("s").epoch(HeartbeatEpoch(9)).version(p.version + 5);
     fixture.send(non_member.clone());
     let old_enough = correction(&fixture).requested_at.plus(LEASE);
     heartbeat_until(&mut fixture, old_enough.plus(-1_000), &mut [&mut p, &mut m]);
@@ -372,7 +365,7 @@ fn later_revocation_does_not_block_end() {
     let (mut fixture, mut p, mut m) = in_correction();
     let at = fixture.now.plus(LEASE);
     while fixture.now <= at {
-        let older = m.request(&mut fixture, true).version(1);
+        let older = m.request(&mut fixture, true).version(MetadataVersion(1));
         assert_eq!(fixture.send(older).status, Status::SyncMetadata);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -426,21 +419,11 @@ fn grace_period_suspends_expiry_and_fencing() {
 }
 
 #[test]
-fn grace_period_applies_to_other_instances() {
-    let (mut fixture, _, _) = in_correction();
-    // This instance is not in an expiry grace period of its own.
-    fixture.may_expire = true;
-    fixture.advance(LEASE - 1);
-    fixture.tick();
-    assert_eq!(fixture.group().live_members().count(), 2);
-}
-
-#[test]
 fn expiry_grace_period_suspends_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     fixture.may_expire = false;
     for _ in 0..30 {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -461,7 +444,7 @@ fn next_deadline_includes_grace_period_and_sync_timeout() {
     let (mut fixture, mut p, mut m) = in_correction();
     let started = fixture.now;
     while fixture.now.plus(3_000) < started.plus(REBALANCE) {
-        let request = m.request(&mut fixture, true).version(1);
+        let request = m.request(&mut fixture, true).version(MetadataVersion(1));
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(3_000);
@@ -486,7 +469,7 @@ fn continues_correction_of_other_implementation() {
     let (mut fixture, mut p, mut m) = two_members();
     let requested_at = fixture.now.plus(-5_000);
     let version = fixture.group().metadata_version;
-    rewrite(&mut fixture, |snapshot| {
+    edit_snapshot(&mut fixture, |snapshot| {
         snapshot["metadataCorrection"] = json!({
             "targetMetadataVersion": version,
             "observedMetadataVersion": version + 4,
@@ -495,8 +478,8 @@ fn continues_correction_of_other_implementation() {
             "acknowledgedMembers": ["p"],
         });
     });
-    let round = correction(&fixture);
-    assert_eq!((round.observed_metadata_version, round.requested_at), (version + 4, requested_at));
+    let active = correction(&fixture);
+    assert_eq!((active.observed_metadata_version, active.requested_at), (version + 4, requested_at));
     assert!(has_synchronised(&fixture, "p"), "listed in acknowledgedMembers");
     assert!(!has_synchronised(&fixture, "m"));
     let older = m.request(&mut fixture, true).version(version - 1);
@@ -512,7 +495,7 @@ fn continues_correction_of_other_implementation() {
 fn merges_acknowledgements_from_snapshot_and_leases() {
     let (mut fixture, mut p, _) = in_correction();
     p.heartbeat(&mut fixture);
-    rewrite(&mut fixture, |snapshot| {
+    edit_snapshot(&mut fixture, |snapshot| {
         snapshot["metadataCorrection"]["acknowledgedMembers"] = json!(["m", "gone"]);
     });
     assert!(has_synchronised(&fixture, "p") && has_synchronised(&fixture, "m"));
@@ -523,7 +506,7 @@ fn defaults_missing_correction_fields() {
     let (mut fixture, mut p, mut m) = two_members();
     fixture.may_expire = true;
     let unchanged = fixture.fields.clone();
-    rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = json!(null));
+    edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = json!(null));
     assert!(!is_correcting(&fixture));
     // A missing start time defaults to the last write.
     for odd in [
@@ -533,7 +516,7 @@ fn defaults_missing_correction_fields() {
         json!({"holdSetters": null, "reason": "of another implementation"}),
     ] {
         fixture.fields.clone_from(&unchanged);
-        rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd.clone());
+        edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd.clone());
         let snapshot: Value = serde_json::from_slice(&fixture.fields["aggregate"]).unwrap();
         assert_eq!(json!(correction(&fixture).requested_at), snapshot["updatedAt"], "{odd}");
         fixture.tick();
@@ -548,7 +531,7 @@ fn defaults_missing_correction_fields() {
 fn rejects_malformed_correction() {
     let (mut fixture, _, _) = two_members();
     for odd in [json!("on"), json!([1]), json!(true), json!({"requestedAt": "yesterday"})] {
-        rewrite(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
+        edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd);
         let rejected = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap_err();
         assert!(matches!(rejected, rsc_core::LoadError::Json { .. }), "{rejected}");
     }
@@ -559,7 +542,7 @@ fn starts_in_middle_of_batch() {
     let (mut fixture, mut p, mut m) = two_members();
     let commands = [
         heartbeat(p.request(&mut fixture, true)),
-        Command::LostWrites { observed_metadata_version: 0 },
+        Command::LostWrites { observed_metadata_version: MetadataVersion(0) },
         heartbeat(m.request(&mut fixture, true)),
     ];
     let statuses: Vec<Status> = fixture

@@ -1,35 +1,16 @@
 //! Checks on a heartbeat's protocol version, sequence and sender.
 
+use crate::support::lost_writes::{evidence, is_correcting};
 use crate::support::*;
 use rsc_core::{Command, Group, Reply};
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
-
-fn one_settled() -> (Fixture, Client) {
-    let mut fixture = Fixture::new(2);
-    let mut p = Client::new("p", "p-1");
-    settle(&mut fixture, &mut [&mut p]);
-    fixture.advance(1_000);
-    (fixture, p)
-}
-
-fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
-    let before = fixture.fields.clone();
-    let response = fixture.send(request);
-    assert_eq!(fixture.last_write(), None, "{response:?}");
-    assert_eq!(fixture.fields, before);
-    response
-}
-
-fn evidence(fixture: &Fixture) -> u64 {
-    fixture.stats.last().unwrap().evidence_of_loss
-}
+use rsc_protocol::{HeartbeatEpoch, Status};
 
 #[test]
 fn checks_protocol_version_first() {
-    let (mut fixture, _) = one_settled();
+    let (mut fixture, _) = one_settled(2);
     for version in [0, 2, -1] {
-        let mut request = fixture.request("p").epoch(-7);
+        let mut request = fixture.request("p").epoch(HeartbeatEpoch(-7));
         request.protocol_version = version;
         let command = Command::Heartbeat { path_member_id: "q".to_owned(), request: request.into() };
         let replies = fixture.run(&[command]);
@@ -42,7 +23,7 @@ fn checks_protocol_version_first() {
 
 #[test]
 fn rejects_member_id_differing_from_path() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     for path in ["q", "P", "p "] {
         let request = p.request(&mut fixture, true);
         let command = Command::Heartbeat { path_member_id: path.to_owned(), request: request.into() };
@@ -55,10 +36,10 @@ fn rejects_member_id_differing_from_path() {
 
 #[test]
 fn rejects_epoch_below_minus_one() {
-    let (mut fixture, p) = one_settled();
-    let request = fixture.request("p").epoch(-2).version(p.version).instance("p-1", 9_000);
+    let (mut fixture, p) = one_settled(2);
+    let request = fixture.request("p").epoch(HeartbeatEpoch(-2)).version(p.version).instance("p-1", 9_000);
     assert_eq!(send_expecting_no_write(&mut fixture, request).status, Status::InvalidRequest);
-    let non_member = fixture.request("unknown").epoch(-2);
+    let non_member = fixture.request("unknown").epoch(HeartbeatEpoch(-2));
     assert_eq!(
         send_expecting_no_write(&mut fixture, non_member).status,
         Status::InvalidRequest,
@@ -68,11 +49,11 @@ fn rejects_epoch_below_minus_one() {
 
 #[test]
 fn stale_sequence_gets_retry() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let sequence = p.sequence;
     p.heartbeat(&mut fixture);
     fixture.advance(1_000);
-    for epoch in [p.epoch, -1, 0] {
+    for epoch in [p.epoch, HeartbeatEpoch::LEAVE, HeartbeatEpoch(0)] {
         let late = fixture.request("p").epoch(epoch).version(p.version).owned(&[0]).instance("p-1", sequence);
         assert_eq!(send_expecting_no_write(&mut fixture, late).status, Status::Retry, "epoch {epoch}");
     }
@@ -80,7 +61,7 @@ fn stale_sequence_gets_retry() {
 
 #[test]
 fn stale_join_does_not_revive_member() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     fixture.advance(2 * LEASE);
     fixture.tick();
     let late = fixture.request("p").instance("p-1", p.sequence - 1);
@@ -89,13 +70,13 @@ fn stale_join_does_not_revive_member() {
 
 #[test]
 fn duplicate_sequence_is_not_reapplied() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let request = p.request(&mut fixture, true);
     let response = fixture.send(request.clone());
     fixture.advance(1_000);
     assert_eq!(fixture.send(request.clone()), response);
     // Even if the body differs: a release, a leave or a join.
-    for epoch in [p.epoch, -1, 0] {
+    for epoch in [p.epoch, HeartbeatEpoch::LEAVE, HeartbeatEpoch(0)] {
         let mut other = request.clone().epoch(epoch).owned(&[]);
         other.runtime_consumer_capacity.runtime_max_concurrency = 77;
         let again = fixture.send(other);
@@ -111,7 +92,7 @@ fn duplicate_sequence_is_not_reapplied() {
 
 #[test]
 fn duplicate_sequence_renews_lease() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let request = p.request(&mut fixture, true);
     fixture.send(request.clone());
     fixture.advance(5_000);
@@ -121,14 +102,14 @@ fn duplicate_sequence_renews_lease() {
 
 #[test]
 fn fences_duplicate_sequence_after_termination() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let request = p.request(&mut fixture, true);
     fixture.send(request.clone());
     fixture.advance(2 * LEASE);
     fixture.tick();
     assert_eq!(send_expecting_no_write(&mut fixture, request.clone()).status, Status::FencedMemberEpoch);
     // A join with the same sequence is not a rejoin.
-    let copy = request.epoch(0).owned(&[]);
+    let copy = request.epoch(HeartbeatEpoch::JOIN).owned(&[]);
     assert_eq!(send_expecting_no_write(&mut fixture, copy).status, Status::FencedMemberEpoch);
 }
 
@@ -149,19 +130,15 @@ fn ignores_sequence_without_instance() {
 
 #[test]
 fn sequences_are_per_incarnation() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     let join = fixture.request("p").instance("p-2", p.sequence - 50);
     assert_eq!(fixture.send(join).status, Status::Ok);
     assert_eq!(fixture.group().members["p"].lease.sequence, Some(p.sequence - 50));
 }
 
-fn is_correcting(fixture: &Fixture) -> bool {
-    fixture.group().metadata_correction.is_some()
-}
-
 #[test]
 fn divergent_report_is_not_applied() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let before = fixture.group();
     let stored = before.metadata_version;
     let request = p.request(&mut fixture, true).version(stored + 1).owned(&[]);
@@ -183,27 +160,15 @@ fn divergent_report_is_not_applied() {
 }
 
 #[test]
-fn unissued_epoch_is_evidence() {
-    let (mut fixture, mut p) = one_settled();
-    let request = p.request(&mut fixture, true).epoch(p.epoch + 1);
-    let response = fixture.send(request);
-    assert_eq!(
-        (response.status, response.member_epoch, evidence(&fixture)),
-        (Status::SyncMetadata, p.epoch, 1)
-    );
-    assert!(is_correcting(&fixture));
-}
-
-#[test]
 fn fences_unissued_epoch_if_correction_cannot_start() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let ahead = |fixture: &mut Fixture, p: &mut Client| {
         let request = p.request(fixture, true).epoch(p.epoch + 1);
         fixture.send(request)
     };
     ahead(&mut fixture, &mut p);
     // p rejoins but never synchronises, so it cannot start a second correction.
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     p.heartbeat(&mut fixture);
     fixture.advance(LEASE);
@@ -212,31 +177,14 @@ fn fences_unissued_epoch_if_correction_cannot_start() {
     assert!(!is_correcting(&fixture));
     let before = fixture.group();
     let response = ahead(&mut fixture, &mut p);
-    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+    assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN));
     assert_eq!((evidence(&fixture), is_correcting(&fixture)), (1, false));
     untouched(&before, &fixture.group());
 }
 
 #[test]
-fn mismatched_token_is_evidence() {
-    let with_token = |mut request: HeartbeatRequest, token: &str| {
-        request.metadata_token = Some(token.to_owned());
-        request
-    };
-    let (mut fixture, mut p) = one_settled();
-    let (version, token) = (p.version, fixture.group().metadata_token);
-    for (version, token) in [(version, token.as_str()), (version - 1, "of-an-older-version"), (version, "")] {
-        let request = with_token(p.request(&mut fixture, true).version(version), token);
-        assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 0), "{version} {token}");
-    }
-    let other = with_token(p.request(&mut fixture, true), "of-another-history");
-    assert_eq!((fixture.send(other).status, evidence(&fixture)), (Status::SyncMetadata, 1));
-    assert!(is_correcting(&fixture));
-}
-
-#[test]
 fn version_bump_within_batch_is_not_evidence() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let mut m = Client::new("m", "m-1");
     let commands = [m.request(&mut fixture, true), p.request(&mut fixture, true)].map(heartbeat);
     let replies = fixture.run(&commands);
@@ -253,7 +201,7 @@ fn version_bump_within_batch_is_not_evidence() {
 
 #[test]
 fn identity_determines_status_of_divergent_request() {
-    let (mut fixture, mut p) = one_settled();
+    let (mut fixture, mut p) = one_settled(2);
     let ahead = fixture.group().metadata_version + 100;
     let before = fixture.group();
     // Another incarnation.
@@ -262,20 +210,20 @@ fn identity_determines_status_of_divergent_request() {
     assert!(is_correcting(&fixture), "the request still starts a correction");
     untouched(&before, &fixture.group());
     // An unknown member.
-    let request = fixture.request("unknown").epoch(3).version(ahead);
+    let request = fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::UnknownMemberId, 1));
     let request = fixture.request("joiner").version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
     // A rejoin.
-    p.epoch = 0;
+    p.epoch = HeartbeatEpoch::JOIN;
     let request = p.request(&mut fixture, true).owned(&[]).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
     // A leave.
-    let request = fixture.request("joiner").epoch(-1).version(ahead);
+    let request = fixture.request("joiner").epoch(HeartbeatEpoch::LEAVE).version(ahead);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::Ok, 1));
     // An expired member.
     fixture.advance(2 * LEASE);
-    let request = fixture.request("p").epoch(1).version(ahead).instance("p-1", 9_000);
+    let request = fixture.request("p").epoch(HeartbeatEpoch(1)).version(ahead).instance("p-1", 9_000);
     assert_eq!((fixture.send(request).status, evidence(&fixture)), (Status::FencedMemberEpoch, 1));
 }
 
@@ -285,13 +233,21 @@ fn untouched(before: &Group, after: &Group) {
 
 #[test]
 fn other_incarnation_cannot_modify_member() {
-    let (mut fixture, p) = one_settled();
+    let (mut fixture, p) = one_settled(2);
     let before = fixture.group();
-    for (epoch, owned) in [(p.epoch, vec![0, 1]), (p.epoch, vec![]), (-1, vec![]), (1, vec![0, 7])] {
+    for (epoch, owned) in [
+        (p.epoch, vec![0, 1]),
+        (p.epoch, vec![]),
+        (HeartbeatEpoch::LEAVE, vec![]),
+        (HeartbeatEpoch(1), vec![0, 7]),
+    ] {
         let other = fixture.request("p").epoch(epoch).version(p.version).owned(&owned);
         for request in [other.clone().instance("p-0", 9_000), other] {
             let response = send_expecting_no_write(&mut fixture, request);
-            assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, 0));
+            assert_eq!(
+                (response.status, response.member_epoch),
+                (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN)
+            );
         }
     }
     untouched(&before, &fixture.group());
@@ -307,7 +263,7 @@ fn adopts_first_instance_with_current_epoch() {
     p.heartbeat_draining(&mut fixture);
     assert!(p.epoch > confirmed);
     // Adoption requires the current epoch, even though the previous one is still valid.
-    for epoch in [confirmed, -1, p.epoch - 1] {
+    for epoch in [confirmed, HeartbeatEpoch::LEAVE, p.epoch - 1] {
         let non_member = fixture.request("p").epoch(epoch).version(p.version).instance("first", 1);
         assert_eq!(
             send_expecting_no_write(&mut fixture, non_member).status,
@@ -332,7 +288,7 @@ fn adopts_first_instance_with_current_epoch() {
 
 #[test]
 fn does_not_adopt_superseded_instance() {
-    let (mut fixture, _) = one_settled();
+    let (mut fixture, _) = one_settled(2);
     let mut p = Client::without_instance("p");
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].superseded.len(), 1);

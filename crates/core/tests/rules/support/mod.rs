@@ -1,11 +1,5 @@
 //! Test fixtures: a stored group with simulated time, and scripted clients.
-#![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    reason = "the helpers of a test fail like the test"
-)]
+#![allow(unreachable_pub, reason = "shared by the modules of this test binary")]
 
 pub mod drivers;
 pub mod lost_writes;
@@ -16,9 +10,10 @@ use rsc_core::{
     WriteKind, changes_since, decide, lifecycle, load, validate_transition,
 };
 use rsc_protocol::{
-    CapacityReport, GroupKey, HeartbeatRequest, HeartbeatResponse, RevokingReport, RevokingState, ShardRef,
-    Status, Timestamp,
+    CapacityReport, GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
+    RevokingReport, RevokingState, ShardRef, Status, Timestamp,
 };
+use serde_json::Value;
 
 /// The default lease, rebalance timeout and retention, in milliseconds.
 pub const LEASE: i64 = 15_000;
@@ -240,8 +235,8 @@ impl Fixture {
             request_id: format!("request-{}", self.requests),
             member_id: member.to_owned(),
             member_name: None,
-            member_epoch: 0,
-            metadata_version: 0,
+            member_epoch: HeartbeatEpoch::JOIN,
+            metadata_version: MetadataVersion(0),
             runtime_consumer_capacity: CapacityReport {
                 runtime_max_concurrency: 4,
                 available_concurrency: 3,
@@ -263,8 +258,8 @@ pub fn heartbeat(request: HeartbeatRequest) -> Command {
 
 /// Builders on a request.
 pub trait RequestExt: Sized {
-    fn epoch(self, epoch: i64) -> Self;
-    fn version(self, version: u64) -> Self;
+    fn epoch(self, epoch: HeartbeatEpoch) -> Self;
+    fn version(self, version: MetadataVersion) -> Self;
     fn owned(self, shards: &[u32]) -> Self;
     fn draining(self, shards: &[u32]) -> Self;
     fn revoked(self, shards: &[u32]) -> Self;
@@ -272,11 +267,11 @@ pub trait RequestExt: Sized {
 }
 
 impl RequestExt for HeartbeatRequest {
-    fn epoch(mut self, epoch: i64) -> Self {
+    fn epoch(mut self, epoch: HeartbeatEpoch) -> Self {
         self.member_epoch = epoch;
         self
     }
-    fn version(mut self, version: u64) -> Self {
+    fn version(mut self, version: MetadataVersion) -> Self {
         self.metadata_version = version;
         self
     }
@@ -321,8 +316,8 @@ pub struct Client {
     pub id: String,
     pub instance: Option<String>,
     pub sequence: u64,
-    pub epoch: i64,
-    pub version: u64,
+    pub epoch: HeartbeatEpoch,
+    pub version: MetadataVersion,
     pub owned: Vec<u32>,
     pub draining: Vec<u32>,
     /// The token received with `version`; sent along only if `sends_token`.
@@ -346,8 +341,8 @@ impl Client {
             id: id.to_owned(),
             instance: None,
             sequence: 100,
-            epoch: 0,
-            version: 0,
+            epoch: HeartbeatEpoch::JOIN,
+            version: MetadataVersion(0),
             owned: Vec::new(),
             draining: Vec::new(),
             token: String::new(),
@@ -405,7 +400,7 @@ impl Client {
                 }
             }
             Status::UnknownMemberId | Status::FencedMemberEpoch => {
-                self.epoch = 0;
+                self.epoch = HeartbeatEpoch::JOIN;
                 self.version = response.metadata_version;
                 self.owned.clear();
                 self.draining.clear();
@@ -444,8 +439,8 @@ impl Client {
 
     /// Drops all shards and prepares to rejoin if the lease has expired.
     pub fn check_lease(&mut self, now: Timestamp) {
-        if self.epoch != 0 && now >= self.lease_until {
-            self.epoch = 0;
+        if self.epoch != HeartbeatEpoch::JOIN && now >= self.lease_until {
+            self.epoch = HeartbeatEpoch::JOIN;
             self.owned.clear();
             self.draining.clear();
         }
@@ -474,4 +469,60 @@ pub fn settle(fixture: &mut Fixture, clients: &mut [&mut Client]) {
         }
     }
     panic!("the group did not settle: {:#?}", fixture.group());
+}
+
+/// p reads all shards.
+pub fn one_settled(shards: u32) -> (Fixture, Client) {
+    let mut fixture = Fixture::new(shards);
+    let mut p = Client::new("p", "p-1");
+    settle(&mut fixture, &mut [&mut p]);
+    fixture.advance(1_000);
+    (fixture, p)
+}
+
+pub fn send_expecting_no_write(fixture: &mut Fixture, request: HeartbeatRequest) -> HeartbeatResponse {
+    let before = fixture.fields.clone();
+    let response = fixture.send(request);
+    assert_eq!(fixture.last_write(), None, "{response:?}");
+    assert_eq!(fixture.fields, before);
+    response
+}
+
+/// p reads 0 and 1, and m reads 2 and 3.
+pub fn two_settled() -> (Fixture, Client, Client) {
+    let mut fixture = Fixture::new(4);
+    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
+    settle(&mut fixture, &mut [&mut p]);
+    settle(&mut fixture, &mut [&mut m, &mut p]);
+    assert_eq!((p.owned.as_slice(), m.owned.as_slice()), ([0, 1].as_slice(), [2, 3].as_slice()));
+    fixture.advance(1_000);
+    (fixture, p, m)
+}
+
+pub fn lease_end(fixture: &Fixture, id: &str) -> Timestamp {
+    fixture.group().members[id].lease.member_lease_expires_at
+}
+
+pub fn snapshot(fixture: &Fixture) -> Value {
+    serde_json::from_slice(&fixture.fields["aggregate"]).unwrap()
+}
+
+pub fn set_field(fields: &mut RawFields, field: &str, value: impl ToString) {
+    fields.insert(field.to_owned(), value.to_string().into_bytes());
+}
+
+pub fn edit_snapshot(fixture: &mut Fixture, edit: impl FnOnce(&mut Value)) {
+    let mut value = snapshot(fixture);
+    edit(&mut value);
+    set_field(&mut fixture.fields, "aggregate", value);
+}
+
+/// p reads 0 and is releasing 1, for which m waits.
+pub fn mid_handoff() -> (Fixture, Client, Client) {
+    let mut fixture = Fixture::new(2);
+    let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
+    settle(&mut fixture, &mut [&mut p]);
+    m.heartbeat(&mut fixture);
+    p.heartbeat_draining(&mut fixture);
+    (fixture, p, m)
 }
