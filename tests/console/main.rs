@@ -29,7 +29,7 @@ async fn run(case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/console");
     assert!(
         directory.join("node_modules/playwright-core").is_dir() && Path::new("/usr/bin/chromium").exists(),
-        "console tests need node, chromium and `npm ci` in tests/console: see scripts/need-test-tools"
+        "console tests need node, chromium and `npm ci` in tests/console: see scripts/install-tools"
     );
     let mut child = Command::new("node")
         .args(["run.mjs", case, url])
@@ -38,7 +38,7 @@ async fn run(case: &str, url: &str, mut handle_request: impl AsyncFnMut(&str)) {
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .expect("failed to start node: see scripts/need-test-tools");
+        .expect("failed to start node: see scripts/install-tools");
     let mut replies = child.stdin.take().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let run_case = async {

@@ -19,7 +19,7 @@ fn instructions(work: &str, times: u64) -> u64 {
         .arg(env!("CARGO_BIN_EXE_rsc-bench"))
         .args(["count", work, "--times", &times.to_string()])
         .output()
-        .unwrap_or_else(|error| panic!("valgrind: {error}: scripts/need-test-tools installs it"));
+        .unwrap_or_else(|error| panic!("valgrind: {error}: scripts/install-tools installs it"));
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stderr}");
     let collected = stderr.lines().find_map(|line| line.split_once("Collected : "));

@@ -123,11 +123,11 @@ async fn loses_nothing_and_redelivers_only_in_flight_messages() {
     run(&plan, None).await;
 }
 
-/// Configured by `RECORDS` (message count) and `TEST_SEED`. Writes `target/records-report.md`.
+/// Configured by `MESSAGES` (message count) and `TEST_SEED`. Writes `target/delivery-report.md`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a quarter of an hour: make records"]
+#[ignore = "takes a quarter of an hour: make delivery"]
 async fn long_run() {
-    let messages = std::env::var("RECORDS").map_or(10_000_000, |text| text.parse().unwrap());
+    let messages = std::env::var("MESSAGES").map_or(10_000_000, |text| text.parse().unwrap());
     let plan = Plan {
         seed: seed(),
         messages,
@@ -147,6 +147,6 @@ async fn long_run() {
         ],
         trims: true,
     };
-    let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/records-report.md");
+    let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/delivery-report.md");
     run(&plan, Some(&report)).await;
 }
