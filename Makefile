@@ -38,7 +38,7 @@ fix: ## Apply clippy fixes and format the code
 	$(CARGO) fmt --all
 
 docs: ## Regenerate the CLI, metrics and error references
-	UPDATE_DOCS=1 $(CARGO) test --locked --workspace --lib --bins page_is_up_to_date
+	UPDATE_DOCS=1 $(CARGO) test --locked --workspace --lib --bins page_is_
 
 redis:
 	@scripts/install-tools redis
