@@ -103,7 +103,10 @@ async fn recognizes_applied_restore_after_later_commits() {
 
 #[tokio::test]
 async fn does_not_repeat_restore_with_unknown_outcome() {
-    let fixture = Fixture::new().await;
+    let mut fixture = Fixture::new().await;
+    // A running coordinator would react to the restore with a write of its own.
+    fixture.daemon.terminate();
+    fixture.daemon.wait_for_exit();
     let proxy = Proxy::start(fixture.redis.port());
     let mut lost_reply = proxy.lose_replies_to("'restored'");
     let metadata = Keys::default().metadata(&fixture.group);
