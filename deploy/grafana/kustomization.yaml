@@ -1,4 +1,5 @@
-# The board as a ConfigMap, for the sidecar of Grafana's Helm chart, which looks for the label. Part of ../kubernetes/monitoring.
+# Packages the dashboard as a ConfigMap. The sidecar in Grafana's Helm chart finds it by label.
+# Included by ../kubernetes/monitoring.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 configMapGenerator:

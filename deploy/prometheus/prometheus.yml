@@ -1,11 +1,11 @@
-# The least that the rules and the board need; take over what you miss from here into your own configuration.
+# Minimal configuration for the alerts and the dashboard. Merge it into your own.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
 rule_files:
   - rules.yml
 scrape_configs:
-  # The name "rsc" stands in the rules.
+  # The rules depend on this job name.
   - job_name: rsc
     metrics_path: /metrics
     static_configs:

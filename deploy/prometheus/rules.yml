@@ -1,11 +1,17 @@
-# Alerts for coordinators (job "rsc") and for applications that use the Rust client. Checked by scripts/check-rules, each alert with a case in
-# rules_test.yml; deploy/README.md says how to load them. docs/reference/metrics.md has what every metric means.
+# Alerts for coordinators (job "rsc") and applications that use the Rust client.
+# See deploy/README.md for setup and docs/reference/metrics.md for the metrics.
+# Each alert needs a test in rules_test.yml; run scripts/check-rules.
 #
-# severity: critical: records stay unread or unpublished now, or data was lost: wake somebody. warning: look at it in working hours.
-# A counter appears with its first count, and `increase` does not see a series begin, nor begin again at the same count after a restart;
-# `or max_over_time((x unless x offset 1m)[10m:30s]) > 0` does: whether it was there and not there a minute before.
-# Series of groups and members are the same at every instance: max (min of rsc_group_healthy) over instances.
-# Thresholds suit the default timing (lease 15 s, rebalance timeout 60 s, routing 30 s); change them together with [coordination] and [producer].
+# Critical alerts should page: messages are not flowing, or data is at risk. Warnings can wait for
+# working hours.
+#
+# `increase` misses a counter that first appears with a nonzero value, or reappears with the same
+# value after a restart. `max_over_time((x unless x offset 1m)[10m:30s]) > 0` covers both cases.
+#
+# All instances export the same group and member series, so rules aggregate them with max or min.
+#
+# Thresholds assume the default timing (lease 15 s, rebalance timeout 60 s, routing TTL 30 s).
+# Adjust them if you change [coordination] or [producer].
 groups:
   - name: rsc-coordinators
     rules:
@@ -15,8 +21,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No coordinator answers
-          description: Consumers stop when their leases end (15 s), producers when their routing ends (30 s).
+          summary: No coordinator is reachable
+          description: Consumers stop when their leases expire (15 s), and producers when their routing expires (30 s).
           runbook_url: docs/runbooks/coordinator-unreachable.md
       - alert: RscInstanceDown
         expr: up{job="rsc"} == 0
@@ -24,8 +30,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} does not answer
-          description: The others carry its work; one fewer can fail now.
+          summary: Coordinator {{ $labels.instance }} is unreachable
+          description: Clients fail over to the remaining instances. Redundancy is reduced.
           runbook_url: docs/runbooks/coordinator-unreachable.md#one-instance-is-down
       - alert: RscDegraded
         expr: rsc_degraded == 1
@@ -33,19 +39,19 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} says DEGRADED
-          description: GET /coord/v1/monitoring/health says why, and rsc doctor what to do.
+          summary: Coordinator {{ $labels.instance }} is degraded
+          description: GET /coord/v1/monitoring/health gives the reason, and rsc doctor suggests a fix.
           runbook_url: docs/runbooks/other.md#health-is-degraded
-      - alert: RscTerminatingForLong
+      - alert: RscShutdownStuck
         expr: rsc_terminating == 1
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: Coordinator {{ $labels.instance }} has been shutting down for more than a minute
-          description: It refuses heartbeats and mutations, and should have ended after server.shutdown-timeout (25 s).
+          description: It rejects heartbeats and admin changes, and should have exited within server.shutdown-timeout (25 s).
           runbook_url: docs/runbooks/rolling-update-stall.md#an-instance-does-not-exit
-      - alert: RscHeartbeatsRefused
+      - alert: RscHeartbeatsRejected
         expr: |
           (
               sum(rate(rsc_http_requests_total{route="heartbeat", status!="200"}[1m]))
@@ -58,26 +64,26 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the heartbeats are refused'
-          description: Members whose heartbeats are refused for a lease stop reading. rsc_http_requests_total has the error codes.
+          summary: '{{ $value | humanizePercentage }} of heartbeats are rejected'
+          description: Members stop reading if they cannot renew their leases. See the error_code label of rsc_http_requests_total.
           runbook_url: docs/runbooks/coordinator-unreachable.md#heartbeats-are-rejected
-      - alert: RscMembersToldToRejoin
+      - alert: RscFrequentRejoins
         expr: sum(rate(rsc_heartbeat_total{status=~"FENCED_MEMBER_EPOCH|UNKNOWN_MEMBER_ID"}[5m])) > 0.05
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: Members are told again and again that they are fenced or unknown
-          description: Two processes with the same member id, or members that never report in time.
+          summary: Members are repeatedly rejected as fenced or unknown
+          description: Two processes may share a member ID, or heartbeats are arriving after the lease expires.
           runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
-      - alert: RscQueueGrows
+      - alert: RscQueueDepthHigh
         expr: rsc_group_queue_depth > 1000
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value }} requests of {{ $labels.stream }}/{{ $labels.group }} wait at {{ $labels.instance }}'
-          description: Heartbeats come faster than turns are recorded; at coordination.mailbox-capacity they are refused.
+          summary: '{{ $value }} requests for {{ $labels.stream }}/{{ $labels.group }} are queued on {{ $labels.instance }}'
+          description: Requests arrive faster than they are committed. They are rejected once the queue reaches coordination.mailbox-capacity.
           runbook_url: docs/runbooks/other.md#requests-queue-up
       - alert: RscIndexRefreshFails
         expr: rate(rsc_index_refresh_total{outcome="failed"}[2m]) > 0
@@ -85,8 +91,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} cannot read the index of groups
-          description: It does not see groups that other instances create, and ticks nobody's leases of them.
+          summary: Coordinator {{ $labels.instance }} cannot read the group index
+          description: It cannot discover groups created by other instances or expire their members.
           runbook_url: docs/runbooks/redis-commands-rejected.md
 
   - name: rsc-groups
@@ -97,8 +103,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The record of {{ $labels.stream }}/{{ $labels.group }} is missing, cannot be read, or cannot be written
-          description: All its heartbeats are refused; its members stop when their leases end.
+          summary: Metadata of {{ $labels.stream }}/{{ $labels.group }} is missing, corrupt or not writable
+          description: The group rejects all heartbeats. Its members stop when their leases expire.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md
       - alert: RscGroupNotStable
         expr: max without (instance) (sum without (state) (rsc_group_state{state=~"ASSIGNING|RECONCILING"})) == 1
@@ -106,16 +112,16 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.stream }}/{{ $labels.group }} has been handing over shards for more than three minutes'
-          description: A member drains for too long, holds have not ended, or members come and go all the time.
+          summary: '{{ $labels.stream }}/{{ $labels.group }} has been rebalancing for more than three minutes'
+          description: A member is slow to release shards, shards are on hold, or members keep joining and leaving.
           runbook_url: docs/runbooks/rolling-update-stall.md
       - alert: RscDrainNotProgressing
         expr: max without (instance) (rsc_group_drain_age_seconds) > 40
         labels:
           severity: warning
         annotations:
-          summary: A member of {{ $labels.stream }}/{{ $labels.group }} has not given its shards back for {{ $value | humanizeDuration }}
-          description: After coordination.rebalance-timeout (60 s) it is fenced, and its shards are held for a lease.
+          summary: A member of {{ $labels.stream }}/{{ $labels.group }} has been draining revoked shards for {{ $value | humanizeDuration }}
+          description: After coordination.rebalance-timeout (60 s) it is fenced, and its shards are blocked for up to one lease.
           runbook_url: docs/runbooks/drain-not-progressing.md
       - alert: RscRebalanceTimeout
         expr: |
@@ -124,8 +130,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A member was fenced because it did not give its shards back in time
-          description: Its handlers may still be running while the next owner reads the same records.
+          summary: A member was fenced for not releasing its shards in time
+          description: Its handlers may still be running while the next owner processes the same messages.
           runbook_url: docs/runbooks/drain-not-progressing.md#the-member-was-fenced
       - alert: RscLeaseExpired
         expr: |
@@ -134,8 +140,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A member's lease ran out
-          description: A consumer died without leaving, or could not reach a coordinator for a whole lease.
+          summary: A member's lease expired
+          description: A consumer crashed, or could not reach a coordinator for a whole lease.
           runbook_url: docs/runbooks/member-expiry.md
       - alert: RscHeartbeatsLate
         expr: max without (instance) (quantile_over_time(0.5, rsc_group_heartbeat_age_seconds[5m])) > 7.5
@@ -143,34 +149,34 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Members of {{ $labels.stream }}/{{ $labels.group }} report late
-          description: Half of the time somebody has been silent for {{ $value | humanizeDuration }} or more, of a lease of 15 s. The next hiccup expires it.
+          summary: Heartbeats in {{ $labels.stream }}/{{ $labels.group }} are late
+          description: The median age of the oldest heartbeat is {{ $value | humanizeDuration }}. Members expire after 15 s.
           runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
-      - alert: RscLeaseNearlyOver
+      - alert: RscLeaseNearExpiry
         expr: min without (instance) (min_over_time(rsc_group_lease_remaining_seconds[5m])) < 6
         for: 6m
         labels:
           severity: warning
         annotations:
-          summary: In {{ $labels.stream }}/{{ $labels.group }} leases come as close to their end as {{ $value | humanizeDuration }}
-          description: Members miss one heartbeat after the other and come back just in time.
+          summary: A lease in {{ $labels.stream }}/{{ $labels.group }} came within {{ $value | humanizeDuration }} of expiring
+          description: Members repeatedly miss consecutive heartbeats and risk losing their shards.
           runbook_url: docs/runbooks/member-expiry.md#heartbeats-are-late
-      - alert: RscShardsWithoutReader
+      - alert: RscShardsWithoutConsumer
         expr: max without (instance) (sum without (state) (rsc_group_shards{state=~"UNOWNED|HELD|PENDING"})) > 0
         for: 2m
         labels:
           severity: critical
         annotations:
-          summary: Nobody reads {{ $value }} shards of {{ $labels.stream }}/{{ $labels.group }}
-          description: No member is there, has room, or may take them yet. Silence this for groups that are idle on purpose.
+          summary: '{{ $value }} shards of {{ $labels.stream }}/{{ $labels.group }} have no consumer'
+          description: The group is empty, or the shards are pending or on hold. Silence this alert for intentionally idle groups.
           runbook_url: docs/runbooks/member-expiry.md#a-shard-has-no-consumer
       - alert: RscMigrationStuck
         expr: max without (instance) (rsc_group_migration_age_seconds) > 1800
         labels:
           severity: warning
         annotations:
-          summary: The change of the shard count of {{ $labels.stream }}/{{ $labels.group }} has run for {{ $value | humanizeDuration }}
-          description: A removed shard is not proven empty, or a member does not give one back. The route .../migrations says which.
+          summary: Resharding of {{ $labels.stream }}/{{ $labels.group }} has been running for {{ $value | humanizeDuration }}
+          description: A removed shard may not be drained or released yet. Run rsc migrations to see the cause.
           runbook_url: docs/runbooks/other.md#a-migration-is-stuck
       - alert: RscOwnershipViolation
         expr: |
@@ -179,21 +185,21 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A member claimed shards that it could not have been given
-          description: It was fenced. A client that does not keep the protocol, or two processes with one member id.
+          summary: A member reported shards that it was not granted
+          description: It was fenced. The client violates the protocol, or two processes share a member ID.
           runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
 
   - name: rsc-loss
     rules:
-      - alert: RscEvidenceOfLoss
+      - alert: RscMetadataLossDetected
         expr: |
           (increase(rsc_metadata_loss_detected_total[10m]) > 0)
           or max_over_time((rsc_metadata_loss_detected_total unless rsc_metadata_loss_detected_total offset 1m)[10m:30s]) > 0
         labels:
           severity: critical
         annotations:
-          summary: Redis lost writes of the coordinator
-          description: A client reported a higher metadataVersion than is stored. A correction round brings members back; applications' records may be lost, too.
+          summary: Redis lost coordinator writes
+          description: A client reported newer metadata than is stored. Members resynchronize automatically, but messages may also have been lost.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
       - alert: RscMetadataVersionRegression
         expr: |
@@ -202,17 +208,17 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Coordinator {{ $labels.instance }} found a record older than its own last commit
-          description: A failover or a restored snapshot. It expires nobody for one lease.
+          summary: Coordinator {{ $labels.instance }} loaded metadata older than its last commit
+          description: Redis may have failed over or restored a snapshot. Member expiry is suspended for one lease.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
-      - alert: RscCorrectionRunsForLong
+      - alert: RscCorrectionStuck
         expr: max without (instance) (rsc_group_correction_running) == 1
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: The correction round of {{ $labels.stream }}/{{ $labels.group }} has run for more than a minute
-          description: It should take a lease or two. Until it ends admin mutations are refused and nothing new is granted.
+          summary: Metadata correction of {{ $labels.stream }}/{{ $labels.group }} has been running for more than a minute
+          description: It normally takes one or two leases. Admin changes are rejected and no shards are granted until it ends.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#redis-lost-writes
       - alert: RscMetadataMissing
         expr: |
@@ -221,8 +227,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The record of a group is gone, and nobody deleted it
-          description: The group is out of service until the record is restored.
+          summary: A group's metadata is missing
+          description: The group was not deleted through the API. It is unavailable until it is restored or recreated.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-missing
       - alert: RscMetadataSchemaError
         expr: |
@@ -231,8 +237,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The record of a group cannot be read
-          description: No JSON, another type, or a schema or layout that this version does not know. It is never overwritten.
+          summary: A group's metadata is unreadable
+          description: The key has invalid content, the wrong type, or an unsupported schema or layout. The coordinator will not overwrite it.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-corrupt
       - alert: RscMetadataTtl
         expr: |
@@ -241,8 +247,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The record of a group had a TTL
-          description: The next commit removed it. Whoever set it will lose you the group one day.
+          summary: A group's metadata key had a TTL
+          description: The next commit removes the TTL. Find what set it, because the group is lost if the key expires.
           runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-has-a-ttl
       - alert: RscReplicaShortfall
         expr: rsc_unreplicated_groups > 0
@@ -251,7 +257,7 @@ groups:
           severity: warning
         annotations:
           summary: The last commits of {{ $value }} groups have not reached enough replicas
-          description: Nobody starts a shard there until they have (redis.wait-replicas); a failover now would lose them.
+          description: Shard handoffs wait for redis.wait-replicas acknowledgements. A failover could lose these commits.
           runbook_url: docs/runbooks/other.md#replicas-lag-behind
 
   - name: rsc-redis
@@ -262,8 +268,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Redis does not answer coordinator {{ $labels.instance }}, or refuses to be read
-          description: Nothing is recorded or granted; consumers stop when their leases end. Series of groups are missing meanwhile.
+          summary: Coordinator {{ $labels.instance }} cannot read from Redis
+          description: It cannot renew leases, grant shards or export group metrics. Consumers stop when their leases expire.
           runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
       - alert: RscRedisConnectFails
         expr: rate(rsc_redis_connect_total{outcome="failed"}[1m]) > 0
@@ -271,10 +277,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} fails to connect to Redis
-          description: A server, node or sentinel is away, or refuses the login. The log says which.
+          summary: Coordinator {{ $labels.instance }} cannot connect to Redis
+          description: A server, cluster node or sentinel is unreachable or rejects the credentials. See the coordinator's log.
           runbook_url: docs/runbooks/coordinator-unreachable.md#redis-is-unreachable
-      - alert: RscRedisRefusesCommands
+      - alert: RscRedisCommandsRejected
         expr: |
           sum without (outcome, operation) (rate(rsc_store_commit_total{outcome="not_applied"}[1m])) > 0
           or sum without (outcome) (rate(rsc_store_lock_total{outcome=~"rejected|unexpected"}[1m])) > 0
@@ -282,8 +288,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Redis refuses commands of coordinator {{ $labels.instance }}
-          description: Rights, memory, a replica, or a server that lacks the command. /monitoring/health and rsc doctor name it.
+          summary: Redis rejects commands from coordinator {{ $labels.instance }}
+          description: Common causes are ACLs, the memory limit, a read-only replica and disabled commands. Run rsc doctor.
           runbook_url: docs/runbooks/redis-commands-rejected.md
       - alert: RscMutexSlow
         expr: histogram_quantile(0.99, sum by (le) (rate(rsc_store_command_seconds_bucket{command="lock_and_load"}[5m]))) > 0.25
@@ -291,8 +297,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Taking a group's mutex takes {{ $value | humanizeDuration }} (99th percentile)
-          description: Redis or the way to it is slow; at redis.command-timeout (1.5 s) heartbeats begin to fail.
+          summary: Acquiring a group mutex takes {{ $value | humanizeDuration }} (99th percentile)
+          description: Redis or the network is slow. Heartbeats fail when latency reaches redis.command-timeout (1.5 s).
           runbook_url: docs/runbooks/other.md#redis-is-slow
       - alert: RscMutexBusy
         expr: sum(rate(rsc_store_lock_total{outcome="busy"}[5m])) / sum(rate(rsc_store_lock_total[5m])) > 0.2
@@ -300,8 +306,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the attempts to take a mutex found it taken'
-          description: Instances stand in each other's way, or one hangs in the middle of a write.
+          summary: '{{ $value | humanizePercentage }} of lock attempts found the group mutex busy'
+          description: Instances are contending for the same groups, or one has stalled during a transaction.
           runbook_url: docs/runbooks/other.md#lock-contention
       - alert: RscRevisionConflicts
         expr: sum(rate(rsc_txn_commit_total{outcome="conflict"}[5m])) / sum(rate(rsc_txn_commit_total[5m])) > 0.05
@@ -309,8 +315,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the commits found that somebody else had written'
-          description: Mutexes end before the work is done, or something besides coordinators writes records.
+          summary: '{{ $value | humanizePercentage }} of commits failed with a conflict'
+          description: Transactions outlast the mutex TTL, or another program writes group metadata.
           runbook_url: docs/runbooks/other.md#lock-contention
       - alert: RscRedisTimeBehind
         expr: |
@@ -319,8 +325,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Redis' clock is behind what it has recorded
-          description: Nothing expires until it has caught up. A clock was set back, or a failover went to a machine whose clock is late.
+          summary: The Redis clock is behind the last metadata update
+          description: Leases do not expire until it catches up. The clock was set back, or Redis failed over to a host whose clock is behind.
           runbook_url: docs/runbooks/other.md#the-redis-clock-is-behind
       - alert: RscHistoryNotWritten
         expr: |
@@ -329,8 +335,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Entries of groups' histories could not be written
-          description: Hand-over goes on; /history and /monitoring/events miss something. A history key may hold something else, or XADD is refused.
+          summary: Group history entries could not be written
+          description: Rebalancing continues, but history and events are incomplete. Check the history key's type and the XADD permission.
           runbook_url: docs/runbooks/redis-commands-rejected.md
 
   - name: rsc-faults
@@ -342,8 +348,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Invariant {{ $labels.invariant }} did not hold after a decision of {{ $labels.instance }}
-          description: A fault of ours. Save the group's record and the log before anything else.
+          summary: Coordinator {{ $labels.instance }} violated invariant {{ $labels.invariant }}
+          description: This is a bug. Save the group metadata and the log before making changes.
           runbook_url: docs/runbooks/other.md#internal-errors
       - alert: RscPanic
         expr: |
@@ -352,8 +358,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A panic in coordinator {{ $labels.instance }}
-          description: A fault of ours. The request failed, the process goes on; the log has where.
+          summary: Coordinator {{ $labels.instance }} panicked
+          description: This is a bug. The request failed, but the process is still running. The log has the location.
           runbook_url: docs/runbooks/other.md#internal-errors
       - alert: RscActorRestarted
         expr: |
@@ -362,8 +368,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: An actor of coordinator {{ $labels.instance }} crashed and was replaced
-          description: A fault of ours, without loss; the group goes on from its record.
+          summary: A group actor on coordinator {{ $labels.instance }} crashed and was restarted
+          description: This is a bug. The group continues from its stored metadata, with no data loss.
           runbook_url: docs/runbooks/other.md#internal-errors
       - alert: RscInternalErrors
         expr: sum without (route, method, status) (rate(rsc_http_requests_total{error_code="INTERNAL_ERROR"}[5m])) > 0
@@ -371,44 +377,44 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} answers INTERNAL_ERROR
-          description: A fault of ours; the log has the request ids.
+          summary: Coordinator {{ $labels.instance }} is returning INTERNAL_ERROR
+          description: This is a bug. The log has the request IDs.
           runbook_url: docs/runbooks/other.md#internal-errors
       - alert: RscAuditNotWritten
         expr: increase(rsc_audit_write_failures_total[10m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: Audit entries of coordinator {{ $labels.instance }} did not reach Redis
-          description: They are on its log alone. Save the log before it rotates.
+          summary: Coordinator {{ $labels.instance }} could not write audit entries to Redis
+          description: The log has the only copy. Save it before it is rotated.
           runbook_url: docs/runbooks/other.md#audit-entries-are-missing
       - alert: RscLogLinesLost
         expr: increase(rsc_log_lines_lost_total[10m]) > 0
         labels:
           severity: warning
         annotations:
-          summary: Coordinator {{ $labels.instance }} dropped lines of its log
-          description: Whoever reads its standard error is too slow or gone; with audit.sink = "log" audit entries are among them.
+          summary: Coordinator {{ $labels.instance }} dropped log lines
+          description: Standard error is blocked or closed. With audit.sink = "log", audit entries may have been lost.
           runbook_url: docs/runbooks/other.md#log-lines-are-missing
 
-  # What applications say that use the Rust client and have a Prometheus exporter of their own.
+  # These rules require the application to export the Rust client metrics.
   - name: rsc-clients
     rules:
-      - alert: RscClientRoutingOld
+      - alert: RscClientRoutingNearExpiry
         expr: rsc_client_producer_routing_valid_seconds < 10
         labels:
           severity: warning
         annotations:
-          summary: Producer {{ $labels.instance }} of {{ $labels.stream }} may publish for another {{ $value | humanizeDuration }}
-          description: Routing is refreshed at half of its time (15 s); the last attempts failed.
+          summary: Routing for {{ $labels.stream }} on producer {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
+          description: The refresh due after 15 s has not succeeded. Publishing fails when the routing expires.
           runbook_url: docs/runbooks/producer-routing-expiry.md
       - alert: RscClientRoutingExpired
         expr: rsc_client_producer_routing_valid_seconds == 0
         labels:
           severity: critical
         annotations:
-          summary: Producer {{ $labels.instance }} of {{ $labels.stream }} publishes nothing any more
-          description: No coordinator has answered for as long as routing may be used.
+          summary: Routing for {{ $labels.stream }} on producer {{ $labels.instance }} has expired
+          description: Publishing fails until the producer can refresh its routing from a coordinator.
           runbook_url: docs/runbooks/producer-routing-expiry.md
       - alert: RscClientRefreshFails
         expr: rate(rsc_client_producer_refresh_total{outcome="failed"}[1m]) > 0
@@ -416,8 +422,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Producer {{ $labels.instance }} cannot refresh the routing of {{ $labels.stream }}
-          description: It goes on with what it has until that ends (30 s).
+          summary: Producer {{ $labels.instance }} cannot refresh the routing for {{ $labels.stream }}
+          description: It keeps publishing until its cached routing expires (30 s).
           runbook_url: docs/runbooks/producer-routing-expiry.md
       - alert: RscClientPublishFails
         expr: sum without (reason) (rate(rsc_client_producer_failed_total{reason!~"closed|too_large|no_fields"}[1m])) > 0
@@ -425,16 +431,16 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Producer {{ $labels.instance }} fails to publish into {{ $labels.stream }}
-          description: The label reason of rsc_client_producer_failed_total says why; docs/guides/producing.md what to do.
+          summary: Producer {{ $labels.instance }} cannot publish to {{ $labels.stream }}
+          description: Check the reason label of rsc_client_producer_failed_total, and see docs/guides/producing.md.
           runbook_url: docs/runbooks/producer-routing-expiry.md#publishing-fails-for-another-reason
-      - alert: RscClientHeartbeatOld
+      - alert: RscClientHeartbeatLate
         expr: rsc_client_heartbeat_age_seconds > 8
         labels:
           severity: warning
         annotations:
-          summary: 'Consumer {{ $labels.member }}: its last recorded heartbeat left {{ $value | humanizeDuration }} ago'
-          description: It stops reading when its lease ends (13.5 s after that heartbeat).
+          summary: Consumer {{ $labels.member }} sent its last accepted heartbeat {{ $value | humanizeDuration }} ago
+          description: It stops reading when its lease expires, 13.5 s after that heartbeat.
           runbook_url: docs/runbooks/coordinator-unreachable.md
       - alert: RscClientHeartbeatsFail
         expr: rate(rsc_client_heartbeat_failures_total[1m]) > 0
@@ -442,8 +448,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Heartbeats of consumer {{ $labels.member }} ({{ $labels.stream }}, {{ $labels.group }}) fail
-          description: No coordinator answers it, or they refuse.
+          summary: Heartbeats from consumer {{ $labels.member }} of {{ $labels.stream }}/{{ $labels.group }} are failing
+          description: The coordinators are unreachable or are rejecting its heartbeats.
           runbook_url: docs/runbooks/coordinator-unreachable.md
       - alert: RscClientWithoutLease
         expr: rsc_client_lease_remaining_seconds == 0
@@ -451,8 +457,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Consumer {{ $labels.member }} ({{ $labels.stream }}, {{ $labels.group }}) has no lease and reads nothing
-          description: No coordinator has answered for a lease, or the member cannot join.
+          summary: Consumer {{ $labels.member }} of {{ $labels.stream }}/{{ $labels.group }} has no lease and is not reading
+          description: It could not renew its lease, or cannot join the group.
           runbook_url: docs/runbooks/member-expiry.md
       - alert: RscClientReadsFail
         expr: rate(rsc_client_read_failures_total[1m]) > 0
@@ -460,16 +466,16 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Consumer {{ $labels.instance }} ({{ $labels.stream }}, {{ $labels.group }}) cannot read from Redis
-          description: Its log has what Redis said.
+          summary: Consumer {{ $labels.instance }} of {{ $labels.stream }}/{{ $labels.group }} cannot read from Redis
+          description: The consumer's log has the Redis error.
           runbook_url: docs/runbooks/redis-commands-rejected.md#client-permissions
-      - alert: RscClientAcksRefused
+      - alert: RscClientAcksExpired
         expr: |
           (increase(rsc_client_acks_expired_total[10m]) > 0)
           or max_over_time((rsc_client_acks_expired_total unless rsc_client_acks_expired_total offset 1m)[10m:30s]) > 0
         labels:
           severity: warning
         annotations:
-          summary: Consumer {{ $labels.instance }} ({{ $labels.stream }}, {{ $labels.group }}) handled records and could not acknowledge them
-          description: Its lease was over; somebody else handles them again.
+          summary: Consumer {{ $labels.instance }} of {{ $labels.stream }}/{{ $labels.group }} could not acknowledge messages before its lease expired
+          description: The next owner may process these messages again.
           runbook_url: docs/runbooks/member-expiry.md#messages-were-handled-twice

@@ -1,8 +1,9 @@
-# Every alert of rules.yml: it does not fire when it should not, and it fires when it should, alone, and once for each group however many
-# instances say so. Run by scripts/check-rules; tests/operator/deploy.rs sees that each alert has both halves.
+# Tests for rules.yml, run by scripts/check-rules. Each alert has a firing and a non-firing case,
+# which tests/operator/packaging/deploy.rs enforces. Group alerts must fire once per group,
+# regardless of the number of instances.
 #
-# Values stand 5 s apart: `0+0x24 1+0x60` is two minutes of 0, then 1; `_` is no value. Where no series `up` is given, no coordinator is known:
-# RscDown is left out of what fires. Counters of rare events come last, together.
+# Samples are 5 s apart: `0+0x24 1+0x60` is 0 for two minutes, then 1. `_` is a missing sample.
+# Tests without an `up` series ignore RscDown. Counters of rare events are tested at the end.
 rule_files:
   - rules.yml
 evaluation_interval: 15s
@@ -45,67 +46,67 @@ tests:
         eval_time: 4m30s
         exp_samples:
           - { labels: '{alertname="RscDegraded"}', value: 1 }
-  # RscTerminatingForLong
+  # RscShutdownStuck
   - interval: 5s
     input_series:
       - { series: 'rsc_terminating{instance="a"}', values: '0+0x24 1+0x60' }
       - { series: 'rsc_terminating{instance="b"}', values: '0+0x24 1+0x8 0+0x60' }
     alert_rule_test:
-      - { alertname: RscTerminatingForLong, eval_time: 2m45s, exp_alerts: [] }
+      - { alertname: RscShutdownStuck, eval_time: 2m45s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 3m30s
         exp_samples:
-          - { labels: '{alertname="RscTerminatingForLong"}', value: 1 }
-  # RscHeartbeatsRefused: a tenth is no alert, a third is
+          - { labels: '{alertname="RscShutdownStuck"}', value: 1 }
+  # RscHeartbeatsRejected: fires when a third are rejected, but not a tenth
   - interval: 5s
     input_series:
       - { series: 'rsc_http_requests_total{route="heartbeat",method="POST",instance="a",status="200",error_code=""}', values: '0+10x144' }
       - { series: 'rsc_http_requests_total{route="heartbeat",method="POST",instance="a",status="503",error_code="REDIS_UNAVAILABLE"}', values: '0+0x24 0+1x48 50+5x72' }
     alert_rule_test:
-      - { alertname: RscHeartbeatsRefused, eval_time: 5m30s, exp_alerts: [] }
-      - { alertname: RscHeartbeatsRefused, eval_time: 6m45s, exp_alerts: [] }
+      - { alertname: RscHeartbeatsRejected, eval_time: 5m30s, exp_alerts: [] }
+      - { alertname: RscHeartbeatsRejected, eval_time: 6m45s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 9m
         exp_samples:
-          - { labels: '{alertname="RscHeartbeatsRefused"}', value: 1 }
-  # RscHeartbeatsRefused: answered RETRY: 200, and yet nothing recorded
+          - { labels: '{alertname="RscHeartbeatsRejected"}', value: 1 }
+  # RscHeartbeatsRejected: RETRY counts as a rejection despite HTTP 200
   - interval: 5s
     input_series:
       - { series: 'rsc_http_requests_total{route="heartbeat",method="POST",instance="a",status="200",error_code=""}', values: '0+10x144' }
       - { series: 'rsc_heartbeat_total{instance="a",status="OK"}', values: '0+8x144' }
       - { series: 'rsc_heartbeat_total{instance="a",status="RETRY"}', values: '_x24 0+4x120' }
     alert_rule_test:
-      - { alertname: RscHeartbeatsRefused, eval_time: 2m, exp_alerts: [] }
+      - { alertname: RscHeartbeatsRejected, eval_time: 2m, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 6m
         exp_samples:
-          - { labels: '{alertname="RscHeartbeatsRefused"}', value: 1 }
-  # RscMembersToldToRejoin: one member that is fenced once is no alert
+          - { labels: '{alertname="RscHeartbeatsRejected"}', value: 1 }
+  # RscFrequentRejoins: ignores a member that is fenced once
   - interval: 5s
     input_series:
       - { series: 'rsc_heartbeat_total{instance="a",status="FENCED_MEMBER_EPOCH"}', values: '0+0x6 1+0x12 1+1x180' }
     alert_rule_test:
-      - { alertname: RscMembersToldToRejoin, eval_time: 6m, exp_alerts: [] }
+      - { alertname: RscFrequentRejoins, eval_time: 6m, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 9m
         exp_samples:
-          - { labels: '{alertname="RscMembersToldToRejoin"}', value: 1 }
-  # RscQueueGrows
+          - { labels: '{alertname="RscFrequentRejoins"}', value: 1 }
+  # RscQueueDepthHigh
   - interval: 5s
     input_series:
       - { series: 'rsc_group_queue_depth{instance="a",stream="orders",group="billing"}', values: '10+0x24 5000+0x60' }
       - { series: 'rsc_group_queue_depth{instance="b",stream="orders",group="billing"}', values: '900+0x90' }
     alert_rule_test:
-      - { alertname: RscQueueGrows, eval_time: 2m30s, exp_alerts: [] }
+      - { alertname: RscQueueDepthHigh, eval_time: 2m30s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 3m30s
         exp_samples:
-          - { labels: '{alertname="RscQueueGrows"}', value: 1 }
+          - { labels: '{alertname="RscQueueDepthHigh"}', value: 1 }
   # RscIndexRefreshFails
   - interval: 5s
     input_series:
@@ -118,7 +119,7 @@ tests:
         eval_time: 9m30s
         exp_samples:
           - { labels: '{alertname="RscIndexRefreshFails"}', value: 1 }
-  # RscGroupUnhealthy: one of two instances sees it
+  # RscGroupUnhealthy: fires when only one of two instances reports it
   - interval: 5s
     input_series:
       - { series: 'rsc_group_healthy{instance="a",stream="orders",group="billing"}', values: '1+0x24 0+0x60' }
@@ -160,7 +161,7 @@ tests:
         eval_time: 3m
         exp_samples:
           - { labels: '{alertname="RscDrainNotProgressing"}', value: 1 }
-  # RscHeartbeatsLate: two late minutes are no alert
+  # RscHeartbeatsLate: ignores two minutes of late heartbeats
   - interval: 5s
     input_series:
       - { series: 'rsc_group_heartbeat_age_seconds{instance="a",stream="orders",group="billing"}', values: '3+0x24 9+0x24 3+0x40 9+0x90' }
@@ -173,19 +174,19 @@ tests:
         eval_time: 13m30s
         exp_samples:
           - { labels: '{alertname="RscHeartbeatsLate"}', value: 1 }
-  # RscLeaseNearlyOver: once is no alert
+  # RscLeaseNearExpiry: ignores a single occurrence
   - interval: 5s
     input_series:
       - { series: 'rsc_group_lease_remaining_seconds{instance="a",stream="orders",group="billing"}', values: '13+0x12 13 8 3 13+0x90 13 5 13+0x30 13 4 13+0x40 13 5 13+0x60' }
       - { series: 'rsc_group_lease_remaining_seconds{instance="b",stream="orders",group="billing"}', values: '13+0x12 13 8 3 13+0x90 13 5 13+0x30 13 4 13+0x40 13 5 13+0x60' }
     alert_rule_test:
-      - { alertname: RscLeaseNearlyOver, eval_time: 6m15s, exp_alerts: [] }
+      - { alertname: RscLeaseNearExpiry, eval_time: 6m15s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 16m
         exp_samples:
-          - { labels: '{alertname="RscLeaseNearlyOver"}', value: 1 }
-  # RscShardsWithoutReader: a hand-over is no alert
+          - { labels: '{alertname="RscLeaseNearExpiry"}', value: 1 }
+  # RscShardsWithoutConsumer: ignores a normal handoff
   - interval: 5s
     input_series:
       - { series: 'rsc_group_shards{instance="a",stream="orders",group="billing",state="OWNED"}', values: '12+0x24 6+0x18 12+0x24 10+0x60' }
@@ -197,12 +198,12 @@ tests:
       - { series: 'rsc_group_shards{instance="b",stream="orders",group="billing",state="HELD"}', values: '0+0x24 6+0x18 0+0x100' }
       - { series: 'rsc_group_shards{instance="b",stream="orders",group="billing",state="UNOWNED"}', values: '0+0x68 2+0x60' }
     alert_rule_test:
-      - { alertname: RscShardsWithoutReader, eval_time: 3m15s, exp_alerts: [] }
+      - { alertname: RscShardsWithoutConsumer, eval_time: 3m15s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 8m
         exp_samples:
-          - { labels: '{alertname="RscShardsWithoutReader"}', value: 1 }
+          - { labels: '{alertname="RscShardsWithoutConsumer"}', value: 1 }
   # RscMigrationStuck
   - interval: 5s
     input_series:
@@ -215,18 +216,18 @@ tests:
         eval_time: 5m30s
         exp_samples:
           - { labels: '{alertname="RscMigrationStuck"}', value: 1 }
-  # RscCorrectionRunsForLong
+  # RscCorrectionStuck
   - interval: 5s
     input_series:
       - { series: 'rsc_group_correction_running{instance="a",stream="orders",group="billing"}', values: '0+0x24 1+0x10 0+0x24 1+0x60' }
       - { series: 'rsc_group_correction_running{instance="b",stream="orders",group="billing"}', values: '0+0x24 1+0x10 0+0x24 1+0x60' }
     alert_rule_test:
-      - { alertname: RscCorrectionRunsForLong, eval_time: 2m50s, exp_alerts: [] }
+      - { alertname: RscCorrectionStuck, eval_time: 2m50s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 6m30s
         exp_samples:
-          - { labels: '{alertname="RscCorrectionRunsForLong"}', value: 1 }
+          - { labels: '{alertname="RscCorrectionStuck"}', value: 1 }
   # RscReplicaShortfall
   - interval: 5s
     input_series:
@@ -262,30 +263,30 @@ tests:
         eval_time: 7m
         exp_samples:
           - { labels: '{alertname="RscRedisConnectFails"}', value: 1 }
-  # RscRedisRefusesCommands
+  # RscRedisCommandsRejected
   - interval: 5s
     input_series:
       - { series: 'rsc_store_commit_total{instance="a",operation="full",outcome="not_applied"}', values: '0+0x24 0+1x60' }
       - { series: 'rsc_store_commit_total{instance="a",operation="full",outcome="applied"}', values: '0+1x90' }
     alert_rule_test:
-      - { alertname: RscRedisRefusesCommands, eval_time: 2m30s, exp_alerts: [] }
+      - { alertname: RscRedisCommandsRejected, eval_time: 2m30s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 4m
         exp_samples:
-          - { labels: '{alertname="RscRedisRefusesCommands"}', value: 1 }
-  # RscRedisRefusesCommands
+          - { labels: '{alertname="RscRedisCommandsRejected"}', value: 1 }
+  # RscRedisCommandsRejected
   - interval: 5s
     input_series:
       - { series: 'rsc_store_lock_total{instance="a",outcome="rejected"}', values: '0+0x24 0+1x60' }
       - { series: 'rsc_store_lock_total{instance="a",outcome="busy"}', values: '0+1x90' }
     alert_rule_test:
-      - { alertname: RscRedisRefusesCommands, eval_time: 2m, exp_alerts: [] }
+      - { alertname: RscRedisCommandsRejected, eval_time: 2m, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 4m
         exp_samples:
-          - { labels: '{alertname="RscRedisRefusesCommands"}', value: 1 }
+          - { labels: '{alertname="RscRedisCommandsRejected"}', value: 1 }
   # RscMutexSlow
   - interval: 5s
     input_series:
@@ -363,17 +364,17 @@ tests:
         eval_time: 2m30s
         exp_samples:
           - { labels: '{alertname="RscLogLinesLost"}', value: 1 }
-  # RscClientRoutingOld: refreshed at half of its time is no alert
+  # RscClientRoutingNearExpiry: ignores a normal refresh at half the TTL
   - interval: 5s
     input_series:
       - { series: 'rsc_client_producer_routing_valid_seconds{instance="shop-1",stream="orders",group="billing"}', values: '30 25 20 30 25 20 15 10 5 5' }
     alert_rule_test:
-      - { alertname: RscClientRoutingOld, eval_time: 30s, exp_alerts: [] }
+      - { alertname: RscClientRoutingNearExpiry, eval_time: 30s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 45s
         exp_samples:
-          - { labels: '{alertname="RscClientRoutingOld"}', value: 1 }
+          - { labels: '{alertname="RscClientRoutingNearExpiry"}', value: 1 }
   # RscClientRoutingExpired
   - interval: 5s
     input_series:
@@ -385,7 +386,7 @@ tests:
         eval_time: 30s
         exp_samples:
           - { labels: '{alertname="RscClientRoutingExpired"}', value: 1 }
-          - { labels: '{alertname="RscClientRoutingOld"}', value: 1 }
+          - { labels: '{alertname="RscClientRoutingNearExpiry"}', value: 1 }
   # RscClientRefreshFails
   - interval: 5s
     input_series:
@@ -410,17 +411,17 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="RscClientPublishFails"}', value: 1 }
-  # RscClientHeartbeatOld
+  # RscClientHeartbeatLate
   - interval: 5s
     input_series:
       - { series: 'rsc_client_heartbeat_age_seconds{instance="app-1",stream="orders",group="billing",member="billing-7-m0"}', values: '3+0x24 3 8 13' }
     alert_rule_test:
-      - { alertname: RscClientHeartbeatOld, eval_time: 2m10s, exp_alerts: [] }
+      - { alertname: RscClientHeartbeatLate, eval_time: 2m10s, exp_alerts: [] }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 2m15s
         exp_samples:
-          - { labels: '{alertname="RscClientHeartbeatOld"}', value: 1 }
+          - { labels: '{alertname="RscClientHeartbeatLate"}', value: 1 }
   # RscClientHeartbeatsFail
   - interval: 5s
     input_series:
@@ -454,7 +455,7 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{alertname="RscClientReadsFail"}', value: 1 }
-  # Counters that appear with their first count: it fires for the first, and ends.
+  # Alerts fire when a counter first appears, and later resolve.
   - interval: 5s
     input_series:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '_x24 1+0x180' }
@@ -476,7 +477,7 @@ tests:
       - { alertname: RscRebalanceTimeout, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscLeaseExpired, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscOwnershipViolation, eval_time: 1m55s, exp_alerts: [] }
-      - { alertname: RscEvidenceOfLoss, eval_time: 1m55s, exp_alerts: [] }
+      - { alertname: RscMetadataLossDetected, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscMetadataVersionRegression, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscMetadataMissing, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscMetadataSchemaError, eval_time: 1m55s, exp_alerts: [] }
@@ -486,7 +487,7 @@ tests:
       - { alertname: RscInvariantViolation, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscPanic, eval_time: 1m55s, exp_alerts: [] }
       - { alertname: RscActorRestarted, eval_time: 1m55s, exp_alerts: [] }
-      - { alertname: RscClientAcksRefused, eval_time: 1m55s, exp_alerts: [] }
+      - { alertname: RscClientAcksExpired, eval_time: 1m55s, exp_alerts: [] }
     promql_expr_test:
       - { expr: 'ALERTS{alertstate="firing", alertname!="RscDown"}', eval_time: 13m, exp_samples: [] }
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
@@ -495,7 +496,7 @@ tests:
           - { labels: '{alertname="RscRebalanceTimeout"}', value: 1 }
           - { labels: '{alertname="RscLeaseExpired"}', value: 1 }
           - { labels: '{alertname="RscOwnershipViolation"}', value: 1 }
-          - { labels: '{alertname="RscEvidenceOfLoss"}', value: 1 }
+          - { labels: '{alertname="RscMetadataLossDetected"}', value: 1 }
           - { labels: '{alertname="RscMetadataVersionRegression"}', value: 1 }
           - { labels: '{alertname="RscMetadataMissing"}', value: 1 }
           - { labels: '{alertname="RscMetadataSchemaError"}', value: 1 }
@@ -505,8 +506,8 @@ tests:
           - { labels: '{alertname="RscInvariantViolation"}', value: 1 }
           - { labels: '{alertname="RscPanic"}', value: 2 }
           - { labels: '{alertname="RscActorRestarted"}', value: 1 }
-          - { labels: '{alertname="RscClientAcksRefused"}', value: 1 }
-  # The same once they have counted before.
+          - { labels: '{alertname="RscClientAcksExpired"}', value: 1 }
+  # Alerts fire when an existing counter increases.
   - interval: 5s
     input_series:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '3+0x144 4+0x20' }
@@ -532,7 +533,7 @@ tests:
           - { labels: '{alertname="RscRebalanceTimeout"}', value: 1 }
           - { labels: '{alertname="RscLeaseExpired"}', value: 1 }
           - { labels: '{alertname="RscOwnershipViolation"}', value: 1 }
-          - { labels: '{alertname="RscEvidenceOfLoss"}', value: 1 }
+          - { labels: '{alertname="RscMetadataLossDetected"}', value: 1 }
           - { labels: '{alertname="RscMetadataVersionRegression"}', value: 1 }
           - { labels: '{alertname="RscMetadataMissing"}', value: 1 }
           - { labels: '{alertname="RscMetadataSchemaError"}', value: 1 }
@@ -542,8 +543,8 @@ tests:
           - { labels: '{alertname="RscInvariantViolation"}', value: 1 }
           - { labels: '{alertname="RscPanic"}', value: 2 }
           - { labels: '{alertname="RscActorRestarted"}', value: 1 }
-          - { labels: '{alertname="RscClientAcksRefused"}', value: 1 }
-  # The same after a restart, when they count up to where they were before.
+          - { labels: '{alertname="RscClientAcksExpired"}', value: 1 }
+  # Alerts fire when a counter reappears with the same value after a restart.
   - interval: 5s
     input_series:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '1+0x144 stale _x24 1+0x20' }
@@ -569,7 +570,7 @@ tests:
           - { labels: '{alertname="RscRebalanceTimeout"}', value: 1 }
           - { labels: '{alertname="RscLeaseExpired"}', value: 1 }
           - { labels: '{alertname="RscOwnershipViolation"}', value: 1 }
-          - { labels: '{alertname="RscEvidenceOfLoss"}', value: 1 }
+          - { labels: '{alertname="RscMetadataLossDetected"}', value: 1 }
           - { labels: '{alertname="RscMetadataVersionRegression"}', value: 1 }
           - { labels: '{alertname="RscMetadataMissing"}', value: 1 }
           - { labels: '{alertname="RscMetadataSchemaError"}', value: 1 }
@@ -579,8 +580,8 @@ tests:
           - { labels: '{alertname="RscInvariantViolation"}', value: 1 }
           - { labels: '{alertname="RscPanic"}', value: 2 }
           - { labels: '{alertname="RscActorRestarted"}', value: 1 }
-          - { labels: '{alertname="RscClientAcksRefused"}', value: 1 }
-  # A coordinator that has just started has its counters from the first moment on, at 0.
+          - { labels: '{alertname="RscClientAcksExpired"}', value: 1 }
+  # Counters initialized to 0 at startup do not trigger alerts.
   - interval: 5s
     input_series:
       - { series: 'rsc_rebalance_timeout_total{instance="a"}', values: '_x12 0+0x60' }
