@@ -30,8 +30,8 @@ pub(super) struct ErrorInfo {
     pub(super) code: ErrorCode,
     /// The full message, even if the response body hides it.
     pub(super) message: String,
-    /// Whether the operation may have succeeded despite the error.
-    pub(super) is_in_doubt: bool,
+    /// Set if the operation may have succeeded despite the error.
+    pub(super) in_doubt_hint: Option<String>,
 }
 
 impl ApiError {
@@ -82,7 +82,7 @@ impl ApiError {
         ErrorInfo {
             code: self.code,
             message: self.message.clone(),
-            is_in_doubt: self.in_doubt_hint.is_some(),
+            in_doubt_hint: self.in_doubt_hint.clone(),
         }
     }
 }
@@ -117,12 +117,9 @@ impl ResponseError for ApiError {
     }
 
     fn error_response(&self) -> HttpResponse {
-        // Hide internal details. The `observe` middleware adds the request ID.
+        // Hide internal details. The `observe` middleware adds the request ID and any hint.
         let message = match self.code {
-            ErrorCode::InternalError => match &self.in_doubt_hint {
-                None => "internal error".to_owned(),
-                Some(in_doubt_hint) => format!("internal error; {in_doubt_hint}"),
-            },
+            ErrorCode::InternalError => "internal error".to_owned(),
             _ => self.message.clone(),
         };
         let mut response = HttpResponse::build(self.status_code());

@@ -111,7 +111,7 @@ impl AuditGuard {
         entry.at = now();
         entry.status = status.as_u16();
         entry.outcome = match status {
-            _ if error.as_ref().is_some_and(|error| error.is_in_doubt) => AuditOutcome::Unknown,
+            _ if error.as_ref().is_some_and(|error| error.in_doubt_hint.is_some()) => AuditOutcome::Unknown,
             _ if status.is_server_error() => AuditOutcome::Failed,
             _ if !status.is_success() => AuditOutcome::Refused,
             _ if entry.dry_run => AuditOutcome::Planned,

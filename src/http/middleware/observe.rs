@@ -108,7 +108,8 @@ impl RequestObserver {
         let error = response.response().extensions().get::<ErrorInfo>().cloned();
         let is_long_poll = response.response().extensions().get::<LongPoll>().is_some();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
-            response = response.map_body(|_, _| internal_error_body(&self.request_id));
+            let hint = error.as_ref().and_then(|error| error.in_doubt_hint.as_deref());
+            response = response.map_body(|_, _| internal_error_body(&self.request_id, hint));
         }
         if let Some(value) = header_value(&self.request_id) {
             response.headers_mut().insert(X_REQUEST_ID, value);
@@ -132,7 +133,7 @@ impl RequestObserver {
         let error = ErrorInfo {
             code: ErrorCode::InternalError,
             message: panic::message(panic).to_owned(),
-            is_in_doubt: false,
+            in_doubt_hint: None,
         };
         self.record(UNKNOWN, StatusCode::INTERNAL_SERVER_ERROR, Some(&error));
         self.time(UNKNOWN);
@@ -221,9 +222,13 @@ fn method_label(method: &Method) -> &'static str {
     }
 }
 
-fn internal_error_body(request_id: &str) -> BoxBody {
-    let message = format!("internal error; see the coordinator's log for request ID {request_id}");
-    let body = ErrorBody::new(ErrorCode::InternalError, message);
+fn internal_error_body(request_id: &str, in_doubt_hint: Option<&str>) -> BoxBody {
+    let mut message = format!("internal error; see the coordinator's log for request ID {request_id}");
+    if let Some(hint) = in_doubt_hint {
+        message = format!("{message}; {hint}");
+    }
+    let body =
+        ErrorBody { in_doubt: in_doubt_hint.is_some(), ..ErrorBody::new(ErrorCode::InternalError, message) };
     BoxBody::new(serde_json::to_string(&body).unwrap_or_default())
 }
 
@@ -240,6 +245,6 @@ impl ResponseError for Panicked {
         if let Some(value) = header_value(&self.request_id) {
             response.headers_mut().insert(X_REQUEST_ID, value);
         }
-        response.set_body(internal_error_body(&self.request_id))
+        response.set_body(internal_error_body(&self.request_id, None))
     }
 }
