@@ -1,4 +1,4 @@
-//! Runs the Python consumer from docs/other-languages.md. The Go version is not run.
+//! Runs the Python consumer from docs/guides/other-languages.md. The Go version is not run.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -23,7 +23,7 @@ impl Fixture {
     }
 
     fn consume(&self, member: &str) -> ChildGuard {
-        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/other-languages.md");
+        let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/guides/other-languages.md");
         let page = fs::read_to_string(page).unwrap();
         let program = page.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
         let child = Command::new("python3")
@@ -53,7 +53,7 @@ async fn python_consumer_claims_rebalances_and_leaves() {
     let fixture = Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() };
     add_messages(&fixture.redis, 4, 0..40).await;
     // Leave one message pending, as a crashed consumer would.
-    let read = ["XREADGROUP", "GROUP", "g", "gone", "COUNT", "1", "STREAMS", "orders:0", ">"];
+    let read = ["XREADGROUP", "GROUP", "g", "crashed", "COUNT", "1", "STREAMS", "orders:0", ">"];
     fixture.redis.command::<redis::Value>(&read).await;
 
     let mut first = fixture.consume("a");

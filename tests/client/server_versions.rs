@@ -206,7 +206,7 @@ async fn skips_deleted_pending_message() {
 async fn documented_permissions_are_sufficient() {
     for fixture in Fixture::each().await {
         let (redis, log) = (&fixture.redis, &fixture.log);
-        let mut permissions = documented(include_str!("../../docs/consuming.md"));
+        let mut permissions = documented(include_str!("../../docs/guides/consuming.md"));
         for (command, permission) in [("XACKDEL", " +xackdel"), ("XNACK", " +xnack")] {
             if redis.has_command(command).await {
                 permissions += permission;
@@ -214,11 +214,11 @@ async fn documented_permissions_are_sufficient() {
         }
         let url = fixture.user(&permissions).await;
         // Simulate a crashed consumer with two pending messages, one of them deleted.
-        let gone = add_message(redis, 0, 100).await;
+        let deleted = add_message(redis, 0, 100).await;
         add_message(redis, 0, 0).await;
         let read = ["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"];
         let _: redis::Value = redis.command(&read).await;
-        redis.command::<i64>(&["XDEL", "orders:0", &gone]).await;
+        redis.command::<i64>(&["XDEL", "orders:0", &deleted]).await;
         redis.command::<()>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "unused"]).await;
         let seen = log.clone();
         let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
@@ -252,7 +252,7 @@ async fn documented_permissions_are_sufficient() {
         consumer.stop().await;
         assert_eq!(fixture.denied().await, [""; 0]);
         // Repeat for the producer.
-        let permissions = documented(include_str!("../../docs/producing.md"));
+        let permissions = documented(include_str!("../../docs/guides/producing.md"));
         for (more, capacity) in [("", None), (" +eval +exists +xlen", Some(1_000))] {
             let url = fixture.user(&format!("reset on >pw {permissions}{more}")).await;
             let mut builder =
@@ -280,7 +280,7 @@ async fn permission_errors_link_to_client_guides() {
             .unwrap();
         wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
         let health = consumer.health().await.to_string();
-        assert!(health.contains("NOPERM") && health.contains("docs/consuming.md"), "{health}");
+        assert!(health.contains("NOPERM") && health.contains("docs/guides/consuming.md"), "{health}");
         consumer.stop().await;
         let builder =
             Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
@@ -288,7 +288,7 @@ async fn permission_errors_link_to_client_guides() {
         let error = producer.publish("key", [("number", "1")]).await.unwrap_err();
         assert!(!error.may_be_published() && !error.is_retryable());
         let error = error.to_string();
-        assert!(error.contains("NOPERM") && error.contains("docs/producing.md"), "{error}");
-        assert!(!error.contains("operations.md"), "{error}");
+        assert!(error.contains("NOPERM") && error.contains("docs/guides/producing.md"), "{error}");
+        assert!(!error.contains("operations/redis.md"), "{error}");
     }
 }

@@ -123,27 +123,23 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
             };
             assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         }
-        let deleting =
-            store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::from_millis(i64::MAX / 2));
+        let deleting = store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::MAX);
         let Err(StoreError::Rejected(text)) = without_permission(&server, command, deleting).await else {
             panic!("{command}: deleted");
         };
         assert!(text.to_string().contains("orders:0"), "{command}: {text}");
         assert!(server.exists("orders:0"), "{command}");
         assert_eq!(
-            store
-                .delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
-                .await
-                .unwrap(),
+            store.delete_shard("orders", 0, &coordinated, rsc_protocol::Timestamp::MAX).await.unwrap(),
             ShardDeletion::Deleted
         );
     }
 }
 
-/// The commands that `docs/operations.md` lists in the row that begins with `on`, as ACL rules.
+/// The commands that `docs/operations/redis.md` lists in the row that begins with `on`, as ACL rules.
 fn documented(on: &str) -> Vec<String> {
-    let page = include_str!("../../../../docs/operations.md");
-    let (_, table) = page.split_once("What the Redis user must be allowed:").unwrap();
+    let page = include_str!("../../../../docs/operations/redis.md");
+    let (_, table) = page.split_once("The coordinator needs these commands:").unwrap();
     let row = table.lines().find(|line| line.starts_with(&format!("| {on} |"))).unwrap();
     let commands = row.split('`').skip(1).step_by(2).filter(|word| !word.contains(' '));
     commands.map(|command| format!("+{}", command.replace("\\|", "|").to_lowercase())).collect()
@@ -222,10 +218,8 @@ async fn documented_permissions_are_sufficient() {
     assert_eq!(store.history(&group, None, 5).await.unwrap().entries.len(), 1);
     store.check_drained("orders", &shards, &["billing".into()]).await.unwrap();
     server.exec(&["XDEL", "orders:0", "1-1"]);
-    let deletion = store
-        .delete_shard("orders", 0, &["billing".into()], rsc_protocol::Timestamp::from_millis(i64::MAX / 2))
-        .await
-        .unwrap();
+    let deletion =
+        store.delete_shard("orders", 0, &["billing".into()], rsc_protocol::Timestamp::MAX).await.unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
     let access = store.check_access(std::slice::from_ref(&group), true).await.unwrap();
