@@ -146,8 +146,9 @@ impl StreamReads for RedisStore {
                 .map(|(group, after)| {
                     let key = self.keys.history(group);
                     let from = after.next().unwrap_or(EntryId::MAX).to_string();
-                    let mut command = redis::cmd("XRANGE");
-                    command.arg(&key).arg(from).arg("+").arg("COUNT").arg(limit);
+                    // The coordinator's ACL only allows `XREVRANGE` on its own keys. Histories are
+                    // capped, so the reply is bounded without `COUNT`.
+                    let command = redis::cmd("XREVRANGE").arg(&key).arg("+").arg(from).to_owned();
                     (key, command)
                 })
                 .collect();
@@ -156,7 +157,8 @@ impl StreamReads for RedisStore {
             {
                 entries.push(match reply {
                     Ok(reply) => {
-                        entry_texts(list(reply)?.into_iter().map(parse_message).collect::<Result<_, _>>()?)
+                        let oldest = list(reply)?.into_iter().rev().take(limit);
+                        entry_texts(oldest.map(parse_message).collect::<Result<_, _>>()?)
                     }
                     // The group's health check reports the wrong type.
                     Err(server_error) if server_error.code == "WRONGTYPE" => Vec::new(),

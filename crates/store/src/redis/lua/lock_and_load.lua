@@ -19,7 +19,8 @@ local function written_since(metadata, live_revision, write_id)
     names[i] = name
   end
   for i = first + 1, last do
-    local entry = redis.call('HGET', metadata, string.format('write:%d', i % CHANGELOG_SIZE))
+    -- HGET is not among the coordinator's ACL permissions.
+    local entry = redis.call('HMGET', metadata, string.format('write:%d', i % CHANGELOG_SIZE))[1]
     local entry_id, previous_id, rest = string.match(entry or '', '^([^\n]+)\n([^\n]*)(.*)$')
     if previous_id ~= write_id then
       return nil
