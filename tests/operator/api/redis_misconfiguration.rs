@@ -87,14 +87,22 @@ async fn startup_reports_key_missing_from_acl() {
     let login = [("RSC_REDIS__USERNAME", "u"), ("RSC_REDIS__PASSWORD", "hunter2")];
     let audited = [login[0], login[1], ("RSC_AUDIT__SINK", "redis")];
     for (keys, variables, named) in [
-        (&["~redis-stream:coord:{*"][..], &login[..], "redis-stream:coord:groups (ACL"),
+        (&["~redis-stream:coord:{*"][..], &login[..], "redis-stream:coord:groups (grant with ACL"),
         (
             &["~redis-stream:coord:{*", "~redis-stream:coord:groups"],
             &audited,
-            "redis-stream:coord:audit (ACL",
+            "redis-stream:coord:audit (grant with ACL",
         ),
-        (&["~redis-stream:coord:{*}:[^h]*", "~redis-stream:coord:groups"], &login, ":history (ACL"),
-        (&["~redis-stream:coord:{*}:[^s]*", "~redis-stream:coord:groups"], &login, ":stream-mutex (ACL"),
+        (
+            &["~redis-stream:coord:{*}:[^h]*", "~redis-stream:coord:groups"],
+            &login,
+            ":history (grant with ACL",
+        ),
+        (
+            &["~redis-stream:coord:{*}:[^s]*", "~redis-stream:coord:groups"],
+            &login,
+            ":stream-mutex (grant with ACL",
+        ),
     ] {
         let user = ["ACL", "SETUSER", "u", "reset", "on", ">hunter2", "~orders:*", "+@all"];
         command(&redis, &[&user, keys].concat()).await;
@@ -172,7 +180,11 @@ async fn degrades_and_recovers_from_runtime_errors() {
     // Change the password and drop existing connections.
     command(&redis, &["ACL", "SETUSER", "u", "resetpass", ">changed"]).await;
     command(&redis, &["CLIENT", "KILL", "USER", "u"]).await;
-    expect_degraded(&api, "wrong user or password: see redis.username").await;
+    expect_degraded(
+        &api,
+        &format!("wrong user or password (127.0.0.1:{}); check redis.username", redis.port()),
+    )
+    .await;
     assert_eq!(api.get("/readyz").await.status, StatusCode::SERVICE_UNAVAILABLE);
     daemon.wait_for_log("wrong user or password").await;
     assert!(!daemon.log().contains("hunter2"));
@@ -412,7 +424,7 @@ async fn warns_about_writable_replica() {
         assert_eq!(daemon.log().contains("a writable replica"), is_replica, "{}", daemon.log());
     }
     let report = rsc_testkit::Tool::on(&replica).doctor().await;
-    report.expect("role", "error", "replica-read-only no");
+    report.expect("role", "error", "replica-read-only is off");
 }
 
 #[tokio::test]

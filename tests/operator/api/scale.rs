@@ -230,7 +230,7 @@ async fn scale_is_idempotent_and_rejects_other_targets() {
     }
     let through_group = format!("{}/scale", group_path(stream.group()));
     let message = api.post(&through_group, &scale_body(7)).await.expect_error(ErrorCode::ShardCountMismatch);
-    assert!(message.contains("/coord/v1/streams/orders/scale"), "{message}");
+    assert!(message.contains("stream orders") && message.contains("scale the stream instead"), "{message}");
     assert_eq!(redis.dump_all().await, dumped);
     // During a rollback, the original target is rejected too.
     let row = stream.roll_back(&id).await;
