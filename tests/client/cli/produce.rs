@@ -229,7 +229,7 @@ async fn exits_2_on_invalid_arguments() {
         (&["--max-len", "9223372036854775808"], "must be at most 9223372036854775807"),
         (&["--redis-url", "http://x"], "--redis-url: not a redis URL"),
         (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
-        (&["--redis-username", "u", "--redis-password", "p"], "see --redis-username and --redis-password"),
+        (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),
     ] {
         let (code, stderr) = run(&fixture, &[wrong, &["--count", "1"]].concat(), b"");
         assert_eq!(code, 2, "{wrong:?}: {stderr}");

@@ -16,7 +16,7 @@ fn with_interval(redis: &RedisServer, interval: &str) -> DaemonBuilder {
 async fn long_poll_count(api: &Api) -> u64 {
     let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
     let is_long_poll =
-        |line: &&str| line.starts_with("rsc_http_request_seconds_count{") && line.contains("waiting");
+        |line: &&str| line.starts_with("rsc_http_request_seconds_count{") && line.contains("long_poll");
     let count = metrics.lines().find(is_long_poll).and_then(|line| line.rsplit_once(' '));
     count.map_or(0, |(_, count)| count.parse().unwrap())
 }

@@ -188,7 +188,7 @@ impl ConsumerBuilder {
     /// Moves a message to the stream `key` after `max_deliveries` unsuccessful deliveries.
     ///
     /// The fields `rsc-stream`, `rsc-id` and `rsc-deliveries` are prepended. A crash between the
-    /// write and the acknowledgement produces a duplicate dead character.
+    /// write and the acknowledgement produces a duplicate dead letter.
     pub fn dead_letter_stream(mut self, max_deliveries: u64, key: impl Into<String>) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
         self.dead_letters = Some(DeadLetterSink::Stream(key.into()));
