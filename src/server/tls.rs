@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
-use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -20,14 +20,16 @@ const CERTIFICATE_FILE: &str = "server.tls.certificate-file";
 const KEY_FILE: &str = "server.tls.key-file";
 
 /// The configured certificate cannot be used.
+///
+/// PEM parse errors are dropped: they quote the input, and either file may contain the private key.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CertificateError {
     #[error("{setting}: cannot read {path}")]
     Read { setting: &'static str, path: PathBuf, source: std::io::Error },
     #[error("{CERTIFICATE_FILE}: {0} contains no valid PEM certificate")]
-    InvalidCertificate(PathBuf, #[source] pem::Error),
+    InvalidCertificate(PathBuf),
     #[error("{KEY_FILE}: {0} contains no valid PEM private key")]
-    InvalidKey(PathBuf, #[source] pem::Error),
+    InvalidKey(PathBuf),
     #[error("{KEY_FILE}: {0} does not match the certificate")]
     KeyMismatch(PathBuf, #[source] rustls::Error),
 }
@@ -145,10 +147,11 @@ impl Files {
     fn parse(&self, certificate: &Path, key: &Path) -> Result<CertifiedKey, CertificateError> {
         let chain = CertificateDer::pem_slice_iter(&self.certificate)
             .collect::<Result<Vec<_>, _>>()
-            .and_then(|chain| if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) })
-            .map_err(|source| CertificateError::InvalidCertificate(certificate.to_owned(), source))?;
+            .ok()
+            .filter(|chain| !chain.is_empty())
+            .ok_or_else(|| CertificateError::InvalidCertificate(certificate.to_owned()))?;
         let der = PrivateKeyDer::from_pem_slice(&self.key)
-            .map_err(|source| CertificateError::InvalidKey(key.to_owned(), source))?;
+            .map_err(|_| CertificateError::InvalidKey(key.to_owned()))?;
         CertifiedKey::from_der(chain, der, &ring::default_provider())
             .map_err(|source| CertificateError::KeyMismatch(key.to_owned(), source))
     }
@@ -187,6 +190,18 @@ mod tests {
         let error = format!("{:#}", certificate.reload().unwrap_err());
         assert!(error.contains("server.tls.key-file") && error.contains("key.pem"), "{error}");
         assert_eq!(used(), second);
+    }
+
+    #[test]
+    fn errors_omit_file_contents() {
+        for (file, ending) in [("key.pem", "PEM private key"), ("cert.pem", "PEM certificate")] {
+            let directory = tempfile::tempdir().unwrap();
+            write(directory.path());
+            std::fs::write(directory.path().join(file), "-----BEGIN PRIVATE KEY-----SECRET\n").unwrap();
+            let error = Certificate::load(&config(directory.path())).unwrap_err();
+            let message = format!("{:#}", anyhow::Error::from(error));
+            assert!(message.ends_with(ending), "{message}");
+        }
     }
 
     #[test]
