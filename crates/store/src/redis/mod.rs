@@ -368,7 +368,7 @@ impl MetadataStore for RedisStore {
         const FIELDS: [&str; 3] = ["revision", "liveRevision", "writeId"];
         let metadata = self.keys.metadata(group);
         let command = redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
-        let values = self.run_command("stamp", &metadata, &command).await?;
+        let values = self.run_command("read_version", &metadata, &command).await?;
         let values = values.into_sequence().map_err(|_| reply::unexpected("expected an array from HMGET"))?;
         let mut fields = rsc_core::RawFields::new();
         for (field, value) in FIELDS.into_iter().zip(values) {
