@@ -25,6 +25,18 @@
 //! When a deadline such as a lease expiry passes, the actor runs a transaction without requests:
 //! a *tick*.
 //!
+//! # Terms
+//!
+//! `docs/concepts.md` defines the protocol's terms, such as *grant*, *hold*, *incarnation* and
+//! *metadata correction*. In addition:
+//!
+//! - An *arbiter* is an actix thread that runs actors.
+//! - *Provisioning* creates the Redis stream and consumer group of each shard.
+//! - The *changelog* lists recent metadata writes, so that a peer can update its cache without a
+//!   full reload. It is separate from the *history*, the event log that operators read.
+//! - The *metadata version* is sent to members. The *store version* is used for compare-and-set,
+//!   and also changes when a lease is renewed.
+//!
 //! # Layers
 //!
 //! Each module imports only from those below it.

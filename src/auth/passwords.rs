@@ -131,7 +131,7 @@ impl PasswordChecker {
 
     fn cache_key(&self, user: &str, candidate: &str) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
-        // The length keeps ("a", "bc") and ("ab", "c") apart.
+        // The length prefix distinguishes ("a", "bc") from ("ab", "c").
         context.update(&u64::try_from(user.len()).unwrap_or(u64::MAX).to_be_bytes());
         context.update(user.as_bytes());
         context.update(candidate.as_bytes());

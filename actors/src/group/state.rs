@@ -32,7 +32,7 @@ pub(crate) struct ActorState {
     pub(super) fast_path_declined_at: Option<Instant>,
 }
 
-/// This actor's hold on the group mutex.
+/// Whether this actor has locked the group mutex.
 #[derive(Debug)]
 pub(super) enum MutexState {
     Released,

@@ -153,7 +153,7 @@ pub(crate) async fn overviews(services: &Services) -> Result<Vec<GroupOverview>>
     Ok(found)
 }
 
-/// Brings `known` up to date with the index.
+/// Updates `known`, a map from index entry to group, to match the group index.
 pub(crate) async fn refresh_names(services: &Services, known: &mut BTreeMap<String, GroupKey>) -> Result<()> {
     let entries = services.store.index().await.map_err(|error| store_error(services, error))?;
     known.retain(|entry, _| entries.contains(entry));

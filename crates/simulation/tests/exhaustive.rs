@@ -32,7 +32,7 @@ struct Client {
 
 #[derive(Clone, Debug)]
 struct State {
-    /// Steps of time since the beginning.
+    /// Time steps since the start of the run.
     steps: i64,
     fields: RawFields,
     /// Previous states of the metadata, oldest first.

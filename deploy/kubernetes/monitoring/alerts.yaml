@@ -1,4 +1,4 @@
-# Made of deploy/prometheus/rules.yml by scripts/kubernetes-alerts --write: change it there.
+# Generated from deploy/prometheus/rules.yml by scripts/kubernetes-alerts --write. Do not edit.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

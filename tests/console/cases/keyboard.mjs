@@ -23,7 +23,7 @@ export default async function ({ page, url, until }) {
     throw new Error(`no way to ${description} with the Tab key`);
   };
   const skip = await tabTo("the skip link", (item) => item.id === "skip");
-  assert.ok(skip.visible && skip.outline, "the skip link is seen");
+  assert.ok(skip.visible && skip.outline, "the skip link is visible");
   await page.keyboard.press("Enter");
   assert.equal((await focused()).id, "main");
   const link = await tabTo("the group", (item) => item.text.startsWith("billing"));

@@ -24,7 +24,7 @@ export default async function ({ page, url, until }) {
   const reason = '"><svg onload=alert(3)>';
   await call(url, "DELETE", member.path.replace(/\/heartbeat$/, ""), { requestedBy: EVIL, reason });
   await page.getByRole("link", { name: "Audit" }).click();
-  await until("the trail has it as text", async () => {
+  await until("the audit trail shows the markup as text", async () => {
     const text = await page.locator(".audit").innerText();
     return text.includes(reason) && text.includes(EVIL);
   });

@@ -20,7 +20,7 @@ export default async function ({ page, url, until }) {
   });
   const initial = await seconds();
   assert.equal(initial.first, initial.bars);
-  await until("it is counted down", async () => {
+  await until("the countdown advances", async () => {
     const now = await seconds();
     assert.equal(now.first, now.bars);
     return now.first <= initial.first - 3;

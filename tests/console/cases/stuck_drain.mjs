@@ -31,7 +31,7 @@ export default async function ({ page, url, until }) {
   const left = async () => Number(/fenced in (\d+) s/.exec(await reasonText())?.[1] ?? NaN);
   const before = await left();
   assert.ok(before <= 21, `${before} s`);
-  await until("it is counted down", async () => (await left()) < before);
+  await until("the countdown advances", async () => (await left()) < before);
   const draining = await page.locator('.cells .cell[data-state="DRAINING"]').evaluateAll((all) => all.map((cell) => cell.dataset.shard));
   assert.equal(draining.length, 2);
   assert.match(await reasonText(), new RegExp(`shards ${draining[0]}`));

@@ -13,7 +13,7 @@ export default async function ({ page, url, until }) {
   await until("the lag is unknown", async () => (await lag.innerText()).trim() === "unknown");
   await page.goto(`${url}/console#/group/orders/billing`);
   await until("the charts have no data", async () => (await page.locator(".chart-value").allInnerTexts()).slice(0, 3).every((text) => text.includes("unknown")) && (await page.locator(".chart-scale").first().innerText()).includes("no data"));
-  assert.equal(await page.locator(".chart .dot").count(), 0, "no point is drawn where nothing is known");
+  assert.equal(await page.locator(".chart .dot").count(), 0, "unknown values are not plotted");
 
   // This member does not report drain progress.
   a.ignoresRevocation = true;

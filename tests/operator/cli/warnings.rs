@@ -73,22 +73,22 @@ async fn all_commands_warn_about_zombie() {
     let [serving, other] = [(); 2].map(|()| Daemon::redis(&redis).lease(4_000, 20_000).start());
     let (api, cli) = (serving.api(), Cli::for_daemon(&other));
     let stream = Stream::create(&api, "orders", 6, &["g"]).await;
-    let mut members = [Member::new(&api, stream.group(), "deaf")];
+    let mut members = [Member::new(&api, stream.group(), "hung")];
     heartbeat_until_stable(&api, stream.group(), &mut members).await;
     let ([mut zombie], mut good) = (members, Member::new(&api, stream.group(), "good"));
     let evicted =
-        cli.run(&["evict", "orders", "g", "deaf", "--reason", "hangs"]).await.expect_success().stdout;
+        cli.run(&["evict", "orders", "g", "hung", "--reason", "hangs"]).await.expect_success().stdout;
     assert!(evicted.contains("may end the hold early"), "{evicted}");
     let two = "shards 0-5 are granted to \"good\", so two consumers may be reading";
     for (command, part) in [
         ("explain orders g", "is stable but needs attention"),
         ("explain orders g --shard 3", two),
-        ("explain orders g --member deaf", two),
+        ("explain orders g --member hung", two),
         ("groups", two),
         ("group orders g", two),
         ("members orders g", two),
         ("assignments orders g", two),
-        ("evict orders g deaf --reason again --dry-run", two),
+        ("evict orders g hung --reason again --dry-run", two),
         ("history orders g", "warning: a process of"),
     ] {
         let arguments: Vec<&str> = command.split(' ').collect();

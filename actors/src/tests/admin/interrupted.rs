@@ -83,7 +83,7 @@ fn slow_write_renews_mutex_first() {
 }
 
 #[test]
-fn deletion_retry_spares_recreated_group() {
+fn deletion_retry_keeps_recreated_group() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());

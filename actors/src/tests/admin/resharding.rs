@@ -139,7 +139,7 @@ fn undoes_partially_prepared_migration() {
         let groups = two_groups(&coordinator, 4).await;
         wait_until_idle(&coordinator, &groups[0]).await;
         wait_until_idle(&coordinator, &groups[1]).await;
-        // The first group's commit passes, the second's does not.
+        // The first group's commit succeeds and the second group's fails.
         store.fail_next("commit", Fault::Pass);
         store.fail_next("commit", Fault::NotSent);
         assert_eq!(code(scale(&coordinator, 6).await), "REDIS_UNAVAILABLE");

@@ -41,7 +41,7 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
         assert_eq!(coordinator.groups().await.unwrap().missing, [Keys::default().metadata(&orders())]);
         assert!(!server.exists(&Keys::default().metadata(&orders())), "nothing is rebuilt");
 
-        // The lease runs out while the key is gone.
+        // The lease expires while the key is missing.
         let lease_end = std::time::Instant::now() + lease;
         eventually("the lease expires", || async { std::time::Instant::now() > lease_end }).await;
         server.restore_metadata(&orders(), &dump);

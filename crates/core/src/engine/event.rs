@@ -142,7 +142,7 @@ pub struct DecisionStats {
     pub rebalance_timeouts: u64,
     /// Members that an operator evicted.
     pub evictions: u64,
-    /// Members whose lease ran out.
+    /// Members whose lease expired.
     pub leases_expired: u64,
     /// Incarnations superseded.
     pub superseded: u64,

@@ -1,4 +1,7 @@
 //! The checks on one heartbeat, in the prescribed order (protocol: "Heartbeat processing").
+//!
+//! A *claim* is a shard that the sender reports as its own. A request is *divergent* if it reflects
+//! writes that Redis has lost; see [`correction`].
 
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, PROTOCOL_VERSION, Status};
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::run::Outcome;
 
-/// Sums over the runs of one kind.
+/// Totals for the runs of one kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// Runs without a violation.

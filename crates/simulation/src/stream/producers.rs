@@ -21,7 +21,7 @@ pub(crate) struct ProducerProcess {
     /// Clock drift in parts per million.
     fast_ppm: i64,
     timer: u64,
-    tickets: u64,
+    last_publish_id: u64,
 }
 
 impl ProducerProcess {
@@ -56,7 +56,7 @@ impl StreamWorld {
                 partitioned_until: 0,
                 fast_ppm,
                 timer: 0,
-                tickets: 0,
+                last_publish_id: 0,
             });
             let at = self.rng.between(1, self.params.timing.heartbeat);
             self.schedule(at, Event::Publish { producer });
@@ -93,11 +93,11 @@ impl StreamWorld {
                 };
                 self.notify_producer(producer, event);
             }
-            Event::SendAdd { producer, ticket, shard, before } => {
+            Event::SendAdd { producer, publish_id, shard, before } => {
                 let now = self.producers[producer].clock(self.now);
                 let is_late = i64::try_from(now.as_micros()).unwrap_or(i64::MAX) >= before;
                 if is_late && !self.plan.has_mutant(StreamModelMutant::PublishedAfterLease) {
-                    self.notify_producer(producer, ProducerEvent::RouteExpired { publish_id: ticket });
+                    self.notify_producer(producer, ProducerEvent::RouteExpired { publish_id });
                 } else {
                     let flight = if self.faults_enabled && self.rng.chance(0.5) {
                         self.params.max_publish_delay
@@ -105,15 +105,15 @@ impl StreamWorld {
                         5
                     };
                     let arrives = self.now + self.rng.between(0, flight);
-                    self.schedule(arrives, Event::Add { producer, ticket, shard });
+                    self.schedule(arrives, Event::Add { producer, publish_id, shard });
                 }
             }
-            Event::Add { producer, ticket, shard } => self.add(producer, ticket, shard),
-            Event::Added { producer, ticket, is_added } => {
+            Event::Add { producer, publish_id, shard } => self.add(producer, publish_id, shard),
+            Event::Added { producer, publish_id, is_added } => {
                 let event = if is_added {
-                    ProducerEvent::Added { publish_id: ticket }
+                    ProducerEvent::Added { publish_id }
                 } else {
-                    ProducerEvent::NoStream { publish_id: ticket }
+                    ProducerEvent::NoStream { publish_id }
                 };
                 self.notify_producer(producer, event);
             }
@@ -134,17 +134,17 @@ impl StreamWorld {
     /// Publishes one message with a random key.
     fn publish_one(&mut self, producer: usize) {
         let process = &mut self.producers[producer];
-        process.tickets += 1;
-        let ticket = process.tickets;
+        process.last_publish_id += 1;
+        let publish_id = process.last_publish_id;
         match process.static_shard_count {
             None => {
                 let key = format!("key-{}", self.rng.below(64)).into_bytes();
-                self.notify_producer(producer, ProducerEvent::Publish { publish_id: ticket, key });
+                self.notify_producer(producer, ProducerEvent::Publish { publish_id, key });
             }
             Some(0) => {}
             Some(count) => {
                 let shard = u32::try_from(self.rng.between(0, i64::from(count))).unwrap_or(0);
-                self.schedule(self.now, Event::Add { producer, ticket, shard });
+                self.schedule(self.now, Event::Add { producer, publish_id, shard });
             }
         }
     }
@@ -163,12 +163,12 @@ impl StreamWorld {
                         self.schedule(arrives, Event::Route { coordinator, producer, request, tag, sent_at });
                     }
                 }
-                ProducerAction::Add { publish_id: ticket, shard, valid_until: before, .. } => {
+                ProducerAction::Add { publish_id, shard, valid_until: before, .. } => {
                     let before = i64::try_from(before.as_micros()).unwrap_or(i64::MAX);
                     // A message may have to wait for a connection.
                     let waits = self.faults_enabled && self.rng.chance(0.2);
                     let delay = self.rng.between(0, if waits { self.params.timing.lease } else { 3 });
-                    self.schedule(self.now + delay, Event::SendAdd { producer, ticket, shard, before });
+                    self.schedule(self.now + delay, Event::SendAdd { producer, publish_id, shard, before });
                     self.publish_near_lease_end(producer, before);
                 }
                 ProducerAction::Fail { .. } => self.counts.not_published += 1,
@@ -250,7 +250,7 @@ impl StreamWorld {
     }
 
     /// Executes `XADD NOMKSTREAM`.
-    fn add(&mut self, producer: usize, ticket: u64, shard: u32) {
+    fn add(&mut self, producer: usize, publish_id: u64, shard: u32) {
         let id = self.streams.add(shard);
         if let Some(id) = id {
             self.ledger.added(id, shard, producer, self.now);
@@ -259,7 +259,7 @@ impl StreamWorld {
         }
         if !self.is_lost() {
             let arrives = self.now + self.rng.between(0, 5);
-            self.schedule(arrives, Event::Added { producer, ticket, is_added: id.is_some() });
+            self.schedule(arrives, Event::Added { producer, publish_id, is_added: id.is_some() });
         }
     }
 
@@ -274,7 +274,7 @@ impl StreamWorld {
             && self.rng.chance(0.2)
         {
             let at = self.now + self.rng.between(0, 4 * self.params.latency);
-            self.schedule(at, Event::Add { producer, ticket: 0, shard });
+            self.schedule(at, Event::Add { producer, publish_id: 0, shard });
         }
     }
 

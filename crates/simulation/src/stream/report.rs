@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::run::{Counters, StreamOutcome};
 
-/// Sums over the runs of one kind.
+/// Totals for the runs of one kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StreamSummary {
     /// Runs without a violation.

@@ -174,7 +174,7 @@ pub struct StreamMessage {
 /// One page of a history.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryPage {
-    /// Ids and texts, newest first.
+    /// Entry IDs and contents, newest first.
     pub entries: Vec<(EntryId, String)>,
     /// Whether older entries exist.
     pub more: bool,

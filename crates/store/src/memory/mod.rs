@@ -448,8 +448,8 @@ impl StreamAdmin for MemoryStore {
         shards: &ShardSet,
         _: &[String],
     ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-        let proof = DrainStatus::Empty { key_exists: false, dangling: 0 };
-        Ok(shards.iter().map(|shard| (shard, proof.clone())).collect())
+        let status = DrainStatus::Empty { key_exists: false, dangling: 0 };
+        Ok(shards.iter().map(|shard| (shard, status.clone())).collect())
     }
 
     async fn shard_times(&self, _: &str, shards: &ShardSet) -> Result<BTreeMap<u32, Timestamp>, StoreError> {

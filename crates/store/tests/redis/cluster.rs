@@ -136,22 +136,22 @@ async fn follows_slot_migration() {
     store.unlock(&group, &lock_token).await.unwrap();
 
     // With a short timeout, the call fails with an explanation and writes nothing.
-    let hasty_store = RedisStore::new(&RedisSettings {
+    let short_timeout_store = RedisStore::new(&RedisSettings {
         command_timeout: Duration::from_millis(300),
         ..cluster_settings(cluster.urls())
     })
     .unwrap();
-    hasty_store.read(&group).await.unwrap();
+    short_timeout_store.read(&group).await.unwrap();
     let moving = cluster.start_slot_move(slot, other_than(slot));
     moving.move_key(&key(&group));
-    let rejected = hasty_store.lock_and_load(&group, &token(), None, None).await;
+    let rejected = short_timeout_store.lock_and_load(&group, &token(), None, None).await;
     assert!(
         matches!(&rejected, Err(StoreError::Rejected(text)) if text.to_string().starts_with("TRYAGAIN") && text.to_string().contains("being moved")),
         "{rejected:?}"
     );
     moving.finish();
     commit_until_applied(&store, &group, 2).await;
-    assert_eq!(revision(&hasty_store, &group).await, Some(2));
+    assert_eq!(revision(&short_timeout_store, &group).await, Some(2));
 }
 
 /// Returns the number of `TIME` calls a node has served.

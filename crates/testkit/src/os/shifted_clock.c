@@ -1,11 +1,11 @@
 /*
- * Put in front of a process by LD_PRELOAD: its wall clock is off by what a file says, and that may change while it
- * runs. Its monotonic clock, and so every timer, is the machine's.
+ * An LD_PRELOAD library that shifts a process's wall clock. The monotonic clock is unaffected.
  *
- * libfaketime does the same and more, but not to a redis-server that uses jemalloc: it asks the loader for the real
- * functions, which allocates, which asks for the time. Here the kernel is asked, and nothing is allocated.
+ * SHIFTED_CLOCK_FILE names a file that contains the offset in nanoseconds, as a signed 64-bit
+ * integer. The offset may change while the process runs.
  *
- * The file, named by SHIFTED_CLOCK_FILE, holds one signed 64-bit number: nanoseconds to be added.
+ * libfaketime does not work with a redis-server that uses jemalloc: resolving the real functions
+ * allocates, and the allocator reads the clock. This library uses system calls and never allocates.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -18,21 +18,21 @@
 #include <time.h>
 #include <unistd.h>
 
-static int64_t none = 0;
+static int64_t no_shift = 0;
 static int64_t *shift_ns;
 
 static int64_t shift(void) {
     int64_t *shared = __atomic_load_n(&shift_ns, __ATOMIC_ACQUIRE);
     if (!shared) {
-        int kept = errno;
+        int saved_errno = errno;
         const char *path = getenv("SHIFTED_CLOCK_FILE");
         int file = path ? open(path, O_RDONLY | O_CLOEXEC) : -1;
-        void *page = file < 0 ? MAP_FAILED : mmap(NULL, sizeof none, PROT_READ, MAP_SHARED, file, 0);
+        void *page = file < 0 ? MAP_FAILED : mmap(NULL, sizeof no_shift, PROT_READ, MAP_SHARED, file, 0);
         if (file >= 0)
             close(file);
-        shared = page == MAP_FAILED ? &none : page;
+        shared = page == MAP_FAILED ? &no_shift : page;
         __atomic_store_n(&shift_ns, shared, __ATOMIC_RELEASE);
-        errno = kept;
+        errno = saved_errno;
     }
     return __atomic_load_n(shared, __ATOMIC_RELAXED);
 }

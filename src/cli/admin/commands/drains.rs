@@ -20,7 +20,7 @@ impl<'r> ShardKeys<'r> {
         self.0.is_empty()
     }
 
-    /// `one` for one shard, else `many`.
+    /// Selects the singular (`one`) or plural (`many`) form by shard count.
     pub(crate) fn verb(&self, one: &'static str, many: &'static str) -> &'static str {
         if self.0.len() == 1 { one } else { many }
     }

@@ -242,7 +242,7 @@ impl<'r> Blockers<'r> {
         }
     }
 
-    /// Returns advice for each obstacle.
+    /// Returns a hint for each blocker.
     fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (group, (row, keys)) in &self.without_consumers {

@@ -12,11 +12,11 @@ pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
     let mark = report.mark();
     for server in servers {
         let address = server.address();
-        let facts = server.info.as_ref().map_err(|reason| format!("INFO: {reason}")).and_then(|info| {
+        let result = server.info.as_ref().map_err(|reason| format!("INFO: {reason}")).and_then(|info| {
             let policy = info.get("maxmemory_policy").ok_or("INFO has no maxmemory_policy")?;
             Ok((info, policy.to_owned()))
         });
-        match facts {
+        match result {
             Err(reason) => report.unknown("eviction", address, reason),
             Ok((info, policy)) => check_memory(address, info, &policy, report),
         }

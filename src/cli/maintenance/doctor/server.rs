@@ -16,7 +16,7 @@ const OPTIONAL_CONSUMER_COMMANDS: [&str; 2] = ["XACKDEL", "XNACK"];
 /// Returns `false` if any server is known to run in the wrong mode.
 pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Report) -> bool {
     let configured = redis.config.redis.mode;
-    // Servers behind sentinels are standalone ones.
+    // Servers monitored by Sentinel report standalone mode.
     let wanted = if configured == RedisMode::Cluster { "cluster" } else { "standalone" };
     let mark = report.mark();
     let mut all_match = true;

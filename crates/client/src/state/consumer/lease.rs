@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The period in which a member may read its shards without hearing from the coordinator.
+/// The period in which a member may read its shards without a response from the coordinator.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lease {
     until: Option<Duration>,

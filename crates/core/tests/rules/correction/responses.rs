@@ -363,7 +363,7 @@ fn join_gets_ok_without_shards() {
     let mut q = Client::with_token("q", "q-1");
     let response = q.heartbeat(&mut fixture);
     assert_eq!((response.status, assigned(&response), pending(&response).len()), (Status::Ok, vec![], 1));
-    // A rejoin, a restart.
+    // Check a rejoin and a restart.
     p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     assert_eq!((p.heartbeat(&mut fixture).status, p.owned.len()), (Status::Ok, 0));

@@ -196,7 +196,7 @@ fn stores_current_and_revoking_shards() {
     assert_eq!(member.current.iter().collect::<Vec<_>>(), [0]);
     let draining = Revoking { state: RevokingState::Draining, in_flight: 3 };
     assert_eq!(member.revoking.iter().collect::<Vec<_>>(), [(&1, &draining)]);
-    // REVOKED with something in flight is unfinished.
+    // REVOKED with messages in flight does not release the shard.
     let mut request = p.request(&mut fixture, true).owned(&[0]);
     request.revoking_shards.push(revoking(1, RevokingState::Revoked, 3));
     fixture.send(request);

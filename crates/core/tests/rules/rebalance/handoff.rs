@@ -277,7 +277,7 @@ fn timeout_fences_leaving_member() {
 }
 
 #[test]
-fn timeout_spares_waiting_member() {
+fn timeout_does_not_fence_waiting_member() {
     let (mut fixture, mut p, mut m) = one_waits();
     let end = fixture.now.plus(REBALANCE);
     drain_until(&mut fixture, end.plus(-1), &mut [&mut p, &mut m]);

@@ -284,8 +284,8 @@ fn distinct_joins_without_instance_supersede() {
     let first = fixture.request("p");
     let first_response = fixture.send(first.clone());
     let second = fixture.request("p");
-    let second_answer = fixture.send(second);
-    assert_ne!(first_response.member_epoch, second_answer.member_epoch, "not a duplicate join");
+    let second_response = fixture.send(second);
+    assert_ne!(first_response.member_epoch, second_response.member_epoch, "not a duplicate join");
     // The first process is fenced.
     let heartbeat = fixture
         .request("p")

@@ -88,7 +88,7 @@ impl Fixture {
         load(&self.key, &self.fields, &self.settings).expect("written metadata loads").group
     }
 
-    /// Writes as the commit script does.
+    /// Applies a write in the same way as the commit script.
     pub fn store(&mut self, write: &rsc_core::Write) {
         let before = rsc_core::read_version(&self.fields).unwrap_or_default();
         write.apply(&mut self.fields, &before, &format!("write-{}", self.txn_count));
@@ -256,7 +256,7 @@ pub fn heartbeat(request: HeartbeatRequest) -> Command {
     Command::Heartbeat { path_member_id: request.member_id.clone(), request: request.into() }
 }
 
-/// Builders on a request.
+/// Builder methods for heartbeat requests.
 pub trait RequestExt: Sized {
     fn epoch(self, epoch: HeartbeatEpoch) -> Self;
     fn version(self, version: MetadataVersion) -> Self;

@@ -10,6 +10,8 @@ local call, FIRST_FIELD, CHUNK_SIZE = redis.call, 6, 1000
 if call('PTTL', KEYS[1]) ~= -1 or call('PTTL', KEYS[2]) ~= -2 or call('PTTL', KEYS[3]) ~= -2 then
   return false
 end
+-- These fields form the store version. `revision` counts metadata changes, and `liveRevision`
+-- counts all writes.
 -- A WRONGTYPE error fails the comparison too. The locked path then reports it.
 local stored = redis.pcall('HMGET', KEYS[1], 'revision', 'liveRevision', 'writeId')
 if stored[1] ~= ARGV[1] or (stored[2] or '0') ~= ARGV[2] or (stored[3] or '') ~= ARGV[3] then
