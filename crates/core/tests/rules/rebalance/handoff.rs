@@ -219,10 +219,11 @@ fn deadline_exists_while_shards_exceed_target() {
     assert_eq!(deadline(&fixture, "p"), None);
     m.heartbeat(&mut fixture);
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    // A later rebalance gets a new deadline.
+    // A later rebalance gets a new deadline. p needs both shards for a join to revoke one.
+    leave(&mut fixture, &mut m);
+    settle(&mut fixture, &mut [&mut p]);
     Client::new("a", "a-1").heartbeat(&mut fixture);
-    let drains = ["p", "m"].map(|id| deadline(&fixture, id));
-    assert!(drains.iter().flatten().all(|at| *at == fixture.now.plus(REBALANCE)), "{drains:?}");
+    assert_eq!(deadline(&fixture, "p"), Some(fixture.now.plus(REBALANCE)));
 }
 
 #[test]
