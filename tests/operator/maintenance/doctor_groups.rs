@@ -135,7 +135,7 @@ async fn reports_corrupt_metadata() {
     let key = fixture.key();
     for (command, id, message) in [
         (&["HSET", &key, "aggregate", "{"][..], "record.unreadable", key.as_str()),
-        (&["HDEL", &key, "revision"], "record.unreadable", "revision is absent"),
+        (&["HDEL", &key, "revision"], "record.unreadable", "revision is missing"),
         (&["HSET", &key, "schemaVersion", "2"], "record.schema", "schemaVersion 2"),
         (&["HSET", &key, "layoutVersion", "4"], "record.layout", "layoutVersion 4"),
         (&["HSET", &key, "revision", "77"], "record.revision", "revision is 77"),

@@ -139,7 +139,7 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
 /// The commands that `docs/operations/redis.md` lists in the row that begins with `on`, as ACL rules.
 fn documented(on: &str) -> Vec<String> {
     let page = include_str!("../../../../docs/operations/redis.md");
-    let (_, table) = page.split_once("The coordinator needs these commands:").unwrap();
+    let (_, table) = page.split_once("| Keys | Commands |").unwrap();
     let row = table.lines().find(|line| line.starts_with(&format!("| {on} |"))).unwrap();
     let commands = row.split('`').skip(1).step_by(2).filter(|word| !word.contains(' '));
     commands.map(|command| format!("+{}", command.replace("\\|", "|").to_lowercase())).collect()

@@ -192,7 +192,7 @@ mod tests {
     fn required_commands_match_documentation() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/operations/redis.md");
         let page = std::fs::read_to_string(page).unwrap();
-        let table = page.split("The coordinator needs these commands:").nth(1).unwrap();
+        let table = page.split("| Keys | Commands |").nth(1).unwrap();
         let table = table.split("\nThe prefix").next().unwrap();
         let documented: BTreeSet<&str> = table
             .split('`')
