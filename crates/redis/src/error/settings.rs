@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use redis::RedisError;
-use rustls_pki_types::pem;
 use thiserror::Error;
 use tokio_rustls::rustls;
 
@@ -65,7 +64,10 @@ fn without_kind(error: &RedisError) -> String {
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum TlsError {
     #[error("{}: {error}", path.display())]
-    Pem { path: PathBuf, error: Arc<pem::Error> },
+    Read { path: PathBuf, error: Arc<io::Error> },
+/// Omits the parser's error, which can quote a private key.
+#[error("{}: not a valid PEM file of the expected kind", path.display())]
+InvalidPem { path: PathBuf },
     #[error("{}: contains no certificate", path.display())]
     NoCertificate { path: PathBuf },
     #[error("{}: {error}", path.display())]
