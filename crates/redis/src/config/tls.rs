@@ -183,7 +183,10 @@ fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErr
 }
 
 fn pem_error(path: &Path, error: pem::Error) -> TlsError {
-    match error { pem::Error::Io(error) => TlsError::Read { path: path.to_owned(), error: Arc::new(error) }, _ => TlsError::InvalidPem { path: path.to_owned() }, }
+    match error {
+        pem::Error::Io(error) => TlsError::Read { path: path.to_owned(), error: Arc::new(error) },
+        _ => TlsError::InvalidPem { path: path.to_owned() },
+    }
 }
 
 fn certificate_error(path: &Path, error: rustls::Error) -> TlsError {
@@ -214,16 +217,16 @@ mod tests {
     }
 
     #[test]
-fn keeps_malformed_key_out_of_errors() {
-let error = PrivateKeyDer::from_pem_slice(b"-----BEGIN PRIVATE KEY----- AAAA\n").unwrap_err();
-let key_bytes = "65, 65, 65, 65";
-assert!(error.to_string().contains(key_bytes), "the parser quotes its input: {error}");
-let error = pem_error(Path::new("key.pem"), error);
-assert!(!format!("{error} {error:?}").contains(key_bytes), "{error}");
-}
+    fn keeps_malformed_key_out_of_errors() {
+        let error = PrivateKeyDer::from_pem_slice(b"-----BEGIN PRIVATE KEY----- AAAA\n").unwrap_err();
+        let key_bytes = "65, 65, 65, 65";
+        assert!(error.to_string().contains(key_bytes), "the parser quotes its input: {error}");
+        let error = pem_error(Path::new("key.pem"), error);
+        assert!(!format!("{error} {error:?}").contains(key_bytes), "{error}");
+    }
 
-#[test]
-fn reports_path_that_resembles_a_setting_name_unchanged() {
+    #[test]
+    fn reports_path_that_resembles_a_setting_name_unchanged() {
         let settings =
             TlsSettings { ca_file: Some("/etc/redis.tls/ca.pem".into()), ..TlsSettings::default() };
         let message = Tls::new(&settings, SettingNameStyle::CliFlags).unwrap_err().to_string();

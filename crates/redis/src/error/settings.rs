@@ -65,9 +65,9 @@ fn without_kind(error: &RedisError) -> String {
 pub enum TlsError {
     #[error("{}: {error}", path.display())]
     Read { path: PathBuf, error: Arc<io::Error> },
-/// Omits the parser's error, which can quote a private key.
-#[error("{}: not a valid PEM file of the expected kind", path.display())]
-InvalidPem { path: PathBuf },
+    /// Omits the parser's error, which can quote a private key.
+    #[error("{}: not a valid PEM file of the expected kind", path.display())]
+    InvalidPem { path: PathBuf },
     #[error("{}: contains no certificate", path.display())]
     NoCertificate { path: PathBuf },
     #[error("{}: {error}", path.display())]

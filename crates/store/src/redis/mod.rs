@@ -62,6 +62,7 @@ pub struct RedisStore {
     audit_enabled: bool,
     suppress_warnings: Arc<AtomicBool>,
     command_info_denied: AtomicBool,
+    history_xrange_denied: AtomicBool,
     uses_sentinel: bool,
     _io_runtime: IoRuntime,
 }
@@ -86,6 +87,7 @@ impl RedisStore {
             audit_enabled: settings.audit_enabled,
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
+            history_xrange_denied: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
             _io_runtime: io_runtime,
         })

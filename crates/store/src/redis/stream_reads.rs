@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -139,6 +140,9 @@ impl StreamReads for RedisStore {
         groups: &[(GroupKey, EntryId)],
         limit: usize,
     ) -> Result<Vec<Vec<(EntryId, String)>>, StoreError> {
+        // `XRANGE` is an optional permission on histories. Without it, `XREVRANGE` has to fetch all
+        // newer entries to reach the oldest, which the cap on histories keeps bounded.
+        let reversed = self.history_xrange_denied.load(Ordering::Relaxed);
         let mut entries = Vec::with_capacity(groups.len());
         for batch in groups.chunks(BATCH_SIZE) {
             let commands: Vec<_> = batch
@@ -146,9 +150,11 @@ impl StreamReads for RedisStore {
                 .map(|(group, after)| {
                     let key = self.keys.history(group);
                     let from = after.next().unwrap_or(EntryId::MAX).to_string();
-                    // The coordinator's ACL only allows `XREVRANGE` on its own keys. Histories are
-                    // capped, so the reply is bounded without `COUNT`.
-                    let command = redis::cmd("XREVRANGE").arg(&key).arg("+").arg(from).to_owned();
+                    let command = if reversed {
+                        redis::cmd("XREVRANGE").arg(&key).arg("+").arg(from).to_owned()
+                    } else {
+                        redis::cmd("XRANGE").arg(&key).arg(from).arg("+").arg("COUNT").arg(limit).to_owned()
+                    };
                     (key, command)
                 })
                 .collect();
@@ -157,8 +163,16 @@ impl StreamReads for RedisStore {
             {
                 entries.push(match reply {
                     Ok(reply) => {
-                        let oldest = list(reply)?.into_iter().rev().take(limit);
+                        let mut values = list(reply)?;
+                        if reversed {
+                            values.reverse();
+                        }
+                        let oldest = values.into_iter().take(limit);
                         entry_texts(oldest.map(parse_message).collect::<Result<_, _>>()?)
+                    }
+                    Err(error) if error.is_permission_denied() && !reversed => {
+                        self.history_xrange_denied.store(true, Ordering::Relaxed);
+                        return self.history_after(groups, limit).await;
                     }
                     // The group's health check reports the wrong type.
                     Err(server_error) if server_error.code == "WRONGTYPE" => Vec::new(),
