@@ -108,9 +108,15 @@ impl CoordinatorError {
 
     pub(crate) fn corrupt(group: &GroupKey, cause: Corruption) -> Self {
         let message = format!("the metadata of group {group} is corrupt: {cause}");
-        Self::new(ErrorCode::GroupMetadataCorrupt, message)
-            .with_hint("repair it, or force the deletion of the group")
-            .with_source(cause)
+        let hint = match &cause {
+            Corruption::Decode(error)
+                if matches!(**error, LoadError::Schema { .. } | LoadError::Layout { .. }) =>
+            {
+                "upgrade the coordinator"
+            }
+            _ => "repair it, or force the deletion of the group",
+        };
+        Self::new(ErrorCode::GroupMetadataCorrupt, message).with_hint(hint).with_source(cause)
     }
 
     pub(crate) fn in_correction(group: &GroupKey) -> Self {
