@@ -63,7 +63,7 @@ fn process_pause_suspends_expiry() {
         let lease = Duration::from_millis(400);
         let coordinator = start(with_lease(400), &memory_store());
         let (mut m1, _) = two_members(&coordinator).await;
-        let stalled = metrics::counter("rsc_expiry_grace_period_total cause=stalled");
+        let pauses = metrics::counter("rsc_expiry_grace_period_total cause=process_paused");
         for worker in 0..2 {
             let arbiter = coordinator.services().runtime.arbiters.arbiter(worker);
             arbiter.spawn_fn(move || std::thread::sleep(lease + Duration::from_millis(50)));
@@ -72,7 +72,7 @@ fn process_pause_suspends_expiry() {
         // This runs after the pause, when both leases have run out.
         m1.heartbeat_ok(&coordinator, &orders()).await;
         assert_in_grace_period(&coordinator).await;
-        assert!(metrics::counter("rsc_expiry_grace_period_total cause=stalled") > stalled);
+        assert!(metrics::counter("rsc_expiry_grace_period_total cause=process_paused") > pauses);
     });
 }
 

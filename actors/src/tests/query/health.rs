@@ -9,7 +9,7 @@ use crate::tests::*;
 fn missing_key_fails_closed_and_restore_expires_no_members() {
     in_system(async {
         metrics::install_recorder();
-        let restored = metrics::counter("rsc_expiry_grace_period_total cause=key_came_back");
+        let restored = metrics::counter("rsc_expiry_grace_period_total cause=key_restored");
         let server = RedisServer::start();
         let mut settings = settings("a");
         // Long enough for the test to finish within the grace period after the restore.
@@ -49,7 +49,7 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
         assert_eq!(other.status, Status::Ok);
         let group = stored_group(&coordinator, &orders()).await;
         assert!(group.members["m1"].is_live(), "expiry is suspended");
-        assert!(metrics::counter("rsc_expiry_grace_period_total cause=key_came_back") > restored);
+        assert!(metrics::counter("rsc_expiry_grace_period_total cause=key_restored") > restored);
         member.heartbeat_ok(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
         assert_eq!((status.error_code, status.in_service), (None, false));
