@@ -1,6 +1,7 @@
 //! `rsc migrations`, and the migration progress report shared with `scale` and `explain`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use rsc_core::ShardSet;
@@ -18,6 +19,7 @@ use crate::cli::admin::output::format::{escaped, field, migration_state, plain, 
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::output::table::TableBuilder;
+use crate::diagnostics::due;
 
 /// Migrations of a stream.
 #[derive(Args, Clone, Debug)]
@@ -93,7 +95,20 @@ pub(crate) async fn migrations(
     }
     table.print()?;
     let warnings = warnings(client, all.iter().chain(&related)).await;
-    warnings.iter().chain(&describe_blockers(&all, &related)).try_for_each(|note| screen.print(note))
+    // The response carries no store time, so deadlines count from the local clock.
+    let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX));
+    let blockers = describe_blockers(&all, &related);
+    warnings.iter().chain(&blockers).try_for_each(|note| screen.print(&with_time_left(note, now)))
+}
+
+/// Appends the time left, such as "(in 35s)", to a line that ends with a future timestamp.
+pub(crate) fn with_time_left(line: &str, now: Timestamp) -> String {
+    let last_word = line.rsplit(' ').next().unwrap_or_default();
+    match serde_json::from_value::<Timestamp>(Value::from(last_word)) {
+        Ok(deadline) if deadline > now => format!("{line} ({})", due(deadline, now)),
+        _ => line.to_owned(),
+    }
 }
 
 /// Fetches warnings about consumers that may block a migration, as escaped lines. Best effort.
@@ -322,4 +337,18 @@ fn stalled_reader<'r>(
 fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {
     let backlog = row.drain.iter().filter(|shard| !shard.empty);
     backlog.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appends_time_left_to_future_deadlines() {
+        let now = Timestamp::from_millis(1_000);
+        let line = format!("waiting until {}", now.plus(35_000));
+        assert_eq!(with_time_left(&line, now), format!("{line} (in 35s)"));
+        assert_eq!(with_time_left(&line, now.plus(36_000)), line);
+        assert_eq!(with_time_left("not yet drained", now), "not yet drained");
+    }
 }

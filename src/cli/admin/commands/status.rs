@@ -5,12 +5,15 @@ use std::fmt;
 use clap::Args;
 use rsc_core::ShardSet;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState};
+use rsc_protocol::diagnostics::{
+    Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState, Termination,
+};
 use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
 use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
 
+use super::migrations::with_time_left;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
@@ -112,7 +115,9 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     let total = assignments.shards.len();
     let shards = match total == assignments.shard_count as usize {
         true => format!("{total}, {owned} of them owned"),
-        false => format!("{}, consumers read {total}, {owned} of them owned", assignments.shard_count),
+        false => {
+            format!("{} for producers, {total} for consumers, {owned} of them owned", assignments.shard_count)
+        }
     };
     table.row([plain("shards"), plain(shards)]);
     table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
@@ -143,7 +148,8 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         screen.print(&escaped(&format!("unhealthy: {message}")))?;
     }
     if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
-        screen.print(&escaped(&format!("migration is waiting: {}", running.waits_for)))?;
+        let reason = with_time_left(&running.waits_for, assignments.read_at);
+        screen.print(&escaped(&format!("migration is waiting: {reason}")))?;
     }
     screen.print("")?;
     member_table(screen, &members)
@@ -233,9 +239,11 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         let mut assigned = member.assigned_shards.minus(&member.unread_shards);
         assigned.extend(member.current_shards.iter());
         let is_live = member.state.is_live();
+        // The API reports a clean shutdown as EXPIRED, which reads as a crash.
+        let has_left = !is_live && member.termination == Some(Termination::Left);
         table.row([
             field(&member.member_id),
-            state(&wire_name(member.state)),
+            if has_left { state("LEFT") } else { state(&wire_name(member.state)) },
             plain(member.member_epoch),
             plain(ranges(&assigned)),
             plain(ranges(&member.pending_shards)),

@@ -47,7 +47,7 @@ pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
 pub(crate) fn state(text: &str) -> Field {
     let tone = match text {
         "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" => Tone::Good,
-        "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "PLANNED" => Tone::Dim,
+        "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
         "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
         _ => Tone::Waiting,
     };
