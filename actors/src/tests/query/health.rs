@@ -112,9 +112,12 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
         let set = |field: &str, value: &str| {
             let _: i64 = server.run(redis::cmd("HSET").arg(&metadata_key).arg(field).arg(value));
         };
-        for (field, value) in
-            [("aggregate", "{"), ("schemaVersion", "2"), ("revision", "77"), ("layoutVersion", "9")]
-        {
+        for (field, value, hint) in [
+            ("aggregate", "{", "force the deletion"),
+            ("schemaVersion", "2", "upgrade the coordinator"),
+            ("revision", "77", "force the deletion"),
+            ("layoutVersion", "9", "upgrade the coordinator"),
+        ] {
             set(field, value);
             set("writeId", "external");
             let before = server.dump_metadata(&orders());
@@ -124,7 +127,7 @@ fn corrupt_metadata_is_reported_and_never_overwritten() {
             assert!(!summary.healthy && summary.message.is_some(), "{field}");
             let rejected = coordinator.delete_group(&orders(), delete_request(false)).await.unwrap_err();
             assert_eq!(rejected.code.as_str(), "GROUP_METADATA_CORRUPT", "{field}");
-            assert!(rejected.to_string().contains("force"), "{rejected}");
+            assert!(rejected.to_string().contains(hint), "{rejected}");
             let list = coordinator.groups().await.unwrap();
             assert!(!list.groups[0].healthy, "{field}");
             assert_eq!(server.dump_metadata(&orders()), before, "{field}");
