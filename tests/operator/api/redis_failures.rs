@@ -9,8 +9,8 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{Api, Daemon, Proxy, RedisCluster, RedisServer, group_path, wait_until};
 use serde_json::json;
 
-/// A key suffix that appears only in scripts that write group metadata.
-const WRITES: &str = ":history";
+/// Appears only in scripts that write the metadata of the test group.
+const WRITES: &str = "orders}:history";
 /// A third of the default lease.
 const RESPONSE_DEADLINE: Duration = Duration::from_secs(5);
 

@@ -35,7 +35,7 @@ async fn roll_back_of(api: &Api, group: &GroupKey, id: &str, body: &Value) -> Re
 }
 
 fn roll_back_body() -> Value {
-    json!({"requestedBy": "test", "reason": "thought better of it"})
+    json!({"requestedBy": "test", "reason": "no longer needed"})
 }
 
 /// Starts a server whose 60 s routing TTL keeps migrations from advancing during a test.
@@ -242,7 +242,7 @@ async fn scale_is_idempotent_and_rejects_other_targets() {
     let again = stream.roll_back(&id).await;
     assert_eq!((again.state, again.rollback), (MigrationState::RollingBack, row.rollback.clone()));
     let note = row.rollback.unwrap();
-    assert_eq!((note.requested_by.as_str(), note.reason.as_str()), ("test", "thought better of it"));
+    assert_eq!((note.requested_by.as_str(), note.reason.as_str()), ("test", "no longer needed"));
     assert!(stream.counts().await.iter().all(|(count, running)| (*count, running) == (3, &Some(id.clone()))));
 }
 

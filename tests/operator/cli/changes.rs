@@ -235,7 +235,7 @@ async fn rolls_back_migration() {
     let arguments = ["scale", "orders", "4", "--reason", "r", "--deprecated-after", "2100-01-01T00:00:00Z"];
     let scaled = cli.run(&[&arguments[..], &["--output", "json"]].concat()).await.expect_success().json();
     let id = scaled["reshardingId"].as_str().unwrap();
-    let back = cli.run(&["rollback", "orders", "g", id, "--reason", "thought better"]).await.expect_success();
+    let back = cli.run(&["rollback", "orders", "g", id, "--reason", "not needed"]).await.expect_success();
     assert!(back.stdout.contains("producers are back at 2 shards"), "{back:?}");
     stream.wait_for(id, MigrationState::RolledBack).await;
     // Rollback is idempotent, and is rejected once a migration has completed.
