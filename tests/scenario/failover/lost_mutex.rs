@@ -133,13 +133,22 @@ async fn paused_coordinator_does_not_overwrite_newer_commit() {
         let pattern = if at == PausePoint::BeforeLoad { &mutex } else { &history };
         let mut delayed = fixture.proxies[0].delay_next(pattern);
         let response = fixture.join(0, late);
-        delayed.reached().await;
-        fixture.daemons[0].pause();
-        let mut in_flight = Some(delayed);
-        if at == PausePoint::BeforeLoad {
-            in_flight.take().into_iter().for_each(rsc_testkit::Interception::release);
-            wait_until("the mutex is acquired", async || fixture.mutex().await.is_some()).await;
-        }
+        let in_flight = loop {
+            delayed.reached().await;
+            fixture.daemons[0].pause();
+            if at == PausePoint::DuringCommit {
+                break Some(delayed);
+            }
+            let run_before = fixture.redis.call_count("evalsha");
+            delayed.release();
+            wait_until("the script runs", async || fixture.redis.call_count("evalsha") > run_before).await;
+            if fixture.mutex().await.is_some() {
+                break None;
+            }
+            // The script belonged to a tick or a permission check, so try the next one.
+            delayed = fixture.proxies[0].delay_next(pattern);
+            fixture.daemons[0].resume();
+        };
         wait_until("the mutex expires", async || fixture.mutex().await.is_none()).await;
         joined.push(fixture.join(1, quick).await.unwrap());
         let stored = fixture.stored().await;
