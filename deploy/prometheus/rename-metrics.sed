@@ -1,0 +1,30 @@
+# Replaces the metric and alert names of version 0.1.0 with the current ones.
+# Usage: sed -i -f rename-metrics.sed FILE
+s/rsc_refused_total/rsc_request_errors_total/g
+s/rsc_evidence_of_loss_total/rsc_metadata_loss_detected_total/g
+s/rsc_correction_begun_total/rsc_correction_started_total/g
+s/rsc_correction_begun_anew_total/rsc_correction_restarted_total/g
+s/rsc_out_of_service_total/rsc_expiry_grace_period_total/g
+s/rsc_heartbeats_waiting/rsc_long_polls/g
+s/rsc_turn_total/rsc_txn_total/g
+s/rsc_turn_seconds/rsc_txn_seconds/g
+s/rsc_turn_batch_commands/rsc_txn_batch_commands/g
+s/rsc_turn_commit_total/rsc_txn_commit_total/g
+s/rsc_store_enter_total/rsc_store_lock_total/g
+s/rsc_client_records_read_total/rsc_client_messages_read_total/g
+s/rsc_client_records_claimed_total/rsc_client_messages_claimed_total/g
+s/rsc_client_records_handled_total/rsc_client_messages_handled_total/g
+s/rsc_client_records_vanished_total/rsc_client_messages_deleted_total/g
+s/rsc_client_acks_refused_total/rsc_client_acks_expired_total/g
+s/RscTerminatingForLong/RscShutdownStuck/g
+s/RscHeartbeatsRefused/RscHeartbeatsRejected/g
+s/RscMembersToldToRejoin/RscFrequentRejoins/g
+s/RscQueueGrows/RscQueueDepthHigh/g
+s/RscLeaseNearlyOver/RscLeaseNearExpiry/g
+s/RscShardsWithoutReader/RscShardsWithoutConsumer/g
+s/RscEvidenceOfLoss/RscMetadataLossDetected/g
+s/RscCorrectionRunsForLong/RscCorrectionStuck/g
+s/RscRedisRefusesCommands/RscRedisCommandsRejected/g
+s/RscClientRoutingOld/RscClientRoutingNearExpiry/g
+s/RscClientHeartbeatOld/RscClientHeartbeatLate/g
+s/RscClientAcksRefused/RscClientAcksExpired/g
