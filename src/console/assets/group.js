@@ -200,18 +200,18 @@ export class GroupPage {
     const renderKey = JSON.stringify([summary, actor]);
     if (renderKey === this.headKey) return;
     this.headKey = renderKey;
-    const read = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
+    const assigned = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
     replace(this.head,
       summary.healthy ? badge(summary.state, `big ${stateKind(summary.state)}`) : badge(summary.errorCode || "UNHEALTHY", "big bad"),
       summary.metadataSyncInProgress ? badge("metadata correction", "big bad") : null,
       summary.warnings?.length ? badge("needs attention", "big bad") : null,
       summary.activeMigration ? badge("migration running", "big busy") : null,
       summary.healthy || assignments ? h("dl", { class: "facts" },
-        fact("Shards", amount(summary.shardCount)), fact("Read", amount(read)), fact("Members", amount(summary.liveMembers)),
+        fact("Shards", amount(summary.shardCount)), fact("Assigned", amount(assigned)), fact("Members", amount(summary.liveMembers)),
         fact("Version", h("span", { class: "number", title: `token ${summary.metadataToken}` }, String(summary.metadataVersion))),
         fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),
         fact("Updated", ago(summary.updatedAt)),
-        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, mailbox ${count(actor.mailboxDepth)}, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last transaction ${count(actor.lastTurnMs)} ms`}`)) : null,
+        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last transaction ${count(actor.lastTurnMs)} ms`}`)) : null,
         actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`) : null,
         actor && actor.running && !actor.inService && !assignments?.servedElsewhere ? fact("This instance", "expiry grace period") : null) : null);
   }

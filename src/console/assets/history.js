@@ -29,7 +29,7 @@ function describe(item) {
     case "CORRECTION_BEGUN": return [`metadata correction ${item.again ? "restarted" : "started"} (a client reported version ${count(item.observedMetadataVersion)})`];
     case "CORRECTION_ENDED": return ["metadata correction completed"];
     case "HELD": return ["on hold for ", member, `: ${item.shards}`];
-    case "MIGRATION_STEP": return [`migration ${item.reshardingId}: ${String(item.step).toLowerCase().replaceAll("_", " ")}, ${migrationState(item.state)}, producers use ${plural(item.shardCount, "shard")}`];
+    case "MIGRATION_STEP": return [`migration ${item.reshardingId} is ${migrationState(item.state)} after step ${item.step}; producers use ${plural(item.shardCount, "shard")}`];
     case "GROUP_STABLE": return ["rebalance completed"];
     case "WARNING": return [`warning: ${item.message}`];
     case "RESTORED": return ["metadata was restored from a backup"];

@@ -218,7 +218,7 @@ export class OverviewPage {
     return [
       badge(actor.state.toLowerCase().replaceAll("_", " "), kind),
       actor.running ? h("small", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` },
-        `mailbox ${count(actor.mailboxDepth)} · rev ${actor.revision ?? "unknown"} · tick `, actor.lastTickAt ? ago(actor.lastTickAt) : "none due yet",
+        `${count(actor.mailboxDepth)} queued`,
         actor.restarts ? h("strong", {}, ` · ${plural(actor.restarts, "restart")}`) : " · 0 restarts") : null,
       actor.running && !actor.inService ? h("small", {}, "expiry grace period") : null,
     ];

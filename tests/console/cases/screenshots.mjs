@@ -60,6 +60,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await dialog.getByLabel("Reason").fill("the season is over");
   await dialog.getByRole("button", { name: "Show plan" }).click();
   await until("the plan is there", async () => (await dialog.locator(".plan").innerText()).includes("28"));
+  await dialog.evaluate((item) => [item, ...item.querySelectorAll("*")].forEach((part) => { part.scrollTop = 0; }));
   await shot("scale", dialog);
   await dialog.getByRole("button", { name: /^Change to/ }).click();
   await page.locator('.migration.active').waitFor();
