@@ -223,6 +223,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         retired_shards: Vec::new(),
         rollback: None,
         waits_for: String::new(),
+        waits_until: None,
         drain: Vec::new(),
         can_be_rolled_back: false,
         way_back_held_up_by: Vec::new(),

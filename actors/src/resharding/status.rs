@@ -74,6 +74,7 @@ async fn explain(
     };
     let next = plan_next(&view);
     row.waits_for = describe_next_step(&next);
+    row.waits_until = next.wake_at;
     // A step that is ready but not done may have failed in the last pass.
     let last_blocker = resharder.last_blocker(prefix);
     if !next.actions.is_empty() && !last_blocker.is_empty() {

@@ -211,7 +211,7 @@ pub struct GroupOffsets {
     pub cursor: EntryId,
     /// Messages delivered and not acknowledged, including deleted ones.
     pub pending: u64,
-    /// As in [`ShardOffsets::lag`].
+    /// The number of undelivered messages, or null if Redis cannot compute it.
     pub lag: Option<u64>,
     /// Number of consumers registered in the group.
     pub consumers: u64,

@@ -145,6 +145,9 @@ pub struct MigrationResponse {
     /// Human-readable description of what the migration is waiting for; empty once it has finished.
     #[serde(default)]
     pub waits_for: String,
+    /// When that wait ends, if it has a known end (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub waits_until: Option<Timestamp>,
     /// The status of each removed shard that is not yet drained or released.
     #[serde(default)]
     pub drain: Vec<DrainRow>,

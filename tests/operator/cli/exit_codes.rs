@@ -26,7 +26,7 @@ async fn maps_failures_to_exit_codes() {
         (vec!["evict", "orders", "g", "nope", "--reason", "r"], 3, "nope"),
         (vec!["explain", "orders", "g", "--shard", "2"], 3, "shard 2"),
         (vec!["explain", "orders", "g", "--member", "m"], 3, "no member \"m\""),
-        (vec!["create", "orders"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
+        (vec!["create", "orders", "--group", "audit"], 4, "to add a group, run rsc create orders audit"),
         (vec!["create", "orders", "g"], 4, "GROUP_ALREADY_EXISTS"),
         (vec!["groups", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),
         (vec!["watch", "--coordinator", UNREACHABLE], 5, "no coordinator is available"),

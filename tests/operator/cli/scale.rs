@@ -28,6 +28,21 @@ async fn waits_for_completion() {
 }
 
 #[tokio::test]
+async fn shows_time_left_of_a_wait() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    let cli = Cli::for_daemon(&daemon);
+    let waited = cli.run(&["scale", "orders", "3", "--reason", "r", "--wait", "--timeout", "2s"]).await;
+    // One progress line despite the countdown, and one in the timeout error.
+    assert_eq!(waited.stderr.matches("Z (in ").count(), 2, "{waited:?}");
+    for command in ["migrations", "explain", "group"] {
+        let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
+        assert!(shown.contains("Z (in "), "{shown}");
+    }
+}
+
+#[tokio::test]
 async fn reports_backlog_of_unmanaged_group() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);

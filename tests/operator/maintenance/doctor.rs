@@ -51,7 +51,7 @@ async fn healthy_deployment_has_no_problems() {
 
     let text = default_tool(&redis).run(&["doctor"]).await.expect_success().stdout;
     assert_eq!(text.lines().count(), report.findings.len() + 1, "{text}");
-    assert_eq!(text.lines().last(), Some("0 error, 0 warning, 0 unknown, 2 info, 15 ok"));
+    assert_eq!(text.lines().last(), Some("error: 0, warning: 0, unknown: 0, info: 2, ok: 15"));
 }
 
 #[tokio::test]

@@ -210,7 +210,7 @@ impl Shared {
         let mut state = self.state.lock();
         match (&state.refresh_error, &refresh_error) {
             (None, Some(error)) => {
-                tracing::warn!(group = %self.group, %error, "routing refresh failed; using cached routing");
+                tracing::warn!(group = %self.group, %error, "routing refresh failed; retrying");
             }
             (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
             _ => {}

@@ -243,6 +243,7 @@ impl Migration {
             retired_shards: refs(&self.retired),
             rollback: self.rollback.clone(),
             waits_for: String::new(),
+            waits_until: None,
             drain: Vec::new(),
             can_be_rolled_back: !self.is_irreversible(),
             way_back_held_up_by: Vec::new(),

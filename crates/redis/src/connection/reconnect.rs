@@ -340,7 +340,11 @@ impl Connection {
         let mut inner = self.inner.lock();
         match result {
             Ok((Established { connection, driver, client_id }, endpoint)) => {
-                tracing::info!(address = %endpoint, "connected to redis");
+                if inner.generation > 0 || inner.failure_logged {
+                    tracing::info!(address = %endpoint, "reconnected to redis");
+                } else {
+                    tracing::debug!(address = %endpoint, "connected to redis");
+                }
                 inner.failure_logged = false;
                 inner.generation += 1;
                 let driver = Arc::new(driver);

@@ -149,7 +149,13 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     if let Some(group) = &arguments.group {
         path.extend(["groups", group]);
     }
-    let response = client.mutate(Method::POST, &path, &body).await?;
+    let response = client.mutate(Method::POST, &path, &body).await.map_err(|error| match error.code {
+        Some(ErrorCode::StreamPrefixAlreadyExists) => {
+            let group = arguments.groups.first().map_or("GROUP", String::as_str);
+            error.with_hint(&format!("to add a group, run {}", shell_command("create", &[stream, group], "")))
+        }
+        _ => error,
+    })?;
     if screen.is_json() {
         return screen.json(&response.text);
     }

@@ -7,6 +7,8 @@ use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{DrainRow, DrainWait};
 
+use crate::diagnostics::ago;
+
 /// Redis stream keys by shard index.
 #[derive(Default)]
 pub(crate) struct ShardKeys<'r>(BTreeMap<u32, &'r str>);
@@ -78,22 +80,38 @@ impl<'r> DrainSummary<'r> {
         }
     }
 
-    pub(crate) fn lines(&self) -> Vec<String> {
+    pub(crate) fn lines(&self, now: Timestamp) -> Vec<String> {
         let mut positions: Vec<(&LineKey<'_>, usize)> =
             self.positions.iter().map(|(key, at)| (key, *at)).collect();
         positions.sort_by_key(|(_, at)| *at);
         let lines = positions.into_iter().zip(&self.lines);
-        lines.map(|(((reader, since, ..), _), (keys, wait))| line(keys, wait, reader, *since)).collect()
+        lines.map(|(((reader, since, ..), _), (keys, wait))| line(keys, wait, reader, *since, now)).collect()
     }
 }
 
-fn line(keys: &ShardKeys<'_>, wait: &DrainWait, reader: &str, since: Option<Timestamp>) -> String {
+/// `2026-12-01T12:00:00.000Z (5s ago)`.
+pub(crate) fn past_time(at: Timestamp, now: Timestamp) -> String {
+    format!("{at} ({})", ago(at, now))
+}
+
+fn line(
+    keys: &ShardKeys<'_>,
+    wait: &DrainWait,
+    reader: &str,
+    since: Option<Timestamp>,
+    now: Timestamp,
+) -> String {
     // Draining starts only once producers can no longer write to the shard.
     let drains = match since {
-        Some(since) => format!("{} since {since}", keys.verb("is draining", "are draining")),
+        Some(since) => {
+            format!("{} since {}", keys.verb("is draining", "are draining"), past_time(since, now))
+        }
         None => format!("{} waiting to drain", keys.verb("is", "are")),
     };
-    let stalled = wait.still_since.map(|since| format!("; no progress since {since}")).unwrap_or_default();
+    let stalled = wait
+        .still_since
+        .map(|since| format!("; no progress since {}", past_time(since, now)))
+        .unwrap_or_default();
     format!("  {}{reader} {drains}: {}{stalled}", keys.named(), describe_backlog(wait, keys))
 }
 
@@ -144,13 +162,13 @@ mod tests {
             for row in rows {
                 drains.add(row, &row.waits_for[0], format!(", {},", describe_reader(row)));
             }
-            drains.lines()
+            drains.lines(rows[0].since.unwrap().plus(5_000))
         };
         assert_eq!(
             render(&rows),
             ["  shards 10-20, 22-199 (sc:10 to sc:199), read by \"stuck\", are draining since \
-                 2026-12-01T12:00:00.000Z: consumer group \"g\" has 0 undelivered and 378 pending \
-                 messages (PENDING)"]
+                 2026-12-01T12:00:00.000Z (5s ago): consumer group \"g\" has 0 undelivered and 378 \
+                 pending messages (PENDING)"]
         );
         let [first, .., mut last] = [row(2, 1), row(3, 1), row(10, 1)];
         last.owner = Some("other".to_owned());

@@ -8,7 +8,7 @@ use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::{Value, json};
 
-use super::migrations::{describe_blockers, fetch_related, with_time_left};
+use super::migrations::{describe_blockers, fetch_related};
 use super::status::{describe_backlog, find_member};
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
@@ -157,8 +157,7 @@ impl GroupDetails {
                 pluralize(migration.to_shard_count, "shard"),
                 migration_state(migration.state)
             ));
-            let blockers = describe_blockers(self.migration.as_slice(), &self.related);
-            lines.extend(blockers.iter().map(|line| with_time_left(line, assignments.read_at)));
+            lines.extend(describe_blockers(self.migration.as_slice(), &self.related, assignments.read_at));
         }
         for row in &assignments.invariant_violations {
             lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
@@ -193,7 +192,7 @@ impl GroupDetails {
             && !migration.drain.is_empty()
         {
             let related: Vec<_> = self.related.iter().map(only_this_shard).collect();
-            lines.extend(describe_blockers(&[migration], &related));
+            lines.extend(describe_blockers(&[migration], &related, self.assignments.read_at));
         }
         lines
     }

@@ -10,7 +10,7 @@ use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, Migration
 use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
-use super::drains::{DrainSummary, ShardKeys, describe_reader};
+use super::drains::{DrainSummary, ShardKeys, describe_reader, past_time};
 use super::status::groups_of;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
@@ -95,19 +95,21 @@ pub(crate) async fn migrations(
     }
     table.print()?;
     let warnings = warnings(client, all.iter().chain(&related)).await;
-    // The response carries no store time, so deadlines count from the local clock.
-    let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    let now = Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX));
-    let blockers = describe_blockers(&all, &related);
-    warnings.iter().chain(&blockers).try_for_each(|note| screen.print(&with_time_left(note, now)))
+    let blockers = describe_blockers(&all, &related, local_time());
+    warnings.iter().chain(&blockers).try_for_each(|note| screen.print(note))
 }
 
-/// Appends the time left, such as "(in 35s)", to a line that ends with a future timestamp.
-pub(crate) fn with_time_left(line: &str, now: Timestamp) -> String {
-    let last_word = line.rsplit(' ').next().unwrap_or_default();
-    match serde_json::from_value::<Timestamp>(Value::from(last_word)) {
-        Ok(deadline) if deadline > now => format!("{line} ({})", due(deadline, now)),
-        _ => line.to_owned(),
+/// Returns the local time, for migration responses, which do not carry Redis time.
+pub(crate) fn local_time() -> Timestamp {
+    let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
+}
+
+/// Describes what a migration is waiting for, with the time left if it is known.
+pub(crate) fn describe_wait(row: &MigrationResponse, now: Timestamp) -> String {
+    match row.waits_until.filter(|until| *until > now) {
+        Some(until) => format!("{} ({})", row.waits_for, due(until, now)),
+        None => row.waits_for.clone(),
     }
 }
 
@@ -149,14 +151,18 @@ pub(crate) async fn fetch_related(client: &Client, rows: &[MigrationResponse]) -
 ///
 /// Each row lists the backlog of all consumer groups but only its own group's readers, so a backlog
 /// is reported once, from the owning group's row if present. `related` only contributes advice.
-pub(crate) fn describe_blockers(rows: &[MigrationResponse], related: &[MigrationResponse]) -> Vec<String> {
+pub(crate) fn describe_blockers(
+    rows: &[MigrationResponse],
+    related: &[MigrationResponse],
+    now: Timestamp,
+) -> Vec<String> {
     let running = || rows.iter().filter(|row| !row.state.is_terminal());
     let mut lines = Vec::new();
     for row in running().filter(|row| !row.waits_for.is_empty()) {
         let (id, group) = (&row.resharding_id, &row.consumer_group);
-        lines.push(format!("{id} of group {group} is waiting: {}", row.waits_for));
+        lines.push(format!("{id} of group {group} is waiting: {}", describe_wait(row, now)));
     }
-    lines.extend(Blockers::of(rows.iter().chain(related)).lines());
+    lines.extend(Blockers::of(rows.iter().chain(related)).lines(now));
     let (mut reported, mut held) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
     let mut drains = DrainSummary::default();
     for row in running() {
@@ -178,7 +184,7 @@ pub(crate) fn describe_blockers(rows: &[MigrationResponse], related: &[Migration
         let (are, them) = (keys.verb("is", "are"), keys.verb("it", "them"));
         format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named())
     }));
-    lines.extend(drains.lines());
+    lines.extend(drains.lines(now));
     lines.iter().map(|line| escaped(line)).collect()
 }
 
@@ -258,7 +264,7 @@ impl<'r> Blockers<'r> {
     }
 
     /// Returns a hint for each blocker.
-    fn lines(&self) -> Vec<String> {
+    fn lines(&self, now: Timestamp) -> Vec<String> {
         let mut lines = Vec::new();
         for (group, (row, keys)) in &self.without_consumers {
             let can_roll_back = row.can_be_rolled_back && !row.state.is_rollback();
@@ -277,8 +283,9 @@ impl<'r> Blockers<'r> {
         for ((group, member), Stalled { stream, keys, since }) in &self.stalled {
             lines.push(format!(
                 "  {member:?} of consumer group {group:?} has made no progress on {keys} since \
-                 {since}. Check the consumer first: evicting it during a slow message causes \
-                 redelivery. If it is stuck, stop its process and evict it:"
+                 {}. Check the consumer first: evicting it during a slow message causes \
+                 redelivery. If it is stuck, stop its process and evict it:",
+                past_time(*since, now)
             ));
             let names = [*stream, *group, *member];
             lines.push(format!("  {}", shell_command("evict", &names, "--reason TEXT")));
@@ -337,18 +344,4 @@ fn stalled_reader<'r>(
 fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {
     let backlog = row.drain.iter().filter(|shard| !shard.empty);
     backlog.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn appends_time_left_to_future_deadlines() {
-        let now = Timestamp::from_millis(1_000);
-        let line = format!("waiting until {}", now.plus(35_000));
-        assert_eq!(with_time_left(&line, now), format!("{line} (in 35s)"));
-        assert_eq!(with_time_left(&line, now.plus(36_000)), line);
-        assert_eq!(with_time_left("not yet drained", now), "not yet drained");
-    }
 }

@@ -13,7 +13,9 @@ use rsc_protocol::resharding::{
 use rsc_protocol::{Timestamp, pluralize};
 
 use super::dry_run;
-use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
+use super::migrations::{
+    Blockers, awaits_release, describe_blockers, local_time, predicted_blockers, warnings,
+};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
@@ -290,7 +292,7 @@ impl MigrationWaiter<'_> {
             Blockers::of(rows).outlook(!warnings.is_empty())
         )];
         lines.extend_from_slice(warnings);
-        lines.extend(describe_blockers(rows, &[]));
+        lines.extend(describe_blockers(rows, &[], local_time()));
         CommandError::failed(lines.join("\n"))
     }
 }
@@ -325,16 +327,19 @@ impl Progress {
 
     fn show(&mut self, rows: &[MigrationResponse], warnings: &[String]) {
         let (done, all) = drained(rows);
-        let lines = [warnings, &describe_blockers(rows, &[])].concat();
+        let lines_at = |now| [warnings, &describe_blockers(rows, &[], now)].concat();
+        let lines = lines_at(local_time());
         let Some(bar) = &self.bar else {
-            if self.last_printed != lines {
+            // Compare at a fixed time, so that a countdown alone is not a change.
+            let status = lines_at(rsc_protocol::Timestamp::MAX);
+            if self.last_printed != status {
                 let head = if all > 0 {
                     vec![format!("{done} of {} drained", pluralize(all, "shard"))]
                 } else {
                     Vec::new()
                 };
                 head.iter().chain(&lines).for_each(|line| print_line(line));
-                self.last_printed = lines;
+                self.last_printed = status;
             }
             return;
         };

@@ -13,7 +13,7 @@ use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
 use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
 
-use super::migrations::with_time_left;
+use super::migrations::describe_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
@@ -148,7 +148,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         screen.print(&escaped(&format!("unhealthy: {message}")))?;
     }
     if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
-        let reason = with_time_left(&running.waits_for, assignments.read_at);
+        let reason = describe_wait(running, assignments.read_at);
         screen.print(&escaped(&format!("migration is waiting: {reason}")))?;
     }
     screen.print("")?;

@@ -61,10 +61,10 @@ fn describe_transition(transition: &Value) -> String {
         }
         "CORRECTION_ENDED" => "metadata correction completed".to_owned(),
         "MIGRATION_STEP" => format!(
-            "migration {}: {}, {} ({})",
+            "migration {} is {} after step {} ({})",
             text("reshardingId"),
-            text("step"),
             MigrationState::deserialize(&transition["state"]).map(migration_state).unwrap_or(text("state")),
+            text("step"),
             count_of("shardCount", "shard")
         ),
         "GROUP_STABLE" => "rebalance completed".to_owned(),

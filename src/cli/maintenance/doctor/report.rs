@@ -197,7 +197,7 @@ impl Report {
             text.push_str(&one_line(&line));
             text.push('\n');
         }
-        let counts = Level::ALL.map(|level| format!("{} {}", self.count(level), level.label()));
+        let counts = Level::ALL.map(|level| format!("{}: {}", level.label(), self.count(level)));
         text.push_str(&counts.join(", "));
         text.push('\n');
         text
@@ -246,7 +246,7 @@ mod tests {
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4, "{text}");
         assert_eq!(lines[2], "error    record.ttl           k\\ney: has a TTL; hint: PERSIST it");
-        assert_eq!(lines[3], "1 error, 0 warning, 0 unknown, 1 info, 1 ok");
+        assert_eq!(lines[3], "error: 1, warning: 0, unknown: 0, info: 1, ok: 1");
         let document = report.json("standalone", "p");
         assert_eq!(document["level"], "error");
         assert_eq!(document["counts"]["info"], 1);
