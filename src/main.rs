@@ -14,11 +14,11 @@ mod services;
 mod signals;
 mod telemetry;
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use rsc_store::{SettingsError, StoreError};
 
+use cli::stdio::{print, print_error};
 use cli::{Command, ConfigCommand};
 
 /// A heartbeat makes many small allocations, some of which are freed on another thread (ADR 0028).
@@ -87,19 +87,6 @@ fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
             || matches!(error.downcast_ref::<StoreError>(), Some(StoreError::Misconfigured(_)));
         if is_configuration { ExitCode::from(BAD_CONFIGURATION) } else { ExitCode::FAILURE }
     })
-}
-
-/// Writes to standard output, ignoring a closed pipe (`rsc config show | head -1`).
-fn print(text: &str) -> anyhow::Result<ExitCode> {
-    let mut out = std::io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
-        _ => Ok(ExitCode::SUCCESS),
-    }
-}
-
-fn print_error(message: &str) {
-    telemetry::log_writer::print_line(&format!("error: {message}"));
 }
 
 /// Flushes the log when `main` returns or panics.

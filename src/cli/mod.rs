@@ -5,6 +5,7 @@ mod args;
 pub(crate) mod dev;
 mod help;
 pub(crate) mod maintenance;
+pub(crate) mod stdio;
 pub(crate) mod stream;
 
 use std::path::{Path, PathBuf};

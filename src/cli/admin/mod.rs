@@ -18,6 +18,8 @@ use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
 use output::screen::Screen;
 
+use crate::cli::stdio;
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
     /// List all groups
@@ -99,7 +101,7 @@ pub(crate) fn run(command: &AdminCommand) -> ExitCode {
         Err(error) => {
             if error.exit != Exit::BrokenPipe {
                 let lines: Vec<String> = error.message.lines().map(escaped).collect();
-                crate::print_error(&lines.join("\n"));
+                stdio::print_error(&lines.join("\n"));
             }
             error.exit_code()
         }

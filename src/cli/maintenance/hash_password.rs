@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 
 use crate::auth::passwords;
+use crate::cli::stdio;
 
 const MAX_PASSWORD_BYTES: u64 = 1024;
 
@@ -38,5 +39,5 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
     }
     let hash =
         passwords::hash(password).map_err(|error| anyhow::anyhow!("cannot hash the password: {error}"))?;
-    crate::print(&format!("{hash}\n"))
+    stdio::print(&format!("{hash}\n"))
 }

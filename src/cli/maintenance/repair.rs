@@ -13,6 +13,7 @@ use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{Output, RedisContext, one_line};
 use crate::cli::args::StoreArguments;
+use crate::cli::stdio;
 use crate::config::LoadedConfig;
 
 /// Subcommands of `rsc repair`.
@@ -92,9 +93,9 @@ pub(crate) fn run(loaded: LoadedConfig, command: &RepairCommand) -> anyhow::Resu
                     "index": redis.keys.groups(),
                     "actions": steps,
                 });
-                crate::print(&format!("{document:#}\n"))
+                stdio::print(&format!("{document:#}\n"))
             }
-            Output::Text => crate::print(&text(&steps, arguments.dry_run)),
+            Output::Text => stdio::print(&text(&steps, arguments.dry_run)),
         }
     })
 }

@@ -18,6 +18,7 @@ use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{GroupFilter, RedisContext, one_line};
 use crate::cli::args::StoreArguments;
+use crate::cli::stdio;
 use crate::config::LoadedConfig;
 
 /// History entries fetched per request.
@@ -138,7 +139,7 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
         .with_context(|| format!("cannot rename the backup to {display}"))?;
     // Sync the directory to make the rename durable.
     std::fs::File::open(directory).and_then(|directory| directory.sync_all())?;
-    crate::print(&format!("{} written to {display}\n", pluralize(groups, "group")))?;
+    stdio::print(&format!("{} written to {display}\n", pluralize(groups, "group")))?;
     Ok(warnings)
 }
 

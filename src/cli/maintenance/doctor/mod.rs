@@ -24,6 +24,7 @@ use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 
 use super::{Output, RedisContext};
 use crate::cli::args::StoreArguments;
+use crate::cli::stdio;
 use crate::config::{LoadedConfig, RedisMode};
 use format::{addresses, count, mode_name};
 use query::{FailureBudget, ServerInfo};
@@ -53,7 +54,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::
                 format!("{document:#}\n")
             }
         };
-        crate::print(&text)?;
+        stdio::print(&text)?;
         Ok(if report.has_errors() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
 }

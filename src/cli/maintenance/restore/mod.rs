@@ -20,6 +20,7 @@ use serde_json::json;
 use super::backup_file::{BackupFile, Entry, SavedGroup};
 use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
 use crate::cli::args::StoreArguments;
+use crate::cli::stdio;
 use crate::config::LoadedConfig;
 use decision::{Backup, Current, Decision, classify_current, decide};
 use result::{GroupResult, Outcome, unchanged};
@@ -76,7 +77,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
             };
             if let Some(result) = result {
                 if arguments.output == Output::Text {
-                    crate::print(&line(&result))?;
+                    stdio::print(&line(&result))?;
                 }
                 results.push(result);
             }
@@ -88,7 +89,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
                 "backupCreatedAt": file.header.created_at,
                 "groups": results,
             });
-            crate::print(&format!("{document:#}\n"))?;
+            stdio::print(&format!("{document:#}\n"))?;
         }
         if results.is_empty() {
             anyhow::bail!(
