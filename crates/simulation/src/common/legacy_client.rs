@@ -158,8 +158,8 @@ impl LegacyClient {
 
     pub(crate) fn on_response(&mut self, now: i64, response: &HeartbeatResponse) {
         self.check_lease(now);
-        let is_mine = |(id, _): &mut (String, i64)| *id == response.response_to;
-        let Some((_, sent_at)) = self.in_flight.take_if(is_mine) else { return };
+        let matches_response = |(id, _): &mut (String, i64)| *id == response.response_to;
+        let Some((_, sent_at)) = self.in_flight.take_if(matches_response) else { return };
         let assigned: BTreeSet<u32> =
             response.assignment.assigned_shards.iter().map(|shard| shard.shard_index).collect();
         match response.status {

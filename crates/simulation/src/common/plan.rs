@@ -1,4 +1,4 @@
-//! Run inputs shared by both worlds: fault mixes and timing.
+//! Run inputs shared by both simulations: fault mixes and timing.
 
 use clap::ValueEnum;
 use rsc_core::mutants::Mutant as CoreMutant;
@@ -6,7 +6,7 @@ use rsc_core::{PartialWrites, Settings};
 
 use super::rng::Rng;
 
-/// The `rsc-core` mutants that only resharding exposes.
+/// The mutants (deliberately disabled rules of `rsc-core`) that only resharding exposes.
 pub(crate) const RESHARDING_MUTANTS: &[CoreMutant] = &[
     CoreMutant::RemovedShardsNotDrained,
     CoreMutant::ActivatedUnprovisioned,

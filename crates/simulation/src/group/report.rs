@@ -1,4 +1,4 @@
-//! Statistics over many runs of the group world.
+//! Statistics over many runs of the single-group simulation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::run::Outcome;
 
-/// Totals for the runs of one kind.
+/// Totals for the runs with one client mix and fault mix.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// Runs without a violation.
@@ -18,10 +18,10 @@ pub struct Summary {
     pub decisions: u64,
     /// Number of times Redis lost writes.
     pub losses: u64,
-    /// Number of overlaps that the specification allows.
-    pub excused: u64,
+    /// Number of times two consumers read one shard in a case that the specification allows.
+    pub allowed_overlaps: u64,
     /// The longest time to converge.
-    pub longest_healing_ms: i64,
+    pub max_convergence_ms: i64,
 }
 
 impl Summary {
@@ -31,8 +31,8 @@ impl Summary {
         self.simulated_ms += outcome.simulated_ms;
         self.decisions += outcome.decisions;
         self.losses += u64::try_from(outcome.losses).unwrap_or(0);
-        self.excused += outcome.allowed_overlaps;
-        self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
+        self.allowed_overlaps += outcome.allowed_overlaps;
+        self.max_convergence_ms = self.max_convergence_ms.max(outcome.convergence_ms);
     }
 }
 
@@ -52,9 +52,9 @@ pub fn table(summaries: &BTreeMap<String, Summary>) -> String {
             sum.simulated_ms / 3_600_000,
             sum.decisions,
             sum.losses,
-            sum.excused,
-            sum.longest_healing_ms / 1_000,
-            sum.longest_healing_ms % 1_000 / 100,
+            sum.allowed_overlaps,
+            sum.max_convergence_ms / 1_000,
+            sum.max_convergence_ms % 1_000 / 100,
         );
     }
     text

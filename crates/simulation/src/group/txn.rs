@@ -66,8 +66,8 @@ impl World {
     pub(crate) fn handle_txn_event(&mut self, event: Event) {
         match event {
             Event::LockAndLoad { coordinator, generation, rpc, token } => {
-                let is_mine = self.coordinators[coordinator].generation == generation;
-                let (takeover, cached_version) = if is_mine {
+                let is_same_process = self.coordinators[coordinator].generation == generation;
+                let (takeover, cached_version) = if is_same_process {
                     let coordinator = &self.coordinators[coordinator];
                     let version = coordinator.cached.as_ref().map(|cached| cached.store_version.clone());
                     (coordinator.stale_tokens.clone(), version)

@@ -295,15 +295,23 @@ impl World {
 
     fn start_process(&mut self, member: usize, kind: ClientKind) {
         let number = self.processes.len();
-        let wall = self.rng.between(-60_000, 60_000);
+        let wall_ahead = self.rng.between(-60_000, 60_000);
         // The protocol's guarantees do not cover clocks that run much slower.
-        let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
+        let fast_ppm = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
         let mutants = ClientMutants {
             lease_from_receipt: self.plan.has_mutant(ModelMutant::LeaseFromReceipt),
             ignores_lease_end: self.plan.has_mutant(ModelMutant::OldClientIgnoresLeaseEnd),
         };
-        let mut process =
-            Process::new(MEMBERS[member], kind, number, self.now, wall, fast, &self.timing, mutants);
+        let mut process = Process::new(
+            MEMBERS[member],
+            kind,
+            number,
+            self.now,
+            wall_ahead,
+            fast_ppm,
+            &self.timing,
+            mutants,
+        );
         process.never_drains = self.faults_enabled && self.rng.chance(0.1);
         self.log(|_| format!("process {number} of {} starts, {kind:?}", MEMBERS[member]));
         self.processes.push(process);

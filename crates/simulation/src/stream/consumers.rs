@@ -44,22 +44,22 @@ impl StreamWorld {
     pub(crate) fn reader_event(&mut self, event: Event) {
         match event {
             Event::StartMember { group, member } => self.start_member(group, member),
-            Event::Response { process, request_id, response } if self.runs(process) => {
+            Event::Response { process, request_id, response } if self.is_running(process) => {
                 let effects = self.processes[process].on_response(self.now, &request_id, response.as_deref());
                 self.apply_effects(process, effects);
             }
             Event::Wake { process, timer }
-                if self.runs(process) && self.processes[process].timer == timer =>
+                if self.is_running(process) && self.processes[process].timer == timer =>
             {
                 let effects = self.processes[process].on_timer(self.now);
                 self.apply_effects(process, effects);
             }
-            Event::Drained { process, shard } if self.runs(process) => {
+            Event::Drained { process, shard } if self.is_running(process) => {
                 let effects = self.processes[process].drained(self.now, shard);
                 self.apply_effects(process, effects);
             }
-            Event::Poll { process } if self.runs(process) => self.poll(process),
-            Event::Processed { process, shard, id } if self.runs(process) => {
+            Event::Poll { process } if self.is_running(process) => self.poll(process),
+            Event::Processed { process, shard, id } if self.is_running(process) => {
                 self.drop_abandoned(process);
                 if self.readers[process].in_flight.get(&shard).is_some_and(|ids| ids.contains(&id)) {
                     let delay = self.rng.between(0, 4);
@@ -71,25 +71,33 @@ impl StreamWorld {
         }
     }
 
-    fn runs(&self, process: usize) -> bool {
+    fn is_running(&self, process: usize) -> bool {
         !self.processes[process].is_stopped()
     }
 
     fn start_member(&mut self, group: usize, member: usize) {
         let number = self.processes.len();
-        let wall = self.rng.between(-60_000, 60_000);
-        let fast = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
+        let wall_ahead = self.rng.between(-60_000, 60_000);
+        let fast_ppm = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
         let mutants = ClientMutants::default();
         let (at, timing) = (self.now, &self.params.timing);
-        let mut process =
-            Process::new(MEMBERS[member], ClientKind::Full, number, at, wall, fast, timing, mutants);
+        let mut process = Process::new(
+            MEMBERS[member],
+            ClientKind::Full,
+            number,
+            at,
+            wall_ahead,
+            fast_ppm,
+            timing,
+            mutants,
+        );
         process.never_drains = self.faults_enabled && self.rng.chance(0.05);
-        let slowest =
+        let max_processing_ms =
             if self.rng.chance(0.2) { self.params.timing.rebalance / 2 } else { NORMAL_PROCESSING_MS };
         self.log(|world| format!("process {number} of {}/{} starts", world.name(group), MEMBERS[member]));
         self.processes.push(process);
         let (in_flight, draining) = (BTreeMap::new(), BTreeSet::new());
-        self.readers.push(Reader { group, in_flight, draining, max_processing_ms: slowest });
+        self.readers.push(Reader { group, in_flight, draining, max_processing_ms });
         let effects = self.processes[number].on_timer(self.now);
         self.apply_effects(number, effects);
         self.schedule(self.now + 1, Event::Poll { process: number });
@@ -128,10 +136,10 @@ impl StreamWorld {
     /// Drops in-flight work on shards lost to lease expiry or fencing.
     fn drop_abandoned(&mut self, process: usize) {
         let active = self.processes[process].active_shards(self.now);
-        let still = |shard: &u32| active.iter().any(|(one, _)| one == shard);
+        let is_active = |shard: &u32| active.iter().any(|(index, _)| index == shard);
         let reader = &mut self.readers[process];
-        reader.in_flight.retain(|shard, _| still(shard));
-        reader.draining.retain(still);
+        reader.in_flight.retain(|shard, _| is_active(shard));
+        reader.draining.retain(is_active);
     }
 
     fn finish_drain_if_idle(&mut self, process: usize, shard: u32) {
@@ -162,15 +170,15 @@ impl StreamWorld {
                 self.schedule(self.now + delay, Event::Processed { process, shard, id });
             }
         }
-        let pause = self.rng.between(50, self.params.timing.heartbeat / 2);
-        self.schedule(self.now + pause, Event::Poll { process });
+        let delay = self.rng.between(50, self.params.timing.heartbeat / 2);
+        self.schedule(self.now + delay, Event::Poll { process });
     }
 
     fn acknowledge(&mut self, process: usize, shard: u32, id: u64) {
         let group = self.readers[process].group;
         self.streams.ack(shard, group, id);
         self.ledger.acknowledged(id, group);
-        if self.runs(process) {
+        if self.is_running(process) {
             if let Some(ids) = self.readers[process].in_flight.get_mut(&shard) {
                 ids.remove(&id);
             }
@@ -215,28 +223,29 @@ impl StreamWorld {
         self.schedule(arrives, Event::Response { process, request_id, response });
     }
 
-    pub(crate) fn reject(&mut self, process: usize, request: &HeartbeatRequest, retry: Option<&str>) {
+    pub(crate) fn reject(&mut self, process: usize, request: &HeartbeatRequest, retry_reason: Option<&str>) {
         let core = &self.params.timing.core;
         let response =
-            retry.map(|reason| rsc_core::response_without_group(request, Status::Retry, reason, core));
+            retry_reason.map(|reason| rsc_core::response_without_group(request, Status::Retry, reason, core));
         self.respond(process, &request.request_id, response);
     }
 
     /// Checks that no other process of the group uses this process's shards.
     ///
-    /// Skipped after lost writes; the group world covers that case.
+    /// Skipped after lost writes; the simulation in [`crate::group`] covers that case.
     fn check_single_reader(&mut self, process: usize) {
         if self.losses > 0 {
             return;
         }
         let group = self.readers[process].group;
-        let mine = self.processes[process].active_shards(self.now);
+        let shards = self.processes[process].active_shards(self.now);
         for other in 0..self.processes.len() {
             if other == process || self.readers[other].group != group {
                 continue;
             }
-            let theirs = self.processes[other].active_shards(self.now);
-            let shared = mine.iter().find(|(shard, _)| theirs.iter().any(|(one, _)| one == shard));
+            let other_shards = self.processes[other].active_shards(self.now);
+            let shared =
+                shards.iter().find(|(shard, _)| other_shards.iter().any(|(index, _)| index == shard));
             if let Some((shard, _)) = shared {
                 self.report_violation(format!(
                     "one-reader: shard {shard} of {} is read by processes {process} and {other}",

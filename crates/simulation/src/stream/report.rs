@@ -1,4 +1,4 @@
-//! Statistics over many runs of the stream world.
+//! Statistics over many runs of the resharding simulation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::run::{Counters, StreamOutcome};
 
-/// Totals for the runs of one kind.
+/// Totals for the runs with one fault mix.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct StreamSummary {
     /// Runs without a violation.
@@ -17,7 +17,7 @@ pub struct StreamSummary {
     /// Event counts.
     pub counts: Counters,
     /// The longest time to converge.
-    pub longest_healing_ms: i64,
+    pub max_convergence_ms: i64,
 }
 
 impl StreamSummary {
@@ -26,7 +26,7 @@ impl StreamSummary {
         self.runs += 1;
         self.simulated_ms += outcome.simulated_ms;
         self.counts.add(&outcome.counts);
-        self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
+        self.max_convergence_ms = self.max_convergence_ms.max(outcome.convergence_ms);
     }
 }
 
@@ -52,8 +52,8 @@ pub fn stream_table(summaries: &BTreeMap<String, StreamSummary>) -> String {
             counts.published,
             counts.losses,
             counts.stranded,
-            sum.longest_healing_ms / 1_000,
-            sum.longest_healing_ms % 1_000 / 100,
+            sum.max_convergence_ms / 1_000,
+            sum.max_convergence_ms % 1_000 / 100,
         );
     }
     text
