@@ -35,9 +35,11 @@ pub struct ActorStatus {
     #[schema(value_type = Option<u64>)]
     pub metadata_version: Option<MetadataVersion>,
     /// When the last transaction ended, in estimated Redis time.
-    pub last_turn_at: Option<Timestamp>,
+    #[serde(rename = "lastTurnAt")]
+    pub last_txn_at: Option<Timestamp>,
     /// The duration of the last transaction, in milliseconds.
-    pub last_turn_ms: Option<u64>,
+    #[serde(rename = "lastTurnMs")]
+    pub last_txn_ms: Option<u64>,
     /// The number of requests in the last transaction.
     pub last_batch_size: Option<usize>,
     /// When the last maintenance tick ended.
@@ -45,7 +47,8 @@ pub struct ActorStatus {
     /// When this actor last committed.
     pub last_commit_at: Option<Timestamp>,
     /// The number of transactions run.
-    pub turns: u64,
+    #[serde(rename = "turns")]
+    pub txns: u64,
     /// The number of commits rejected because of a concurrent change.
     pub conflicts: u64,
     /// The number of commits that got no reply.
@@ -53,7 +56,8 @@ pub struct ActorStatus {
     /// The number of restarts after a panic.
     pub restarts: u64,
     /// `false` during an expiry grace period, when requests are served but members are not expired.
-    pub in_service: bool,
+    #[serde(rename = "inService")]
+    pub expiry_enabled: bool,
     /// How far Redis time is behind the group's last write, in milliseconds; `null` below one
     /// second. No deadline passes until it catches up.
     pub redis_time_behind_ms: Option<i64>,
@@ -117,19 +121,19 @@ impl StatusCell {
             revision: stats.version.as_ref().map(|version| version.revision),
             live_revision: stats.version.as_ref().map(|version| version.live_revision),
             metadata_version: stats.metadata_version,
-            last_turn_at: stats.last_txn_at,
-            last_turn_ms: stats
+            last_txn_at: stats.last_txn_at,
+            last_txn_ms: stats
                 .last_txn_duration
                 .map(|took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
             last_batch_size: stats.last_batch_size,
             last_tick_at: stats.last_tick_at,
             last_commit_at: stats.last_commit_at,
-            turns: stats.txns,
+            txns: stats.txns,
             conflicts: stats.conflicts,
             unknown_outcomes: stats.unknown_outcomes,
             restarts: stats.restarts,
             redis_time_behind_ms: stats.redis_behind_ms,
-            in_service: stats.expiry_resumes_at.is_some_and(|from| Instant::now() >= from),
+            expiry_enabled: stats.expiry_resumes_at.is_some_and(|from| Instant::now() >= from),
             error_code: stats.error.as_ref().map(|error| error.code),
             message: stats.error.map(|error| error.to_string()),
             ..ActorStatus::not_running(group, instance_id)
@@ -150,16 +154,16 @@ impl ActorStatus {
             revision: None,
             live_revision: None,
             metadata_version: None,
-            last_turn_at: None,
-            last_turn_ms: None,
+            last_txn_at: None,
+            last_txn_ms: None,
             last_batch_size: None,
             last_tick_at: None,
             last_commit_at: None,
-            turns: 0,
+            txns: 0,
             conflicts: 0,
             unknown_outcomes: 0,
             restarts: 0,
-            in_service: false,
+            expiry_enabled: false,
             redis_time_behind_ms: None,
             error_code: None,
             message: None,

@@ -26,7 +26,7 @@ async fn two_members(coordinator: &Coordinator) -> (MemberState, MemberState) {
         tokio::time::sleep(Duration::from_millis(20)).await;
         m1.heartbeat_ok(coordinator, &orders()).await;
         m2.heartbeat_ok(coordinator, &orders()).await;
-        coordinator.actor(&orders()).await.unwrap().in_service
+        coordinator.actor(&orders()).await.unwrap().expiry_enabled
     })
     .await;
     (m1, m2)
@@ -39,7 +39,7 @@ async fn until(instant: Instant) {
 async fn assert_in_grace_period(coordinator: &Coordinator) {
     let group = stored_group(coordinator, &orders()).await;
     assert!(group.members["m1"].is_live() && group.members["m2"].is_live(), "{group:?}");
-    assert!(!coordinator.actor(&orders()).await.unwrap().in_service);
+    assert!(!coordinator.actor(&orders()).await.unwrap().expiry_enabled);
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn peer_commits_do_not_suspend_expiry() {
             MemberState::new("m3").heartbeat_ok(&other, &orders()).await;
         }
         let status = one.actor(&orders()).await.unwrap();
-        assert!(status.in_service, "{status:?}");
+        assert!(status.expiry_enabled, "{status:?}");
     });
 }
 
@@ -205,7 +205,7 @@ fn clock_jump_suspends_expiry_and_grants() {
         // A step below a tenth of a lease is tolerated.
         clock.advance(90);
         m1.heartbeat_ok(&coordinator, &orders()).await;
-        assert!(coordinator.actor(&orders()).await.unwrap().in_service);
+        assert!(coordinator.actor(&orders()).await.unwrap().expiry_enabled);
         // Jump past the end of both leases.
         clock.advance(5_000);
         m1.heartbeat_ok(&coordinator, &orders()).await;

@@ -22,7 +22,7 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
         member.heartbeat_ok(&coordinator, &orders()).await;
         eventually("the startup grace period ends", async || {
             member.heartbeat_ok(&coordinator, &orders()).await;
-            coordinator.actor(&orders()).await.unwrap().in_service
+            coordinator.actor(&orders()).await.unwrap().expiry_enabled
         })
         .await;
 
@@ -52,7 +52,7 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
         assert!(metrics::counter("rsc_expiry_grace_period_total cause=key_restored") > restored);
         member.heartbeat_ok(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
-        assert_eq!((status.error_code, status.in_service), (None, false));
+        assert_eq!((status.error_code, status.expiry_enabled), (None, false));
     });
 }
 
