@@ -31,9 +31,9 @@ enum Control {
 
 #[derive(Clone, Debug, Default)]
 struct ClientStatus {
-    /// Shards that it reads or drains.
+    /// Shards that the client is reading or draining.
     in_use: BTreeSet<u32>,
-    drains: bool,
+    is_draining: bool,
 }
 
 struct ClientHandle {
@@ -46,28 +46,32 @@ struct ClientHandle {
 /// Clients `m0` to `m9`, each of which may be running or stopped.
 pub(crate) struct Clients {
     group: GroupKey,
-    routes: LoadBalancer,
+    balancer: LoadBalancer,
     log: Log,
     handles: Mutex<Vec<Option<ClientHandle>>>,
 }
 
 impl Clients {
-    pub(crate) fn new(group: &GroupKey, routes: &LoadBalancer, log: &Log) -> Self {
+    pub(crate) fn new(group: &GroupKey, balancer: &LoadBalancer, log: &Log) -> Self {
         let handles = Mutex::new((0..CLIENTS).map(|_| None).collect());
-        Clients { group: group.clone(), routes: routes.clone(), log: log.clone(), handles }
+        Clients { group: group.clone(), balancer: balancer.clone(), log: log.clone(), handles }
     }
 
     /// Starts a new incarnation, killing the current one first.
     pub(crate) fn start(&self, index: usize) {
         self.kill(index);
-        let (controls, listen) = watch::channel(Control::Run);
+        let (controls, receiver) = watch::channel(Control::Run);
         let status = Arc::new(Mutex::new(ClientStatus::default()));
         let id = format!("m{index}");
         let instance_id = uuid::Uuid::new_v4().to_string();
         let client = ClientTask::new(self, &id, instance_id, Arc::clone(&status));
-        let run =
-            ClientHandle { controls, status, task: tokio::spawn(client.run(listen)), is_partitioned: false };
-        self.handles.lock().unwrap()[index] = Some(run);
+        let handle = ClientHandle {
+            controls,
+            status,
+            task: tokio::spawn(client.run(receiver)),
+            is_partitioned: false,
+        };
+        self.handles.lock().unwrap()[index] = Some(handle);
     }
 
     /// Kills a client. It counts as reading until its lease expires, like a partitioned client.
@@ -85,28 +89,29 @@ impl Clients {
     /// Drops a client's traffic until [`Clients::reconnect`].
     pub(crate) fn partition(&self, index: usize) {
         self.control(index, Control::Partition);
-        if let Some(run) = &mut self.handles.lock().unwrap()[index] {
-            run.is_partitioned = true;
+        if let Some(handle) = &mut self.handles.lock().unwrap()[index] {
+            handle.is_partitioned = true;
         }
     }
 
     pub(crate) fn reconnect(&self, index: usize) {
         self.control(index, Control::Run);
-        if let Some(run) = &mut self.handles.lock().unwrap()[index] {
-            run.is_partitioned = false;
+        if let Some(handle) = &mut self.handles.lock().unwrap()[index] {
+            handle.is_partitioned = false;
         }
     }
 
     fn control(&self, index: usize, control: Control) {
-        if let Some(run) = &self.handles.lock().unwrap()[index] {
-            run.controls.send_replace(control);
+        if let Some(handle) = &self.handles.lock().unwrap()[index] {
+            handle.controls.send_replace(control);
         }
     }
 
     /// Returns the running clients that are not partitioned.
     pub(crate) fn connected(&self) -> Vec<usize> {
         let handles = self.handles.lock().unwrap();
-        let is_connected = |index: &usize| handles[*index].as_ref().is_some_and(|run| !run.is_partitioned);
+        let is_connected =
+            |index: &usize| handles[*index].as_ref().is_some_and(|handle| !handle.is_partitioned);
         (0..handles.len()).filter(is_connected).collect()
     }
 
@@ -119,14 +124,14 @@ impl Clients {
     /// Whether each shard has exactly one connected reader and no client is draining.
     pub(crate) fn cover(&self, shards: u32) -> bool {
         let mut read = Vec::new();
-        for run in self.handles.lock().unwrap().iter().flatten().filter(|run| !run.is_partitioned) {
+        for handle in self.handles.lock().unwrap().iter().flatten().filter(|handle| !handle.is_partitioned) {
             assert!(
-                !run.task.is_finished(),
+                !handle.task.is_finished(),
                 "a client was permanently rejected: {:?}",
                 self.log.observations().responses
             );
-            let status = run.status.lock().unwrap();
-            if status.drains {
+            let status = handle.status.lock().unwrap();
+            if status.is_draining {
                 return false;
             }
             read.extend(status.in_use.iter().copied());
@@ -139,9 +144,9 @@ impl Clients {
 impl fmt::Debug for Clients {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let handles = self.handles.lock().unwrap();
-        let state = handles
-            .iter()
-            .map(|run| run.as_ref().map(|run| (run.is_partitioned, run.status.lock().unwrap().clone())));
+        let state = handles.iter().map(|handle| {
+            handle.as_ref().map(|handle| (handle.is_partitioned, handle.status.lock().unwrap().clone()))
+        });
         formatter.debug_list().entries(state).finish()
     }
 }
@@ -151,7 +156,7 @@ struct ClientTask {
     group_path: String,
     member_id: String,
     reader: Arc<str>,
-    routes: LoadBalancer,
+    balancer: LoadBalancer,
     log: Log,
     started_at: Instant,
     started_us: u64,
@@ -174,13 +179,13 @@ impl ClientTask {
         instance_id: String,
         status: Arc<Mutex<ClientStatus>>,
     ) -> Self {
-        let since_1970 = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+        let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
         let reader = format!("{member_id}#{}", &instance_id[..8]).into();
         let identity = Identity {
             member_id: member_id.to_owned(),
             member_name: None,
             instance_id,
-            first_sequence: u64::try_from(since_1970.as_millis()).unwrap(),
+            first_sequence: u64::try_from(since_epoch.as_millis()).unwrap(),
         };
         let settings = Settings {
             heartbeat_interval: HEARTBEAT,
@@ -194,7 +199,7 @@ impl ClientTask {
             group_path: group_path(&clients.group),
             member_id: member_id.to_owned(),
             reader,
-            routes: clients.routes.clone(),
+            balancer: clients.balancer.clone(),
             log: clients.log.clone(),
             started_at: Instant::now(),
             started_us: monotonic_us(),
@@ -286,7 +291,7 @@ impl ClientTask {
         }
         let was_applied = !started.is_empty() || self.consumer.lease_until() != had_lease;
         let now_us = self.at_us(now);
-        let in_use = |(_, work): &(u32, ShardState)| *work != ShardState::Drained;
+        let in_use = |(_, state): &(u32, ShardState)| *state != ShardState::Drained;
         let in_use: BTreeSet<u32> = self.consumer.shards().filter(in_use).map(|(shard, _)| shard).collect();
         for shard in self.active_reads.keys().copied().collect::<Vec<_>>() {
             if !in_use.contains(&shard) {
@@ -304,8 +309,8 @@ impl ClientTask {
                 self.log.record_ack(&self.reader, status, &grant, started.len());
             }
         }
-        let drains = self.consumer.shards().any(|(_, work)| work != ShardState::Reading);
-        *self.status.lock().unwrap() = ClientStatus { in_use, drains };
+        let is_draining = self.consumer.shards().any(|(_, state)| state != ShardState::Reading);
+        *self.status.lock().unwrap() = ClientStatus { in_use, is_draining };
     }
 
     fn grant_of(&self, response: &HeartbeatResponse) -> Grant {
@@ -326,7 +331,7 @@ impl ClientTask {
         if self.is_partitioned {
             return;
         }
-        let api = self.routes.pick();
+        let api = self.balancer.pick();
         let path = format!("{}/members/{}/heartbeat", self.group_path, encode(&self.member_id));
         let log = self.log.clone();
         self.request.spawn(async move {

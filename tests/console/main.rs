@@ -155,8 +155,8 @@ async fn reports_outages_and_reconnects() {
             address.set_upstream(None);
         }
         "start" => address.set_upstream(Some(daemon.insert(start()).port())),
-        "silence redis" => redis.pause(),
-        "wake redis" => redis.resume(),
+        "pause redis" => redis.pause(),
+        "resume redis" => redis.resume(),
         other => panic!("{other}"),
     })
     .await;

@@ -85,7 +85,7 @@ impl Consumer {
         loop {
             is_leaving |= matches!(event, Event::Leave);
             let demo_events = session.handle(event, &self.http, &self.url);
-            let started = demo_events.iter().find_map(|demo_events| match demo_events {
+            let started = demo_events.iter().find_map(|event| match event {
                 DemoEvent::Started(shards) => Some(shards.clone()),
                 _ => None,
             });
@@ -191,9 +191,8 @@ impl Session {
             Event::Response(response) => self.events_from(response),
             _ => Vec::new(),
         };
-        let was_stopped = demo_events
-            .iter()
-            .any(|demo_events| matches!(demo_events, DemoEvent::LeaseExpired | DemoEvent::Fenced(_)));
+        let was_stopped =
+            demo_events.iter().any(|event| matches!(event, DemoEvent::LeaseExpired | DemoEvent::Fenced(_)));
         let (mut to_drain, mut started, mut end) = (Shards::new(), Shards::new(), None);
         for action in self.state.handle(now, event) {
             match action {
@@ -271,6 +270,6 @@ async fn send_heartbeat(post: reqwest::RequestBuilder) -> anyhow::Result<Heartbe
 
 /// Returns Unix time in milliseconds, used as the initial heartbeat sequence number.
 fn wall_clock_millis() -> u64 {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_1970.as_millis()).unwrap_or(0)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(0)
 }

@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::config::{self, Config, CoordinationConfig, Flag, Sources};
 use crate::server::RunningServer;
+use crate::signals::Signals;
 use crate::telemetry::{logging, metrics, panic};
 
-use crate::signals::Signals;
 use demo::Demo;
 use private_redis::PrivateRedis;
 use screen::Screen;

@@ -232,7 +232,7 @@ fn rejects_redis_flag_with_memory_store() {
 
 #[test]
 fn validates_log_filter() {
-    for filter in ["debug", "info,rsc_store=trace", "off", "rsc[turn{group=a}]=debug"] {
+    for filter in ["debug", "info,rsc_store=trace", "off", "rsc[txn{group=a}]=debug"] {
         load_with(&[("RSC_TELEMETRY__LOG_FILTER", filter)]);
     }
     for filter in ["", "rsc=loud", "a=b=c"] {

@@ -5,6 +5,7 @@ use crate::config::{Config, ConfigError};
 
 pub(super) struct Validator<'a> {
     pub(super) config: &'a Config,
+    /// Returns where a key was set: a file, an environment variable, a flag or the defaults.
     pub(super) origin: &'a dyn Fn(&str) -> Origin,
 }
 

@@ -74,7 +74,7 @@ const index = (shard) => shard.shardIndex;
 export function groupModel(assignments, members) {
   // Deadlines are not enforced while writes are blocked, so no timers are shown.
   const isBlocked = Boolean(assignments.blocked);
-  const withoutDeadlines = isBlocked ? { isBlocked, unreadSince: null, drainingSince: null, leaseEndsAt: null } : {};
+  const withoutDeadlines = isBlocked ? { isBlocked, unconfirmedSince: null, drainingSince: null, leaseEndsAt: null } : {};
   const byId = new Map(members.members.map((row) => [row.memberId, { ...memberModel(row, assignments), ...withoutDeadlines }]));
   const shards = assignments.shards.map((row) => {
     const holder = byId.get(row.holderMemberId);
@@ -119,7 +119,7 @@ function memberModel(row, assignments) {
     reads: row.currentShards.map(index),
     target: row.targetShards.map(index),
     unconfirmed: row.unreadShards.map(index),
-    unreadSince: millis(row.unreadSince),
+    unconfirmedSince: millis(row.unreadSince),
     draining: draining.map(index),
     // The sum is unknown if any shard's count is.
     inFlight: draining.some((item) => item.inFlight === null) ? null : draining.reduce((sum, item) => sum + item.inFlight, 0),

@@ -80,8 +80,8 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
     log.wait_for_messages(1).await;
     proxy.set_upstream(None);
     gate.add_permits(1);
-    let failures = async || consumer.health().await.shards[0].since_read;
-    wait_until("reads have failed for 1.5 s", async || failures().await >= ms(1_500)).await;
+    let since_read = async || consumer.health().await.shards[0].since_read;
+    wait_until("reads have failed for 1.5 s", async || since_read().await >= ms(1_500)).await;
     add_messages(&redis, 1, 5..10).await;
     proxy.set_upstream(Some(redis.port()));
     wait_until("all messages are handled", async || log.numbers().len() >= 10).await;
@@ -158,7 +158,7 @@ async fn read_ends_before_lease_without_client_unblock() {
 async fn closes_connection_of_released_shard() {
     let (redis, daemon, _stream, log) = setup(4).await;
     let settings =
-        ConnectionSettings { client_name: "counted".to_owned(), ..ConnectionSettings::new(redis.url()) };
+        ConnectionSettings { client_name: "consumer-a".to_owned(), ..ConnectionSettings::new(redis.url()) };
     let a = consumer_builder(&daemon, &redis, &log, "a")
         .redis_settings(settings)
         .start(recording_handler(&log))
@@ -166,7 +166,9 @@ async fn closes_connection_of_released_shard() {
         .unwrap();
     let connections = async || {
         let list: String = redis.command(&["CLIENT", "LIST"]).await;
-        list.lines().filter(|row| row.contains(" name=counted ") && row.contains(" cmd=xreadgroup")).count()
+        list.lines()
+            .filter(|row| row.contains(" name=consumer-a ") && row.contains(" cmd=xreadgroup"))
+            .count()
     };
     wait_until("each shard is read on a connection of its own", async || connections().await == 4).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
@@ -215,7 +217,7 @@ async fn reassignment_waits_for_on_lost() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
     let (redis, daemon, _stream, log) = setup(1).await;
-    redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "young"]).await;
+    redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "recent"]).await;
     for number in 0..2 {
         let consumer =
             consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
@@ -230,6 +232,6 @@ async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
     let mut names: Vec<String> =
         rows.iter().map(|row| redis::from_redis_value(row["name"].clone()).unwrap()).collect();
     names.sort();
-    assert!(names.len() == 3 && names[2] == "young", "{names:?}");
+    assert!(names.len() == 3 && names[2] == "recent", "{names:?}");
     assert!(names[0].starts_with("a-m0:") && names[1].starts_with("a-m0:"), "{names:?}");
 }

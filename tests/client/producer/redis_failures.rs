@@ -178,8 +178,8 @@ async fn trims_by_length_and_age() {
     assert_eq!(all_published(Some(Trim::max_len(10).exactly())).await, 10);
     let about = all_published(Some(Trim::max_len(200))).await;
     assert!((200..500).contains(&about), "{about}");
-    let young = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
-    assert_eq!(young, about + 500);
+    let recent = all_published(Some(Trim::older_than(Duration::from_secs(3_600)).exactly())).await;
+    assert_eq!(recent, about + 500);
     // Only the entry with an old ID is trimmed.
     fixture.redis.command::<u64>(&["DEL", "orders:0"]).await;
     fixture.redis.command::<String>(&["XADD", "orders:0", "1000-0", "field", "old"]).await;

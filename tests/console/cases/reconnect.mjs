@@ -27,13 +27,13 @@ export default async function ({ page, url, ask, until }) {
   await until("events arrive again", async () => (await page.locator(".timeline").innerText()).replace(/\s+/g, " ").includes("worker-b joined"));
 
   // The event stream stays open, but polling fails.
-  await ask("silence redis");
+  await ask("pause redis");
   const showsOutage = async () => (await live.innerText()) === "not live" && /Not live for \d+ s, .*may be stale: .*(redis|no response yet)/i.test(await banner.innerText());
   await until("the group page shows the outage", showsOutage);
   assert.equal(await page.locator("body.stale .cells .cell").count(), 4);
   await page.getByRole("link", { name: "Groups" }).click();
   await until("the overview shows the outage", async () => (await page.locator(".overview").count()) > 0 && (await showsOutage()));
-  await ask("wake redis");
+  await ask("resume redis");
   await until("all groups are live again", async () => (await live.innerText()) === "live" && !(await banner.isVisible()));
   assert.equal(await page.locator("body.stale").count(), 0);
 }

@@ -69,7 +69,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await page.getByRole("button", { name: "Show", exact: true }).click();
   await page.locator(".messages").waitFor();
   await page.locator("#messages-shard").evaluate((item) => scrollTo(0, item.getBoundingClientRect().top + scrollY - 110));
-  await shot("records");
+  await shot("messages");
   await page.locator(".charts").evaluate((item) => scrollTo(0, item.getBoundingClientRect().top + scrollY - 110));
   await page.waitForTimeout(8_000);
   await shot("migration");

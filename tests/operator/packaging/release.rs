@@ -31,11 +31,11 @@ impl BuildScript {
         BuildScript { directory, script }
     }
 
-    fn git(&self, within: &str, arguments: &[&str]) -> String {
+    fn git(&self, subdirectory: &str, arguments: &[&str]) -> String {
         let identity =
             ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"];
         run(Command::new("git")
-            .current_dir(self.directory.path().join(within))
+            .current_dir(self.directory.path().join(subdirectory))
             .args(identity)
             .args(arguments))
     }
@@ -54,12 +54,11 @@ impl BuildScript {
         self.git(name, &["rev-parse", "HEAD"])[..12].to_owned()
     }
 
-    /// Runs the script in the directory `within` and returns the suffix that it adds to the
-    /// version.
-    fn version_suffix(&self, within: &str, profile: &str, commit: Option<&str>) -> String {
+    /// Runs the script in `subdirectory` and returns the suffix that it adds to the version.
+    fn version_suffix(&self, subdirectory: &str, profile: &str, commit: Option<&str>) -> String {
         let mut script = Command::new(&self.script);
         script
-            .current_dir(self.directory.path().join(within))
+            .current_dir(self.directory.path().join(subdirectory))
             .env("PROFILE", profile)
             .env_remove("RSC_COMMIT");
         script.envs(commit.map(|commit| ("RSC_COMMIT", commit)));
@@ -83,11 +82,15 @@ fn version_includes_the_commit() {
     let archive = build.directory.path().join("archive.tar");
     build.git("tree", &["archive", "-o", archive.to_str().unwrap(), "HEAD"]);
     build.repository("other");
-    for within in ["alone", "other/unpacked"] {
-        let unpacked = build.directory.path().join(within);
+    for subdirectory in ["alone", "other/unpacked"] {
+        let unpacked = build.directory.path().join(subdirectory);
         std::fs::create_dir_all(&unpacked).unwrap();
         run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&unpacked));
-        assert_eq!(build.version_suffix(within, "release", None), format!("({commit})"), "{within}");
+        assert_eq!(
+            build.version_suffix(subdirectory, "release", None),
+            format!("({commit})"),
+            "{subdirectory}"
+        );
     }
 
     std::fs::write(build.directory.path().join("tree/Cargo.toml"), "# changed").unwrap();

@@ -1,4 +1,4 @@
-//! Group transactions (protocol: "Redis layout").
+//! Group transactions (protocol: "Transactions").
 //!
 //! A transaction applies a batch of commands, or one deletion, and produces the replies. It makes
 //! further attempts after a conflict or a write with an unknown outcome. Start reading at

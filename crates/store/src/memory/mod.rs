@@ -223,10 +223,10 @@ impl MemoryStore {
     ) -> Result<LockResult, StoreError> {
         let mutex = self.keys.mutex(group);
         let (mut keyspace, now) = self.locked();
-        let mine = |holder: &str| {
+        let is_own_token = |holder: &str| {
             holder == token.as_str() || takeover.is_some_and(|takeover| holder == takeover.as_str())
         };
-        if let Some(holder) = mutex_holder(&keyspace, &mutex)?.filter(|holder| !mine(holder)) {
+        if let Some(holder) = mutex_holder(&keyspace, &mutex)?.filter(|holder| !is_own_token(holder)) {
             self.cap_mutex_ttl(&mut keyspace, &mutex);
             return Ok(LockResult::Busy { holder });
         }
