@@ -77,7 +77,7 @@ fn with_configuration(
 fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
     result.unwrap_or_else(|error| {
         let message = format!("{error:#}");
-        print_error(&message.lines().map(cli::maintenance::one_line).collect::<Vec<_>>().join("\n"));
+        print_error(&message.lines().map(config::one_line).collect::<Vec<_>>().join("\n"));
         // A mismatched Redis server and invalid referenced files count as configuration errors.
         let is_configuration = error.is::<config::ConfigError>()
             || error.is::<server::tls::CertificateError>()

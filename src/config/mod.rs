@@ -15,7 +15,7 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use error::ConfigError;
+pub(crate) use error::{ConfigError, one_line};
 pub(crate) use layers::{Flag, LoadedConfig, Sources, load};
 pub(crate) use sections::{
     AuditConfig, AuditSink, CoordinationConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt;
 use rsc_core::Group;
 pub use rsc_protocol::instance::GroupList;
+use rsc_protocol::keys::candidates;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::StoreError;
 
@@ -15,7 +16,7 @@ use crate::handle::status::ActorStatus;
 use crate::health::write_errors::Scope;
 use crate::message::unhealthy_response;
 use crate::services::Services;
-use crate::storage::index::{IndexEntry, candidates, resolve};
+use crate::storage::index::{IndexEntry, resolve};
 
 const MAX_CONCURRENT_READS: usize = 8;
 

@@ -120,7 +120,7 @@ impl StreamReader {
         let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
         let page = page.map_err(Arc::unwrap_or_clone)?;
         let is_stream = page.key_type.as_deref() == Some("stream");
-        if !is_stream && !views::known_shards(&group).contains(shard) {
+        if !is_stream && !group.known_shards().contains(shard) {
             let message = format!(
                 "stream {prefix} has no shard {shard}: it has {}",
                 rsc_protocol::pluralize(group.shard_count, "shard")
@@ -194,7 +194,7 @@ pub struct MessagesQuery {
 /// migration was pruned.
 async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
     let key = &group.key;
-    let mut shards = views::known_shards(group);
+    let mut shards = group.known_shards();
     let highest = shards.last();
     let mut from = group.shard_count;
     loop {

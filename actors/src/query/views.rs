@@ -12,19 +12,10 @@ use rsc_protocol::monitoring::{
     MemberConsumption, OffsetsResponse, ShardConsumption, ShardOffsets,
 };
 use rsc_protocol::resharding::DrainWait;
-use rsc_store::{BlockReason, DrainBlocker, ShardView, StreamView};
+use rsc_store::{DrainBlocker, ShardView, StreamView};
 
 use crate::error::CoordinatorError;
 use crate::message::unhealthy_response;
-
-/// Returns the shards that consumers read, plus those removed by retained migrations.
-pub(crate) fn known_shards(group: &Group) -> ShardSet {
-    let mut shards = group.read_set().to_set();
-    for migration in group.migrations.values() {
-        shards.extend(migration.removed().iter());
-    }
-    shards
-}
 
 /// Returns the shards that are assignable or still owned.
 pub(crate) fn consumed_shards(group: &Group) -> ShardSet {
@@ -33,15 +24,9 @@ pub(crate) fn consumed_shards(group: &Group) -> ShardSet {
     shards
 }
 
-/// A missing consumer group has no backlog if the stream is empty.
-fn has_backlog(blocker: &DrainBlocker) -> bool {
-    blocker.reason != BlockReason::GroupMissing || blocker.undelivered > 0
-}
-
 /// Returns whether any shard outside the producer routing has a backlog.
 pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
-    let shard_has_backlog =
-        |view: &ShardView| matches!(view, ShardView::Stream(view) if view.backlog.iter().any(has_backlog));
+    let shard_has_backlog = |view: &ShardView| matches!(view, ShardView::Stream(view) if view.backlog.iter().any(DrainBlocker::has_backlog));
     views.values().any(shard_has_backlog)
 }
 
@@ -131,7 +116,7 @@ fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
         consumers: group.consumers,
     };
     row.groups = view.groups.iter().map(group_row).collect();
-    let unread = view.backlog.iter().filter(|blocker| has_backlog(blocker));
+    let unread = view.backlog.iter().filter(|blocker| blocker.has_backlog());
     row.unread = unread.map(|blocker| drain_wait(groups, blocker)).collect();
 }
 

@@ -5,20 +5,12 @@
 
 use rsc_core::{Group, LoadError, Loaded, RawFields};
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::Keys;
+use rsc_protocol::keys::candidates;
 use rsc_store::{ReadResult, StoreError};
 
 use crate::error::{CoordinatorError, Corruption, Result};
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
-
-/// Returns every group whose metadata key is `entry`.
-///
-/// The key prefix cannot contain braces, so it ends at the first one.
-pub(crate) fn candidates(entry: &str) -> Vec<GroupKey> {
-    let prefix = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
-    prefix.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
-}
 
 /// A resolved index entry.
 #[derive(Debug)]
@@ -152,20 +144,5 @@ pub(crate) async fn should_exist(services: &Services, group: &GroupKey) -> Resul
 pub(crate) async fn remove(services: &Services, group: &GroupKey) {
     if let Err(error) = services.store.index_remove(group).await {
         tracing::warn!(%group, %error, "failed to remove deleted group from index");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lists_all_groups_sharing_a_key() {
-        let pair = |prefix: &str, group: &str| GroupKey::new(prefix, group).unwrap();
-        assert_eq!(candidates("redis-stream:coord:{orders:billing}:metadata"), [pair("orders", "billing")]);
-        assert_eq!(candidates("p:{a:b:c}:metadata"), [pair("a", "b:c"), pair("a:b", "c")]);
-        for entry in ["", "p:groups", "p:{a}:metadata", "p:{a:b}:mutex", "{a:b}:metadata"] {
-            assert!(candidates(entry).is_empty(), "{entry}");
-        }
     }
 }

@@ -10,11 +10,12 @@ use std::time::Instant;
 use futures_util::{StreamExt, stream};
 use rsc_core::{LoadError, is_successor};
 use rsc_protocol::GroupKey;
+use rsc_protocol::keys::candidates;
 use rsc_store::{ReadResult, StoreError};
 
 use super::spawn::ensure_actor;
 use crate::services::Services;
-use crate::storage::index::{self, IndexEntry, candidates};
+use crate::storage::index::{self, IndexEntry};
 
 const MAX_CONCURRENT_READS: usize = 8;
 

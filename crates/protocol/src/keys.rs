@@ -104,6 +104,15 @@ impl Keys {
     }
 }
 
+/// Like [`Keys::candidate_groups`], but takes the key prefix from the index entry itself.
+///
+/// The prefix cannot contain braces, so it ends at the first one.
+#[must_use]
+pub fn candidates(entry: &str) -> Vec<GroupKey> {
+    let keys = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
+    keys.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
+}
+
 /// The stream key of one shard, `{prefix}:{index}`, e.g. `orders:0` (protocol: "Terminology").
 #[must_use]
 pub fn shard_key(stream_prefix: &str, shard_index: u32) -> String {
@@ -148,5 +157,15 @@ mod tests {
     fn rejects_invalid_prefix() {
         assert!(Keys::new("p{x}").is_err());
         assert!(Keys::new("").is_err());
+    }
+
+    #[test]
+    fn lists_all_groups_sharing_a_key() {
+        let pair = |prefix: &str, group: &str| GroupKey::new(prefix, group).unwrap();
+        assert_eq!(candidates("redis-stream:coord:{orders:billing}:metadata"), [pair("orders", "billing")]);
+        assert_eq!(candidates("p:{a:b:c}:metadata"), [pair("a", "b:c"), pair("a:b", "c")]);
+        for entry in ["", "p:groups", "p:{a}:metadata", "p:{a:b}:mutex", "{a:b}:metadata"] {
+            assert!(candidates(entry).is_empty(), "{entry}");
+        }
     }
 }

@@ -102,15 +102,6 @@ fn run(
     runtime.block_on(tool(&redis))
 }
 
-/// Escapes control characters, so that key names and server messages cannot break the output.
-pub(crate) fn one_line(text: &str) -> String {
-    let mut line = String::with_capacity(text.len());
-    for character in text.chars() {
-        if character.is_control() { line.extend(character.escape_default()) } else { line.push(character) }
-    }
-    line
-}
-
 /// Joins the first few names and counts the rest.
 fn abbreviate_list(names: &[String]) -> String {
     const SHOWN: usize = 5;
@@ -123,8 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escapes_and_abbreviates_names() {
-        assert_eq!(one_line("a\nb\u{1b}[31m"), "a\\nb\\u{1b}[31m");
+    fn abbreviates_long_lists() {
         let names: Vec<String> = (0..7).map(|name| name.to_string()).collect();
         assert_eq!(abbreviate_list(&names), "0, 1, 2, 3, 4 and 2 more");
         assert_eq!(abbreviate_list(&names[..2]), "0, 1");

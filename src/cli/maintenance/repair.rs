@@ -11,10 +11,10 @@ use serde_json::json;
 
 use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
-use super::{Output, RedisContext, one_line};
+use super::{Output, RedisContext};
 use crate::cli::args::StoreArguments;
 use crate::cli::stdio;
-use crate::config::LoadedConfig;
+use crate::config::{LoadedConfig, one_line};
 
 /// Subcommands of `rsc repair`.
 #[derive(Clone, Debug, Subcommand)]

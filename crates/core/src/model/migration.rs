@@ -316,6 +316,16 @@ impl Group {
         ReadSet { count: self.shard_count, draining: beyond }
     }
 
+    /// Returns the shards that consumers read, plus those removed by retained migrations.
+    #[must_use]
+    pub fn known_shards(&self) -> ShardSet {
+        let mut shards = self.read_set().to_set();
+        for migration in self.migrations.values() {
+            shards.extend(migration.removed().iter());
+        }
+        shards
+    }
+
     /// Returns the running migration.
     #[must_use]
     pub fn active_migration(&self) -> Option<&Migration> {

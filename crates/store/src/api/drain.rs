@@ -99,6 +99,12 @@ impl BlockReason {
 }
 
 impl DrainBlocker {
+    /// Returns `false` if the only problem is a consumer group missing from an empty stream.
+    #[must_use]
+    pub fn has_backlog(&self) -> bool {
+        self.reason != BlockReason::GroupMissing || self.undelivered > 0
+    }
+
     pub(crate) fn wrong_type() -> Self {
         DrainBlocker {
             consumer_group: String::new(),

@@ -9,7 +9,7 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::auth::SessionResponse;
 use rsc_protocol::diagnostics::{Assignments, Members, Reason};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
-use rsc_protocol::keys::Keys;
+use rsc_protocol::keys::candidates;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use serde_json::json;
@@ -184,7 +184,7 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
         list.groups.into_iter().filter(|group| group.stream_prefix == stream).collect();
     // An index entry without metadata may be a deleted group or lost data; query each one.
     for pair in
-        list.missing.iter().flat_map(|entry| group_keys_of(entry)).filter(|it| it.stream_prefix() == stream)
+        list.missing.iter().flat_map(|entry| candidates(entry)).filter(|it| it.stream_prefix() == stream)
     {
         match client.fetch(&monitoring_path(stream, pair.consumer_group(), &[])).await {
             Ok(group) => existing.push(group),
@@ -204,11 +204,6 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
             format!("stream {stream} would be created with {count} and the groups {groups}")
         }
     }))
-}
-
-fn group_keys_of(entry: &str) -> Vec<GroupKey> {
-    let keys = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
-    keys.map(|keys| keys.candidate_groups(entry)).unwrap_or_default()
 }
 
 /// Predicts a conflict with the stream's existing groups.

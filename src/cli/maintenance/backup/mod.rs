@@ -16,10 +16,10 @@ use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamReads};
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
 use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
-use super::{GroupFilter, RedisContext, one_line};
+use super::{GroupFilter, RedisContext};
 use crate::cli::args::StoreArguments;
 use crate::cli::stdio;
-use crate::config::LoadedConfig;
+use crate::config::{LoadedConfig, one_line};
 
 /// History entries fetched per request.
 const HISTORY_PAGE: usize = 500;

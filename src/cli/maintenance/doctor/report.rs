@@ -6,7 +6,7 @@ use rsc_protocol::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::maintenance::one_line;
+use crate::config::one_line;
 
 /// The stable finding IDs in check order, excluding `invariant.*`. Documented in docs/reference/doctor.md.
 const IDS: [&str; 50] = [

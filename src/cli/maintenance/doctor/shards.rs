@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::shell_quote;
-use rsc_store::{BlockReason, DrainBlocker, ShardView, StoreError, StreamReads};
+use rsc_store::{DrainBlocker, ShardView, StoreError, StreamReads};
 
 use super::format::count;
 use super::groups::Inventory;
@@ -186,15 +186,6 @@ struct StreamFindings {
     backlog: BTreeMap<u32, BTreeSet<String>>,
 }
 
-/// Returns the group's readable shards and those that resharding has removed.
-fn recorded_shards(group: &Group) -> ShardSet {
-    let mut shards = group.read_set().to_set();
-    for migration in group.migrations.values() {
-        shards.extend(migration.removed().iter());
-    }
-    shards
-}
-
 async fn inspect_stream(
     redis: &RedisContext,
     prefix: &str,
@@ -203,7 +194,7 @@ async fn inspect_stream(
 ) -> Result<StreamFindings, StoreError> {
     let mut findings = StreamFindings { prefix: prefix.to_owned(), ..StreamFindings::default() };
     for group in groups {
-        let mut shards = recorded_shards(group);
+        let mut shards = group.known_shards();
         shards.extend(extra.iter());
         let read = group.read_set().to_set();
         let retired: ShardSet = shards.iter().filter(|shard| !read.contains(*shard)).collect();
@@ -223,7 +214,7 @@ async fn find_extra_shards(
     prefix: &str,
     groups: &[&Group],
 ) -> Result<ShardSet, StoreError> {
-    let highest = groups.iter().filter_map(|group| recorded_shards(group).last()).max();
+    let highest = groups.iter().filter_map(|group| group.known_shards().last()).max();
     let mut from = groups.iter().map(|group| group.shard_count).min().unwrap_or(0);
     let limit = redis.config.streams.max_shard_count.max(highest.unwrap_or(0));
     let mut found = ShardSet::new();
@@ -259,7 +250,7 @@ impl StreamFindings {
                 let left = view
                     .backlog
                     .iter()
-                    .filter(|blocker| !is_read && has_backlog(blocker))
+                    .filter(|blocker| !is_read && blocker.has_backlog())
                     .map(describe_blocker);
                 let left: Vec<String> = left.collect();
                 if !left.is_empty() {
@@ -326,11 +317,6 @@ impl StreamFindings {
             );
         }
     }
-}
-
-/// A group that is missing from an empty removed shard is harmless.
-fn has_backlog(blocker: &DrainBlocker) -> bool {
-    blocker.reason != BlockReason::GroupMissing || blocker.undelivered > 0
 }
 
 fn describe_blocker(blocker: &DrainBlocker) -> String {

@@ -18,10 +18,10 @@ use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
 use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
-use super::{GroupFilter, Output, RedisContext, UsageError, one_line};
+use super::{GroupFilter, Output, RedisContext, UsageError};
 use crate::cli::args::StoreArguments;
 use crate::cli::stdio;
-use crate::config::LoadedConfig;
+use crate::config::{LoadedConfig, one_line};
 use decision::{Backup, Current, Decision, classify_current, decide};
 use result::{GroupResult, Outcome, unchanged};
 
