@@ -1,11 +1,5 @@
 //! Store tests against real Redis servers, in one binary to limit link time.
-#![allow(
-    clippy::expect_used,
-    clippy::panic,
-    clippy::unwrap_used,
-    dead_code,
-    reason = "test helpers may panic"
-)]
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod cluster;
 mod connection;

@@ -10,36 +10,24 @@ use crate::wait::wait_for;
 /// A sentinel's description of one instance.
 type Fields = BTreeMap<String, String>;
 
+const MASTER_NAME: &str = "primary";
+const SENTINELS: usize = 3;
+const FAILOVER_TIMEOUT_MS: u64 = 3_000;
+
 /// Options of a [`RedisSentinel`].
 #[derive(Clone, Debug)]
 pub struct SentinelSettings {
-    /// The master name.
-    pub name: String,
     /// Number of replicas.
     pub replicas: usize,
-    /// Number of sentinels.
-    pub sentinels: usize,
     /// Sentinel's `down-after-milliseconds`.
     pub down_after_ms: u64,
-    /// Sentinel's `failover-timeout`.
-    pub failover_timeout_ms: u64,
     /// `requirepass` of the servers. The sentinels have none.
     pub password: Option<String>,
-    /// Extra `redis-server` arguments, such as `["--min-replicas-to-write", "1"]`.
-    pub arguments: Vec<String>,
 }
 
 impl Default for SentinelSettings {
     fn default() -> Self {
-        SentinelSettings {
-            name: "primary".to_owned(),
-            replicas: 2,
-            sentinels: 3,
-            down_after_ms: 1_000,
-            failover_timeout_ms: 3_000,
-            password: None,
-            arguments: Vec::new(),
-        }
+        SentinelSettings { replicas: 2, down_after_ms: 1_000, password: None }
     }
 }
 
@@ -74,8 +62,7 @@ impl RedisSentinel {
             let count = info.get("connected_slaves").and_then(|count| count.parse::<usize>().ok());
             if count == Some(settings.replicas) { Ok(()) } else { Err(format!("{info:?}")) }
         });
-        let sentinels =
-            (0..settings.sentinels).map(|_| start_sentinel(&settings, servers[0].port())).collect();
+        let sentinels = (0..SENTINELS).map(|_| start_sentinel(&settings, servers[0].port())).collect();
         let topology = RedisSentinel { sentinels, servers, settings };
         topology.wait_until_healthy();
         topology
@@ -83,7 +70,7 @@ impl RedisSentinel {
 
     /// The name of the master.
     pub fn name(&self) -> &str {
-        &self.settings.name
+        MASTER_NAME
     }
 
     /// The password of the servers.
@@ -255,7 +242,7 @@ impl RedisSentinel {
         let count_with_flags = |rows: &[Fields], flags: &str| {
             rows.iter().filter(|row| row.get("flags").is_some_and(|found| found == flags)).count()
         };
-        let expected = (self.settings.replicas, self.settings.sentinels - 1);
+        let expected = (self.settings.replicas, SENTINELS - 1);
         if (count_with_flags(&replicas, "slave"), count_with_flags(&sentinels, "sentinel")) != expected {
             return Err(format!(
                 "the sentinel on port {} knows {replicas:?} and {sentinels:?}",
@@ -272,7 +259,7 @@ impl RedisSentinel {
 }
 
 fn start_server(settings: &SentinelSettings, replica_of: Option<u16>) -> RedisServer {
-    let mut arguments = settings.arguments.clone();
+    let mut arguments = Vec::new();
     if let Some(port) = replica_of {
         arguments.extend(["--replicaof", "127.0.0.1", &port.to_string()].map(str::to_owned));
     }
@@ -281,7 +268,7 @@ fn start_server(settings: &SentinelSettings, replica_of: Option<u16>) -> RedisSe
 }
 
 fn start_sentinel(settings: &SentinelSettings, master: u16) -> RedisServer {
-    let (name, quorum) = (&settings.name, settings.sentinels / 2 + 1);
+    let (name, quorum) = (MASTER_NAME, SENTINELS / 2 + 1);
     RedisServer::launch(|_| {
         let mut text = format!(
             "sentinel monitor {name} 127.0.0.1 {master} {quorum}\n\
@@ -289,7 +276,7 @@ fn start_sentinel(settings: &SentinelSettings, master: u16) -> RedisServer {
              sentinel failover-timeout {name} {}\n\
              sentinel parallel-syncs {name} {}\n",
             settings.down_after_ms,
-            settings.failover_timeout_ms,
+            FAILOVER_TIMEOUT_MS,
             settings.replicas.max(1)
         );
         if let Some(password) = &settings.password {
