@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::support::stores::settings;
-use crate::support::{create_group, eventually, expect_applied, full_write, group, lock_and_load, token};
+use crate::support::{
+    commit_until_applied, create_group, eventually, expect_applied, full_write, group, lock_and_load, token,
+};
 use rsc_core::ShardSet;
 use rsc_protocol::{GroupKey, StoreRevision};
 use rsc_store::{
@@ -42,19 +44,6 @@ fn group_per_master(cluster: &RedisCluster) -> Vec<GroupKey> {
         }
     }
     found
-}
-
-/// Commits `revision`, retrying during a slot migration or failover.
-async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u64) {
-    eventually("a commit is applied", || async {
-        let lock_token = token();
-        let Ok(lock_result) = store.lock_and_load(group, &lock_token, None, None).await else { return false };
-        let LockResult::Loaded { fields, .. } = lock_result else { return false };
-        let version = rsc_core::read_version(&fields).unwrap();
-        let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
-        matches!(store.commit(group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
-    })
-    .await;
 }
 
 async fn revision(store: &RedisStore, group: &GroupKey) -> Option<u64> {

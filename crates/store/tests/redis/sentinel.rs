@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::stores::{METADATA, settings};
-use crate::support::{create_group, eventually, full_write, group, lock_and_load, token};
+use crate::support::{commit_until_applied, create_group, eventually, full_write, group, lock_and_load};
 use rsc_store::{
     HealthCheck, LockResult, MetadataStore, RedisMode, RedisSettings, RedisStore, StoreError, WriteOutcome,
 };
@@ -16,22 +16,6 @@ fn sentinel_settings(redis: &RedisSentinel) -> RedisSettings {
     settings.connection.urls = redis.sentinel_urls();
     settings.connection.password = redis.password().map(str::to_owned);
     settings
-}
-
-async fn commit_until_applied(store: &RedisStore, revision: u64) {
-    let group = group("orders");
-    eventually("a commit is applied", || async {
-        let lock_token = token();
-        let Ok(LockResult::Loaded { fields, .. }) =
-            store.lock_and_load(&group, &lock_token, None, None).await
-        else {
-            return false;
-        };
-        let version = rsc_core::read_version(&fields).unwrap();
-        let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
-        matches!(store.commit(&group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
-    })
-    .await;
 }
 
 fn stored_revision(redis: &RedisSentinel, server: usize) -> u64 {
@@ -74,7 +58,7 @@ async fn follows_failovers() {
 
     redis.kill(0);
     let second = redis.wait_for_promotion(0);
-    commit_until_applied(&store, 2).await;
+    commit_until_applied(&store, &group("orders"), 2).await;
     assert_eq!(stored_revision(&redis, second), 2);
     redis.restart_as_replica(0);
     redis.wait_until_healthy();
@@ -86,7 +70,7 @@ async fn follows_failovers() {
     let revision = std::cell::Cell::new(2);
     eventually("commits go to the new master", || async {
         revision.set(revision.get() + 1);
-        commit_until_applied(&store, revision.get()).await;
+        commit_until_applied(&store, &group("orders"), revision.get()).await;
         stored_revision(&redis, third) == revision.get()
     })
     .await;
@@ -96,7 +80,7 @@ async fn follows_failovers() {
     let fourth = redis.fail_over();
     eventually("commits go to the newest master", || async {
         revision.set(revision.get() + 1);
-        commit_until_applied(&store, revision.get()).await;
+        commit_until_applied(&store, &group("orders"), revision.get()).await;
         stored_revision(&redis, fourth) == revision.get()
     })
     .await;

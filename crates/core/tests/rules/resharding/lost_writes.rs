@@ -12,18 +12,9 @@ use rsc_protocol::resharding::{MigrationState, Retire};
 
 const THREE_GROUPS: [&str; 3] = ["billing", "mail", "search"];
 
-fn three_groups_prepared(from: u32, to: u32, retire: Retire) -> (Stream, String) {
-    let mut stream = Stream::new(from, &THREE_GROUPS);
-    stream.traffic();
-    let mut spec = stream.spec(to);
-    spec.retire = retire;
-    stream.prepare(&spec).unwrap();
-    (stream, spec.resharding_id)
-}
-
 /// Runs `actions` actions, loses `writes` writes of one group, then completes the migration.
 fn lose_at(from: u32, to: u32, retire: Retire, actions: usize, victim: usize, writes: usize) -> bool {
-    let (mut stream, id) = three_groups_prepared(from, to, retire);
+    let (mut stream, id) = prepared_with_groups(&THREE_GROUPS, from, to, retire);
     let in_progress = run_with_traffic(&mut stream, &mut Driver::default(), actions);
     stream.lose_writes(victim, writes);
     stream.traffic();
@@ -60,7 +51,7 @@ fn survives_loss_at_any_rollback_step() {
         for victim in [0, 2] {
             for writes in [1, 3, 100] {
                 for actions in 0..24 {
-                    let (mut stream, id) = three_groups_prepared(from, to, Retire::Keep);
+                    let (mut stream, id) = prepared_with_groups(&THREE_GROUPS, from, to, Retire::Keep);
                     stream.drive();
                     stream.traffic();
                     stream.roll_back(&id).unwrap();
@@ -81,7 +72,7 @@ fn survives_loss_at_any_rollback_step() {
 
 #[test]
 fn reads_union_until_counts_agree() {
-    let (mut stream, _) = three_groups_prepared(4, 2, Retire::Delete);
+    let (mut stream, _) = prepared_with_groups(&THREE_GROUPS, 4, 2, Retire::Delete);
     run_with_traffic(&mut stream, &mut Driver::default(), 500);
     stream.assert_settled(2);
     assert!(!stream.shards.contains_key(&2) && !stream.shards.contains_key(&3));
@@ -108,7 +99,7 @@ fn reads_union_until_counts_agree() {
 #[test]
 fn correction_in_one_group_pauses_migration() {
     for lead in 0..16 {
-        let (mut stream, id) = three_groups_prepared(4, 2, Retire::Keep);
+        let (mut stream, id) = prepared_with_groups(&THREE_GROUPS, 4, 2, Retire::Keep);
         run_with_traffic(&mut stream, &mut Driver::default(), lead);
         stream.lose_writes(1, 1);
         let observed_metadata_version = stream.groups[1].group().metadata_version + 1;
@@ -137,7 +128,7 @@ fn correction_in_one_group_pauses_migration() {
 
 #[test]
 fn prepares_group_that_lost_migration() {
-    let (mut stream, id) = three_groups_prepared(2, 3, Retire::Keep);
+    let (mut stream, id) = prepared_with_groups(&THREE_GROUPS, 2, 3, Retire::Keep);
     stream.lose_writes(2, 1);
     assert_eq!(stream.states(&id)[2], None);
     stream.drive();
@@ -148,7 +139,7 @@ fn prepares_group_that_lost_migration() {
 
 #[test]
 fn inherits_draining_shards_of_older_migration() {
-    let (mut stream, older) = three_groups_prepared(5, 3, Retire::Keep);
+    let (mut stream, older) = prepared_with_groups(&THREE_GROUPS, 5, 3, Retire::Keep);
     stream.drive();
     stream.advance(ROUTING_WAIT);
     stream.consume();
@@ -178,7 +169,7 @@ fn inherits_draining_shards_of_older_migration() {
 
 #[test]
 fn rollback_keeps_inherited_shards() {
-    let (mut stream, _) = three_groups_prepared(5, 3, Retire::Keep);
+    let (mut stream, _) = prepared_with_groups(&THREE_GROUPS, 5, 3, Retire::Keep);
     stream.drive();
     stream.advance(ROUTING_WAIT);
     stream.consume();
@@ -249,7 +240,7 @@ fn concurrent_repairs_converge() {
 
 #[test]
 fn ignores_migration_cancelled_before_publishing() {
-    let (mut stream, first) = three_groups_prepared(4, 2, Retire::Keep);
+    let (mut stream, first) = prepared_with_groups(&THREE_GROUPS, 4, 2, Retire::Keep);
     stream.drive();
     // The group mail loses the migration, so it accepts a new one that the others reject.
     stream.lose_writes(1, 100);
@@ -270,7 +261,7 @@ fn ignores_migration_cancelled_before_publishing() {
 
 #[test]
 fn continues_after_group_deletion() {
-    let (mut stream, _) = three_groups_prepared(4, 2, Retire::Keep);
+    let (mut stream, _) = prepared_with_groups(&THREE_GROUPS, 4, 2, Retire::Keep);
     stream.drive();
     stream.groups.remove(1);
     stream.advance(ROUTING_WAIT);

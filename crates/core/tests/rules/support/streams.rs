@@ -368,7 +368,11 @@ impl Stream {
 
 /// Two groups with a message in every shard and a prepared migration, and the migration id.
 pub fn prepared_stream(from: u32, to: u32, retire: Retire) -> (Stream, String) {
-    let mut stream = Stream::new(from, &GROUPS);
+    prepared_with_groups(&GROUPS, from, to, retire)
+}
+
+pub fn prepared_with_groups(groups: &[&str], from: u32, to: u32, retire: Retire) -> (Stream, String) {
+    let mut stream = Stream::new(from, groups);
     stream.traffic();
     let mut spec = stream.spec(to);
     spec.retire = retire;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rsc_core::{StoreVersion, Write, WriteKind};
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
-use rsc_store::{GroupStore, LockResult, MutexToken, WriteOutcome};
+use rsc_store::{GroupStore, LockResult, MetadataStore, MutexToken, RedisStore, WriteOutcome};
 
 /// Polls `condition` until it holds. Panics after 20 seconds.
 pub(crate) async fn eventually<F: Future<Output = bool>>(
@@ -81,4 +81,17 @@ pub(crate) async fn is_unlocked(store: &dyn GroupStore, group: &GroupKey) -> boo
         !matches!(store.lock_and_load(group, &token, None, None).await.unwrap(), LockResult::Busy { .. });
     store.unlock(group, &token).await.unwrap();
     free
+}
+
+/// Commits `revision`, retrying during a slot migration or failover.
+pub(crate) async fn commit_until_applied(store: &RedisStore, group: &GroupKey, revision: u64) {
+    eventually("a commit is applied", || async {
+        let lock_token = token();
+        let Ok(lock_result) = store.lock_and_load(group, &lock_token, None, None).await else { return false };
+        let LockResult::Loaded { fields, .. } = lock_result else { return false };
+        let version = rsc_core::read_version(&fields).unwrap();
+        let write = full_write(&format!("{{\"storeRevision\":{revision}}}"), revision);
+        matches!(store.commit(group, &lock_token, &version, &write).await, WriteOutcome::Applied(_))
+    })
+    .await;
 }
