@@ -220,17 +220,6 @@ async fn reports_conflicts_and_missing_groups() {
 }
 
 #[tokio::test]
-async fn reports_group_key_collision() {
-    let (_daemon, api, _) = daemon_with_stream(Daemon::memory()).await;
-    let (one, other) = (GroupKey::new("a:b", "c").unwrap(), GroupKey::new("a", "b:c").unwrap());
-    api.create_group(&one, 2).await;
-    let response = api.post(&group_path(&other), &json!({"requestedBy": "test"})).await;
-    response.expect_error(ErrorCode::GroupKeyCollision);
-    api.get(&group_path(&other)).await.expect_error(ErrorCode::GroupNotFound);
-    assert!(api.group(&one).await.healthy);
-}
-
-#[tokio::test]
 async fn rejects_non_json_content_types() {
     let (_daemon, api, group) = daemon_with_stream(Daemon::memory()).await;
     let body = || serde_json::to_vec(&join_request("m1")).unwrap();

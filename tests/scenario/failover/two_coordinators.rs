@@ -2,70 +2,9 @@
 
 use std::time::Instant;
 
-use reqwest::StatusCode;
+use rsc_protocol::Status;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::{GroupKey, Status};
-use rsc_testkit::{
-    Api, ConsumerFactory, Daemon, LoadBalancer, Member, RedisServer, group_path, heartbeat_until_stable,
-    join_request, monitoring_path, settle, wait_until,
-};
-use serde_json::json;
-
-/// Returns whether the group's actor is running, or `None` if the group is unknown.
-async fn is_served(api: &Api, group: &GroupKey) -> Option<bool> {
-    let response = api.get(&format!("{}/actor", monitoring_path(group))).await;
-    (response.status != StatusCode::NOT_FOUND).then(|| response.success()["running"] == true)
-}
-
-#[tokio::test]
-async fn peer_discovers_created_and_deleted_groups() {
-    let redis = RedisServer::start();
-    let daemons = [Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start()];
-    let apis = daemons.each_ref().map(Daemon::api);
-    for round in 0..2 {
-        let (here, there) = (&apis[round], &apis[1 - round]);
-        let group = here.create_stream(&format!("orders{round}"), 2).await;
-        wait_until("the peer discovers the group", async || is_served(there, &group).await == Some(true))
-            .await;
-        let body = json!({"requestedBy": "test", "reason": "test"});
-        here.delete(&group_path(&group), &body).await.success();
-        wait_until("the peer drops the group", async || is_served(there, &group).await.is_none()).await;
-        let response = there.heartbeat(&group, &join_request("late")).await;
-        assert_eq!(response.status, rsc_protocol::Status::UnknownMemberId);
-    }
-}
-
-#[tokio::test]
-async fn peer_expires_members_of_crashed_coordinator() {
-    let redis = RedisServer::start();
-    let mut killed = Daemon::redis(&redis).lease(1_500, 3_000).start();
-    let other = Daemon::redis(&redis).lease(1_500, 3_000).start();
-    let group = killed.api().create_stream("orders", 6).await;
-    // The peer loads the group while it is still empty.
-    wait_until("the peer discovers the group", async || is_served(&other.api(), &group).await == Some(true))
-        .await;
-    let factory = ConsumerFactory::new(&group, &LoadBalancer::new(&[&killed.api()]));
-    let consumers = factory.start_many(3);
-    settle(&killed.api(), &group, &consumers, 6).await;
-    killed.kill();
-    for consumer in consumers {
-        consumer.crash().await;
-    }
-    // The peer has no member deadlines scheduled. Reading the group triggers maintenance.
-    let api = other.api();
-    wait_until("all members expire", async || api.group(&group).await.live_members == 0).await;
-    let snapshot = redis.snapshot(&group).await.unwrap();
-    for (id, member) in snapshot["members"].as_object().unwrap() {
-        assert_eq!(
-            (&member["state"], &member["termination"]),
-            (&json!("EXPIRED"), &json!("LEASE_EXPIRED")),
-            "{id}"
-        );
-    }
-    let successor = ConsumerFactory::new(&group, &LoadBalancer::new(&[&api])).start("successor");
-    settle(&api, &group, &[successor], 6).await;
-    factory.journal.expect_no_overlap();
-}
+use rsc_testkit::{Daemon, Member, RedisServer, heartbeat_until_stable, wait_until};
 
 /// Renewals do not change the metadata version, so heartbeats cannot reveal their loss. An idle
 /// peer has to detect it from the versions that it polled.

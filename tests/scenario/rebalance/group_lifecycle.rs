@@ -1,15 +1,12 @@
-//! Concurrent creation, deletion and recreation of groups (protocol: "Group lifecycle").
+//! Concurrent joins and group creations (protocol: "Group lifecycle").
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use reqwest::StatusCode;
-use rsc_protocol::admin::{GroupResponse, GroupState};
+use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatResponse, Status};
-use rsc_testkit::{
-    Api, Daemon, Member, RedisServer, Response, group_path, heartbeat_until_stable, monitoring_path,
-    wait_until,
-};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, Response, group_path, heartbeat_until_stable};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -124,68 +121,4 @@ async fn concurrent_creates_agree_on_shard_count() {
     let mut shards: Vec<String> = redis.command(&["KEYS", "orders:*"]).await;
     shards.sort();
     assert_eq!(shards.len(), count as usize, "{shards:?}");
-}
-
-#[tokio::test]
-async fn recreated_group_continues_version_counters() {
-    let redis = RedisServer::start();
-    let daemons = [Daemon::redis(&redis).long_lease().start(), Daemon::redis(&redis).long_lease().start()];
-    let apis = daemons.each_ref().map(Daemon::api);
-    let api = &apis[0];
-    let group = api.create_stream("orders", 4).await;
-    let mut members = vec![Member::new(api, &group, "a"), Member::new(api, &group, "b")];
-    heartbeat_until_stable(api, &group, &mut members).await;
-    for member in &mut members {
-        assert_eq!(member.leave().await.status, Status::Ok);
-    }
-    let mut old = api.group(&group).await;
-    assert_eq!(old.state, GroupState::Empty);
-    // Delete and create through different coordinators, so that the tombstone must come from Redis.
-    for (index, creator) in [(0, &apis[1]), (1, &apis[0])] {
-        let body = json!({"requestedBy": "test", "reason": "test"});
-        let snapshot: GroupResponse = apis[index].delete(&group_path(&group), &body).await.parse();
-        assert_eq!(snapshot.metadata_version, old.metadata_version);
-        apis[index].get(&group_path(&group)).await.expect_error(ErrorCode::GroupNotFound);
-        let new = creator.create_group(&group, 4).await;
-        assert!(new.metadata_version > old.metadata_version, "{new:?} after {old:?}");
-        assert!(new.group_epoch > old.group_epoch, "{new:?} after {old:?}");
-        assert!(new.store_revision > old.store_revision, "{new:?} after {old:?}");
-        old = new;
-    }
-    // Members of the deleted group are unknown to the new one.
-    let response = members[0].heartbeat_ignoring_response().await;
-    assert_eq!(response.status, Status::UnknownMemberId);
-    let mut members = vec![Member::new(api, &group, "a"), Member::new(&apis[1], &group, "b")];
-    heartbeat_until_stable(api, &group, &mut members).await;
-}
-
-#[tokio::test]
-async fn deleting_active_group_requires_force() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 4).await;
-    let mut members = vec![Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    let path = group_path(&group);
-    let unforced = json!({"requestedBy": "test", "reason": "not needed"});
-    api.delete(&path, &unforced).await.expect_error(ErrorCode::GroupHasActiveMembers);
-    for member in &mut members {
-        assert_eq!((member.heartbeat().await.status, member.owned.len()), (Status::Ok, 2));
-    }
-    let forced = json!({"requestedBy": "test", "reason": "not needed", "force": true});
-    let snapshot: GroupResponse = api.delete(&path, &forced).await.parse();
-    assert_eq!((snapshot.live_members, snapshot.state), (2, GroupState::Stable));
-    for member in &mut members {
-        let response = member.heartbeat().await;
-        assert_eq!(response.status, Status::UnknownMemberId);
-        assert!(member.owned.is_empty());
-        // Rejoining does not recreate the group.
-        assert_eq!(member.heartbeat().await.status, Status::UnknownMemberId);
-    }
-    api.get(&path).await.expect_error(ErrorCode::GroupNotFound);
-    wait_until("the actor has stopped", async || {
-        api.get(&format!("{}/actor", monitoring_path(&group))).await.status == StatusCode::NOT_FOUND
-    })
-    .await;
 }

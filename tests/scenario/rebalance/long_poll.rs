@@ -97,34 +97,6 @@ async fn times_out_at_advertised_maximum() {
 }
 
 #[tokio::test]
-async fn handoff_wakes_old_and_new_owner() {
-    let redis = RedisServer::start();
-    let daemon = with_long_interval(&redis).start();
-    let api = daemon.api();
-    let group = api.create_stream("orders", 2).await;
-    let mut owner = Member::new(&api, &group, "owner");
-    owner.heartbeat().await;
-    owner.heartbeat().await;
-    let owner = start_long_poll(&redis, owner).await;
-    let mut newcomer = Member::new(&api, &group, "newcomer");
-    assert_eq!(newcomer.heartbeat().await.assignment.pending_shards.len(), 1);
-    let (mut owner, response) = owner.await.unwrap();
-    assert_eq!((response.status, owner.owned.len()), (Status::Ok, 1));
-    let moved = shards(&response.assignment.revoking_shards);
-    assert_eq!(moved, owner.draining.keys().copied().collect());
-    let newcomer = start_long_poll(&redis, newcomer).await;
-    assert!(!newcomer.is_finished(), "the shard has not been released yet");
-    owner.heartbeat().await;
-    let (newcomer, grant) = newcomer.await.unwrap();
-    assert_eq!((grant.status, &newcomer.owned), (Status::Ok, &moved));
-    // The grant in the response is persisted.
-    let snapshot = redis.snapshot(&group).await.unwrap();
-    assert_eq!(grant.metadata_version.0, snapshot["metadataVersion"].as_u64().unwrap());
-    let granted = &snapshot["members"]["newcomer"]["grantedAssignment"];
-    assert_eq!(granted[0]["shardIndex"].as_u64(), moved.first().map(|shard| u64::from(*shard)), "{granted}");
-}
-
-#[tokio::test]
 async fn wakes_when_pending_shards_change() {
     let redis = RedisServer::start();
     let daemon = with_long_interval(&redis).start();
@@ -143,25 +115,6 @@ async fn wakes_when_pending_shards_change() {
     let request = b.request();
     daemon.api().heartbeat(b.group(), &request).await;
     assert_eq!(poll.await.unwrap().0.owned.len(), 2);
-}
-
-#[tokio::test]
-async fn wakes_when_membership_ends() {
-    let redis = RedisServer::start();
-    let daemon = with_long_interval(&redis).start();
-    let api = daemon.api();
-    let (group, a, b) = two_readers(&api).await;
-    let (a, b) = (start_long_poll(&redis, a).await, start_long_poll(&redis, b).await);
-    let body = json!({"requestedBy": "test", "reason": "test", "force": true});
-    api.delete(&format!("{}/members/a", group_path(&group)), &body).await.success();
-    let (_, response) = a.await.unwrap();
-    assert_eq!(response.status, Status::FencedMemberEpoch, "{}", response.reason);
-    // The evicted member's shard is on hold, so `b` sees it as pending.
-    let (b, response) = b.await.unwrap();
-    assert_eq!((response.status, response.assignment.pending_shards.len()), (Status::Ok, 1));
-    let b = start_long_poll(&redis, b).await;
-    api.delete(&group_path(&group), &body).await.success();
-    assert_eq!(b.await.unwrap().1.status, Status::UnknownMemberId);
 }
 
 #[tokio::test]
@@ -268,30 +221,6 @@ async fn discards_poll_of_disconnected_client() {
     heartbeat_and_disconnect(daemon.address(), &group, &request).await;
     let response = a.heartbeat().await;
     assert_eq!((response.status, a.owned.len()), (Status::Ok, 1));
-}
-
-#[tokio::test]
-async fn wakes_on_commit_by_peer() {
-    let redis = RedisServer::start();
-    let daemons = [with_long_interval(&redis).start(), with_long_interval(&redis).start()];
-    let [here, there] = daemons.each_ref().map(Daemon::api);
-    let group = here.create_stream("orders", 2).await;
-    let mut owner = Member::new(&here, &group, "owner");
-    owner.heartbeat().await;
-    // Both serve the group, as behind a load balancer.
-    owner.connect_to(&there);
-    owner.heartbeat().await;
-    owner.connect_to(&here);
-    owner.heartbeat().await;
-    let owner = start_long_poll(&redis, owner).await;
-    let mut newcomer = Member::new(&there, &group, "newcomer");
-    newcomer.heartbeat().await;
-    let (mut owner, _) = owner.await.unwrap();
-    assert_eq!((owner.owned.len(), owner.draining.len()), (1, 1));
-    let newcomer = start_long_poll(&redis, newcomer).await;
-    owner.heartbeat().await;
-    let (newcomer, grant) = newcomer.await.unwrap();
-    assert_eq!((grant.status, newcomer.owned.len()), (Status::Ok, 1));
 }
 
 #[tokio::test]

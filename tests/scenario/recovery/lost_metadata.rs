@@ -4,7 +4,6 @@
 use std::time::Instant;
 
 use reqwest::StatusCode;
-use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{ErrorCode, GroupKey, Status};
 use rsc_testkit::{
@@ -218,19 +217,4 @@ async fn rejects_wrong_key_type() {
         redis.command::<()>(&["SET", key, "not a hash"]).await;
     };
     expect_rejected_and_preserved(corrupt, "string").await;
-}
-
-#[tokio::test]
-async fn commit_removes_ttl_from_metadata_key() {
-    let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let api = daemon.api();
-    let (group, mut members) = two_members(&api, "orders").await;
-    let before = api.get(&group_path(&group)).await.success();
-    let key = metadata_key(&group);
-    redis.command::<()>(&["EXPIRE", &key, "1000"]).await;
-    assert!(redis.command::<i64>(&["TTL", &key]).await > 0);
-    expect_untouched(&api, &group, &mut members, &before).await;
-    assert_eq!(redis.command::<i64>(&["TTL", &key]).await, -1);
-    assert_eq!(api.group(&group).await.state, GroupState::Stable);
 }

@@ -22,8 +22,11 @@ fn active_group_needs_force_and_is_recreated_with_higher_versions() {
         assert_eq!(snapshot, before.response());
         let again = coordinator.delete_group(&orders(), delete_request(true)).await;
         assert_eq!(code(again), "GROUP_NOT_FOUND");
-        let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
-        assert_eq!(response.status, Status::UnknownMemberId);
+        // The second heartbeat is a join, which must not recreate the group.
+        for _ in 0..2 {
+            let response = member.heartbeat(&coordinator, &orders()).await.unwrap();
+            assert_eq!(response.status, Status::UnknownMemberId);
+        }
         assert_eq!(code(coordinator.group_summary(&orders()).await), "GROUP_NOT_FOUND");
         assert!(coordinator.groups().await.unwrap().missing.is_empty(), "not in the index any more");
         eventually("the actor stops", || async { coordinator.services().registry.groups().is_empty() }).await;
@@ -189,12 +192,17 @@ fn actor_stops_after_peer_deletes_group() {
         create(&one, &orders(), 4).await;
         let mut member = MemberState::new("m1");
         member.heartbeat_ok(&one, &orders()).await;
-        other.delete_group(&orders(), delete_request(true)).await.unwrap();
+        let deleted = other.delete_group(&orders(), delete_request(true)).await.unwrap();
         let response = member.heartbeat(&one, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
         eventually("the actor stops", || async { one.services().registry.groups().is_empty() }).await;
-        // A group recreated between two heartbeats does not know the member.
+        // The counters continue from the tombstone that the peer wrote.
         create(&one, &orders(), 4).await;
+        let recreated = stored_group(&one, &orders()).await.response();
+        assert!(recreated.metadata_version > deleted.metadata_version);
+        assert!(recreated.group_epoch > deleted.group_epoch);
+        assert!(recreated.store_revision > deleted.store_revision);
+        // A group recreated between two heartbeats does not know the member.
         member.heartbeat_ok(&one, &orders()).await;
         other.delete_group(&orders(), delete_request(true)).await.unwrap();
         create(&other, &orders(), 2).await;

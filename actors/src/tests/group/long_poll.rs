@@ -54,6 +54,17 @@ async fn reader(coordinator: &Coordinator, id: &str) -> MemberState {
     member
 }
 
+/// Parks members `a` and `b` once each reads a share of the shards.
+async fn park_two_readers(coordinator: &Coordinator) -> [LongPoll; 2] {
+    let first = park(coordinator, reader(coordinator, "a").await, 190_000).await;
+    let mut b = MemberState::new("b");
+    b.heartbeat_ok(coordinator, &orders()).await;
+    let (mut a, _) = first.await.unwrap();
+    a.heartbeat_ok(coordinator, &orders()).await;
+    b.heartbeat_ok(coordinator, &orders()).await;
+    [park(coordinator, a, 190_000).await, park(coordinator, b, 190_000).await]
+}
+
 #[test]
 fn responds_at_timeout_if_nothing_changes() {
     in_system(async {
@@ -93,9 +104,11 @@ fn handoff_does_not_wait_for_heartbeat_interval() {
         let newcomer = park(&coordinator, newcomer, 190_000).await;
         owner.heartbeat_ok(&coordinator, &orders()).await;
         let (newcomer, grant) = newcomer.await.unwrap();
-        assert_eq!(grant.unwrap().status, Status::Ok);
+        let grant = grant.unwrap();
+        assert_eq!(grant.status, Status::Ok);
         assert_eq!(newcomer.owned, released, "the released shard is granted");
         let metadata = stored_group(&coordinator, &orders()).await;
+        assert_eq!(grant.metadata_version, metadata.metadata_version);
         assert_eq!(
             metadata.members["b"].granted.keys().copied().collect::<Vec<_>>(),
             Vec::from_iter(released)
@@ -146,12 +159,15 @@ fn eviction_ends_long_poll() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
-        let poll = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
+        let [a, b] = park_two_readers(&coordinator).await;
         let request = EvictRequest { requested_by: "test".into(), reason: "a test".into() };
         coordinator.evict(&orders(), "a", request).await.unwrap();
-        let response = poll.await.unwrap().1.unwrap();
+        let response = a.await.unwrap().1.unwrap();
         assert_eq!(response.status, Status::FencedMemberEpoch);
         assert!(response.reason.contains("an operator evicted the member"), "{}", response.reason);
+        // The evicted member's shard is on hold, so `b` sees it as pending.
+        let response = b.await.unwrap().1.unwrap();
+        assert_eq!((response.status, response.assignment.pending_shards.len()), (Status::Ok, 1));
     });
 }
 
@@ -160,15 +176,9 @@ fn shutdown_ends_all_long_polls() {
     in_system(async {
         let coordinator = start(long_interval(), &memory_store());
         create(&coordinator, &orders(), 2).await;
-        let mut first = park(&coordinator, reader(&coordinator, "a").await, 190_000).await;
-        let mut other = MemberState::new("b");
-        other.heartbeat_ok(&coordinator, &orders()).await;
-        let (mut owner, _) = (&mut first).await.unwrap();
-        owner.heartbeat_ok(&coordinator, &orders()).await;
-        other.heartbeat_ok(&coordinator, &orders()).await;
-        let poll = [park(&coordinator, owner, 190_000).await, park(&coordinator, other, 190_000).await];
+        let polls = park_two_readers(&coordinator).await;
         coordinator.begin_termination();
-        for poll in poll {
+        for poll in polls {
             assert_eq!(code(poll.await.unwrap().1), "COORDINATOR_TERMINATING");
         }
         coordinator.stopped(TIMEOUT).await.unwrap();
