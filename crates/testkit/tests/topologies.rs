@@ -56,7 +56,7 @@ fn slot_migration_runs_in_steps() {
         cluster.command::<()>(from, &["SET", key, key]);
     }
     let moving = cluster.start_slot_move(slot, to);
-    assert_eq!((moving.from(), moving.to(), moving.keys().len()), (from, to, 2));
+    assert_eq!(moving.keys().len(), 2);
     let get = |node: usize, key: &str| cluster.try_command::<String>(node, &["GET", key]);
     let both = || cluster.try_command::<Vec<String>>(from, &["MGET", "{orders}a", "{orders}b"]);
     assert_eq!(get(from, "{orders}a").unwrap(), "{orders}a");
@@ -77,12 +77,12 @@ fn slot_migration_runs_in_steps() {
 }
 
 /// Asserts that clients need `mappings` to reach the nodes, while the cluster itself works.
-fn expect_unreachable_but_healthy(cluster: &RedisCluster, reach: impl Fn(&str) -> RedisResult<()>) {
+fn expect_unreachable_but_healthy(cluster: &RedisCluster) {
     let mappings = cluster.mappings();
     assert_eq!(mappings.len(), 6);
     for (announced, real) in &mappings {
-        reach(announced).unwrap_err();
-        reach(real).unwrap();
+        ping(announced).unwrap_err();
+        ping(real).unwrap();
     }
     let (slot, master) = (cluster.slot_of("orders"), cluster.master_of("orders"));
     let other = cluster.masters().into_iter().find(|&other| other != master).unwrap();
@@ -97,21 +97,16 @@ fn expect_unreachable_but_healthy(cluster: &RedisCluster, reach: impl Fn(&str) -
     cluster.wait_until_healthy();
 }
 
-fn ping(address: &str, password: &str) -> RedisResult<()> {
-    let client = redis::Client::open(format!("redis://{password}{address}"))?;
+fn ping(address: &str) -> RedisResult<()> {
+    let client = redis::Client::open(format!("redis://{address}"))?;
     redis::cmd("PING").query(&mut client.get_connection()?)
 }
 
 #[test]
 fn cluster_announces_unreachable_ports() {
-    let settings = ClusterSettings {
-        announced: Announced::Ports,
-        password: Some("secret".into()),
-        ..Default::default()
-    };
+    let settings = ClusterSettings { announced: Announced::Ports, ..Default::default() };
     let cluster = RedisCluster::start_with(settings);
-    expect_unreachable_but_healthy(&cluster, |address| ping(address, ":secret@"));
-    assert_eq!(code(ping(&cluster.mappings().into_values().next().unwrap(), "")), "NOAUTH");
+    expect_unreachable_but_healthy(&cluster);
     let (slot, from) = (cluster.slot_of("orders"), cluster.master_of("orders"));
     let to = cluster.masters().into_iter().find(|&master| master != from).unwrap();
     cluster.start_slot_move(slot, to).finish();
@@ -121,7 +116,7 @@ fn cluster_announces_unreachable_ports() {
 #[test]
 fn cluster_announces_unresolvable_names() {
     let settings = ClusterSettings { announced: Announced::HostNames, ..Default::default() };
-    expect_unreachable_but_healthy(&RedisCluster::start_with(settings), |address| ping(address, ""));
+    expect_unreachable_but_healthy(&RedisCluster::start_with(settings));
 }
 
 #[test]
@@ -129,7 +124,7 @@ fn sentinels_replace_a_dead_and_a_hung_master() {
     let settings = SentinelSettings { password: Some("secret".into()), ..Default::default() };
     let redis = RedisSentinel::start_with(settings);
     assert_eq!((redis.master(), redis.replicas(), redis.sentinel_urls().len()), (0, vec![1, 2], 3));
-    assert_eq!(code(ping(redis.server_urls()[0].strip_prefix("redis://").unwrap(), "")), "NOAUTH");
+    assert_eq!(code(ping(redis.server_urls()[0].strip_prefix("redis://").unwrap())), "NOAUTH");
     redis.server(0).write_replicated(&["SET", "orders", "12"], 2);
     redis.kill(0);
     let second = redis.wait_for_promotion(0);

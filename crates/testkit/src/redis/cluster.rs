@@ -32,8 +32,6 @@ pub enum Announced {
 pub struct ClusterSettings {
     /// The addresses that nodes announce.
     pub announced: Announced,
-    /// `requirepass` of all nodes.
-    pub password: Option<String>,
     /// Extra `redis-server` arguments. Without `--appendonly yes`, a master that restarts before
     /// failover comes back empty.
     pub arguments: Vec<String>,
@@ -44,7 +42,6 @@ pub struct RedisCluster {
     nodes: Vec<RedisServer>,
     /// The `host:port` that each node announces.
     announced: Vec<String>,
-    settings: ClusterSettings,
     /// Time of each node's last observed election.
     elections: Mutex<BTreeMap<usize, Instant>>,
     _proxies: Vec<Proxy>,
@@ -77,14 +74,13 @@ impl RedisCluster {
             nodes.push(node);
             proxies.extend(proxy);
         }
-        let cluster =
-            RedisCluster { nodes, announced, settings, elections: Mutex::default(), _proxies: proxies };
+        let cluster = RedisCluster { nodes, announced, elections: Mutex::default(), _proxies: proxies };
         cluster.create();
         cluster.wait_until_healthy();
         cluster
     }
 
-    /// Returns the real URLs of the nodes, without credentials.
+    /// Returns the real URLs of the nodes.
     pub fn urls(&self) -> Vec<String> {
         self.nodes.iter().map(RedisServer::url).collect()
     }
@@ -273,10 +269,6 @@ impl RedisCluster {
         })
     }
 
-    pub(super) fn password(&self) -> Option<&str> {
-        self.settings.password.as_deref()
-    }
-
     pub(super) fn announced_port(&self, index: usize) -> String {
         self.announced[index].rsplit_once(':').unwrap().1.to_owned()
     }
@@ -424,7 +416,7 @@ fn start_node(index: usize, settings: &ClusterSettings) -> (Option<Proxy>, Redis
             set("cluster-preferred-endpoint-type", &"hostname");
         }
         arguments.extend_from_slice(&settings.arguments);
-        Options { arguments, password: settings.password.clone(), ..Options::default() }
+        Options { arguments, ..Options::default() }
     });
     (proxy, node)
 }

@@ -21,16 +21,6 @@ impl<'c> SlotMove<'c> {
         SlotMove { cluster, slot, from, to }
     }
 
-    /// Returns the source node.
-    pub fn from(&self) -> usize {
-        self.from
-    }
-
-    /// Returns the target node.
-    pub fn to(&self) -> usize {
-        self.to
-    }
-
     /// Keys of the slot that have not been moved yet.
     pub fn keys(&self) -> Vec<String> {
         self.cluster.command(self.from, &["CLUSTER", "GETKEYSINSLOT", &self.slot.to_string(), "100000"])
@@ -41,10 +31,7 @@ impl<'c> SlotMove<'c> {
     pub fn move_key(&self, key: &str) {
         // `MIGRATE` connects like a client, so it needs the real port.
         let port = self.cluster.node(self.to).port().to_string();
-        let mut args = vec!["MIGRATE", "127.0.0.1", &port, key, "0", "10000"];
-        if let Some(password) = self.cluster.password() {
-            args.extend(["AUTH", password]);
-        }
+        let args = ["MIGRATE", "127.0.0.1", &port, key, "0", "10000"];
         let reply: String = self.cluster.command(self.from, &args);
         assert_eq!(reply, "OK", "{key} of slot {}", self.slot);
     }
