@@ -31,6 +31,7 @@
 //! *metadata correction*. In addition:
 //!
 //! - An *arbiter* is an actix thread that runs actors.
+//! - The *resharder* runs the migrations that change a stream's shard count, in the background.
 //! - *Provisioning* creates the Redis stream and consumer group of each shard.
 //! - The *changelog* lists recent metadata writes, so that a peer can update its cache without a
 //!   full reload. It is separate from the *history*, the event log that operators read.

@@ -21,6 +21,7 @@ pub(super) struct Txn<'a> {
     pub(super) group: &'a GroupKey,
     pub(super) state: &'a mut ActorState,
     pub(super) stats: TxnStats,
+    /// When to stop waiting for the group mutex.
     pub(super) lock_deadline: Instant,
     /// The index of the arbiter that runs this transaction.
     worker: usize,

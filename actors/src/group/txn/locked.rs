@@ -49,7 +49,8 @@ async fn lock_and_load(txn: &mut Txn<'_>) -> Result<GroupLock, TxnError> {
 }
 
 /// Returns the previous attempt's decision if its commit succeeded after all. Otherwise updates
-/// the batch for a new decision.
+/// the batch for a new decision: adds requests that arrived while locking or, after a failed
+/// commit, drops superseded heartbeats.
 fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>) -> Option<Committed> {
     let settings = &txn.services.settings;
     let Some(proposal) = batch.unconfirmed.take() else {

@@ -2,6 +2,9 @@
 //!
 //! Start with [`decide_with_long_polls`] for the order of the phases, and [`heartbeat`] for the
 //! checks on one request.
+//!
+//! The rule modules `membership`, `ownership`, `reconcile`, `correction` and `anomalies` form one
+//! layer and call each other.
 
 pub(crate) mod anomalies;
 pub(crate) mod command;
