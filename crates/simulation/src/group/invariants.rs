@@ -235,11 +235,18 @@ pub(crate) fn no_expiry(decision: &Decision) -> Option<String> {
     })
 }
 
-/// Whether the group is stable, has no correction, and each shard is read only by its target
-/// member.
+/// Whether the group is stable, has no correction, no process is about to join or leave, and each
+/// shard is read only by its target member.
 #[must_use]
 pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bool {
     if group.state != GroupState::Stable || group.metadata_correction.is_some() {
+        return false;
+    }
+    // The group can be stable without a fenced process, which rejoins at its next heartbeat.
+    let is_settled = |process: &Process| {
+        !process.is_leaving && group.members.get(process.member).is_some_and(Member::is_live)
+    };
+    if !processes.iter().filter(|process| !process.is_stopped()).all(is_settled) {
         return false;
     }
     let mut readers: Vec<(u32, &str)> = Vec::new();
@@ -256,4 +263,61 @@ pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bo
         })
         .collect();
     readers == wanted && wanted.len() == group.read_set().len()
+}
+
+#[cfg(test)]
+mod tests {
+    use rsc_core::{Command, Context, Loaded, StoreVersion, decide, lifecycle};
+    use rsc_protocol::GroupKey;
+
+    use super::*;
+    use crate::common::consumer::{ClientKind, Effect};
+    use crate::common::legacy_client::ClientMutants;
+    use crate::common::plan::Timing;
+    use crate::common::rng::Rng;
+
+    #[test]
+    fn has_not_converged_while_a_fenced_process_runs() {
+        let timing = Timing::random(&mut Rng::new(0));
+        let (key, now) = (GroupKey::new("orders", "billing").unwrap(), Timestamp::default());
+        let mut group = lifecycle::create(&key, 2, now, "token", None, &timing.core).group;
+        let context = Context {
+            now,
+            settings: timing.core.clone(),
+            may_expire: true,
+            may_grant: true,
+            replicas_in_sync: true,
+            metadata_token: "token".to_owned(),
+            routing_ttl_age_ms: 0,
+            idle_until: None,
+        };
+        let mut apply = |command| {
+            let loaded = Loaded::from_snapshot(group.clone(), StoreVersion::default());
+            let decision = decide(&loaded, &[command], &context);
+            group = decision.group;
+            decision.replies
+        };
+        apply(Command::Provisioned);
+
+        // `b` joins and is evicted before it is granted anything, and before it hears of either.
+        let start = |id| Process::new(id, ClientKind::Full, 0, 0, 0, 0, &timing, ClientMutants::default());
+        let mut processes = [start("a"), start("b")];
+        for process in &mut processes {
+            let mut effects = process.on_timer(0);
+            while let Some(effect) = effects.pop() {
+                let Effect::Send(mut request) = effect else { continue };
+                request.wait_ms = None;
+                let path_member_id = process.member.to_owned();
+                let replies = apply(Command::Heartbeat { path_member_id, request: request.into() });
+                if let ("a", [Reply::Heartbeat(response)]) = (process.member, &replies[..]) {
+                    effects.extend(process.on_response(0, &response.response_to, Some(response)));
+                }
+            }
+        }
+        apply(Command::Evict { member_id: "b".to_owned() });
+
+        assert!(!has_converged(&group, &processes, 0));
+        processes[1].alive = false;
+        assert!(has_converged(&group, &processes, 0), "{group:#?}");
+    }
 }
