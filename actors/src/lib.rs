@@ -83,6 +83,8 @@ pub use admin::validate::{check_reason, check_request};
 pub use config::CoordinatorSettings;
 pub use coordinator::Coordinator;
 pub use error::{CoordinatorError, InDoubt};
+#[doc(hidden)]
+pub use group::manual;
 pub use handle::status::ActorStatus;
 pub use health::access::AccessProblem;
 pub use query::group::GroupSnapshot;

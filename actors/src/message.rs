@@ -18,12 +18,16 @@ pub(crate) enum Request {
     Delete(DeleteGroupRequest),
 }
 
+/// The result of a successful request.
 #[derive(Debug)]
-pub(crate) enum Response {
+pub enum Response {
+    /// The response to a heartbeat.
     Heartbeat(Box<HeartbeatResponse>),
     /// The final state of the deleted group.
     Deleted(Box<GroupResponse>),
+    /// The result of an eviction.
     Evicted(rsc_core::Evicted),
+    /// Any other command was applied.
     Done,
 }
 

@@ -10,6 +10,7 @@ use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
 use crate::config::MAX_UNKNOWN_OUTCOME_RETRIES;
 use crate::error::{CoordinatorError, Corruption, InDoubt, Result};
 use crate::group::engine::{self, log_transitions};
+use crate::group::env::{Env, Host};
 use crate::group::state::ActorState;
 use crate::handle::inbox::{CloseReason, PushError};
 use crate::message::Request;
@@ -83,7 +84,7 @@ async fn try_reserve(
     unconfirmed: &mut UnconfirmedAttempts,
 ) -> Result<Reservation> {
     let deadline = Instant::now() + services.settings.mutex_acquire_timeout;
-    let metadata_token = engine::new_metadata_token();
+    let metadata_token = services.new_metadata_token();
     let mut backoff = Backoff::new();
     let mut unknown_outcomes = 0;
     let mut tombstone_read = None;
@@ -296,8 +297,8 @@ async fn try_activate(services: &Arc<Services>, reservation: Reservation) -> Res
     let key = group.key.clone();
     let loaded = Loaded::from_snapshot(group, version);
     // The group has no members to expire or grant shards to, so a default state is enough.
-    let state = ActorState::new(&services.settings);
-    let decision = engine::decide_uncached(services, &state, &loaded, Command::Provisioned, now)
+    let state = ActorState::new(&services.settings, Instant::now());
+    let decision = engine::decide_uncached(Env::new(services), &state, &loaded, Command::Provisioned, now)
         .map_err(|_| CoordinatorError::internal())?;
     let Some(write) = decision.write.clone() else { return Err(CoordinatorError::internal()) };
     match services.store.commit(&key, &token, &loaded.store_version, &write).await {

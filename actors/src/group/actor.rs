@@ -1,4 +1,4 @@
-//! The group actor: runs one transaction at a time and schedules maintenance ticks.
+//! The group actor: runs one transaction at a time on an actix arbiter.
 //!
 //! A transaction is a spawned future that owns the [`ActorState`], so two cannot overlap. Unlike
 //! `ctx.wait` or `AtomicResponse`, this keeps timers and messages running while Redis is slow.
@@ -13,10 +13,9 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::state::{ActorState, MutexState};
-use super::timer::Timer;
-use super::txn::{self, TxnOutcome, TxnReport, TxnStats};
-use crate::config::MAX_BATCH_SIZE;
+use super::scheduler::Scheduler;
+use super::state::ActorState;
+use super::txn::{self, TxnOutcome, TxnReport};
 use crate::error::{Absence, CoordinatorError, TxnError};
 use crate::handle::inbox::{CloseReason, Wake, Work};
 use crate::handle::registry::GroupHandle;
@@ -30,8 +29,6 @@ const PEER_POLLS_PER_HEARTBEAT_INTERVAL: u32 = 60;
 const MAX_PEER_POLL_DELAY: Duration = Duration::from_millis(50);
 /// Multiplies the peer poll delay while no rebalance is in progress.
 const STABLE_PEER_POLL_FACTOR: u32 = 5;
-/// Absorbs jitter in converting Redis time to local time, so the tick timer is rarely replaced.
-const TICK_SLACK: Duration = Duration::from_millis(5);
 const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
 
 pub(crate) struct GroupActor {
@@ -41,11 +38,9 @@ pub(crate) struct GroupActor {
     phase: Phase,
     /// Requests from a batch that made the engine panic. Each is retried in its own transaction.
     isolated: VecDeque<Envelope>,
-    tick_timer: Timer,
-    tick_reason: TickReason,
-    last_tick: Option<Instant>,
-    /// Due when a long poll times out, or when a peer's commit may have ended one.
-    long_poll_timer: Timer,
+    scheduler: Scheduler,
+    /// The actix timer for the scheduler's next wake-up.
+    wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
     provisioning: Provisioning,
     stream_check: StreamCheck,
@@ -57,15 +52,6 @@ enum Phase {
     Idle(Box<ActorState>),
     /// A running transaction owns the state.
     InTxn,
-}
-
-/// The reason why the tick timer was last scheduled.
-#[derive(Clone, Copy)]
-enum TickReason {
-    /// A deadline in the metadata. The tick is postponed if lease renewals have moved it.
-    Deadline,
-    /// An explicit request or a recovery. The tick always runs.
-    Forced,
 }
 
 /// The progress of completing an interrupted group creation.
@@ -92,7 +78,7 @@ impl GroupActor {
         let shutdown_guard = services.runtime.shutdown.guard();
         let inbox = Arc::clone(&handle.inbox);
         let address = Self::start_in_arbiter(&arbiter, move |_| {
-            let state = Box::new(ActorState::new(&services.settings));
+            let state = Box::new(ActorState::new(&services.settings, Instant::now()));
             let mut stats = handle.status.stats();
             stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
             stats.started = Some(Instant::now());
@@ -103,10 +89,8 @@ impl GroupActor {
                 handle,
                 phase: Phase::Idle(state),
                 isolated: VecDeque::new(),
-                tick_timer: Timer::Off,
-                tick_reason: TickReason::Forced,
-                last_tick: None,
-                long_poll_timer: Timer::Off,
+                scheduler: Scheduler::default(),
+                wakeup: None,
                 peer_poll: None,
                 provisioning: Provisioning::Idle,
                 stream_check: StreamCheck::NotRequested,
@@ -127,12 +111,13 @@ impl GroupActor {
             return self.close(&mut state, CloseReason::Terminating, ctx);
         }
         if tick_requested {
-            self.schedule_tick(Instant::now(), TickReason::Forced, ctx);
+            self.scheduler.force_tick(Instant::now(), &self.services.settings);
         }
         match self.next_work(&mut state) {
             Some(work) => self.start_txn(state, work, ctx),
             None => self.phase = Phase::Idle(state),
         }
+        self.set_wakeup(ctx);
     }
 
     /// Picks the next work. Internal work comes first so that a busy inbox cannot starve it.
@@ -143,24 +128,13 @@ impl GroupActor {
         if self.provisioning == Provisioning::ReadyToCommit {
             return Some(Work::Single(Envelope::internal(Command::Provisioned)));
         }
-        if let Some(warnings) = state.anomalies.take_due() {
-            return Some(Work::Batch(vec![Envelope::internal(Command::Warn(warnings))]));
-        }
-        let timer_due = self.tick_timer.is_due() || self.long_poll_timer.is_due();
-        self.handle.inbox.take(MAX_BATCH_SIZE).or_else(|| timer_due.then(|| Work::Batch(Vec::new())))
+        self.scheduler.next_work(state, &self.handle.inbox)
     }
 
     fn start_txn(&mut self, mut state: Box<ActorState>, work: Work, ctx: &mut Context<Self>) {
         #[cfg(test)]
         self.services.hooks.before_txn(&work);
-        let mut stats = self.handle.status.stats();
-        stats.in_txn = true;
-        if let Some((at, version)) = stats.last_polled.take() {
-            state.grace.on_polled(at, &version);
-        }
-        drop(stats);
-        self.long_poll_timer.take_due();
-        state.long_polls.mark_due(Instant::now());
+        self.scheduler.on_txn_started(&mut state, &self.handle.status, Instant::now());
         let (services, group, handle) = (Arc::clone(&self.services), self.group.clone(), self.handle.clone());
         let txn = async move {
             let report = txn::run(&services, &group, &handle, &mut state, work).await;
@@ -174,13 +148,9 @@ impl GroupActor {
     /// Sends the transaction's replies, then stops the actor or schedules further work.
     fn finish_txn(&mut self, mut state: Box<ActorState>, report: TxnReport, ctx: &mut Context<Self>) {
         let TxnReport { outcome, replies, stats } = report;
-        // Every transaction runs maintenance, so any of them satisfies a due tick.
-        let was_tick = self.tick_timer.take_due();
-        if was_tick {
-            self.last_tick = Some(Instant::now());
-        }
+        let now = Instant::now();
         self.publish_health(&outcome);
-        self.publish_stats(&state, &stats, was_tick);
+        self.scheduler.on_txn_finished(&state, &stats, &self.handle.status, now);
         self.watch_stream(&state);
         if matches!(outcome, TxnOutcome::Deleted) {
             // Close before replying: the caller may recreate the group, which needs a new actor.
@@ -204,7 +174,7 @@ impl GroupActor {
             TxnOutcome::Failed(error) => Some(error),
         };
         self.resume_provisioning(&state, error.is_some(), ctx);
-        self.reset_timers(&mut state, error.as_ref(), ctx);
+        self.scheduler.reset_timers(&mut state, error.as_ref(), &self.services.settings, now);
         self.phase = Phase::Idle(state);
         self.poll_peer(ctx);
         self.advance(ctx);
@@ -223,27 +193,6 @@ impl GroupActor {
             envelope.respond(reply);
         }
         ctx.stop();
-    }
-
-    fn publish_stats(&self, state: &ActorState, txn: &TxnStats, was_tick: bool) {
-        let group = state.cache.valid().map(|loaded| &loaded.group);
-        let now = state.clock.now();
-        let mut stats = self.handle.status.stats();
-        stats.in_txn = false;
-        stats.exists = state.cache.last_seen().is_some();
-        stats.version = state.cache.version().cloned();
-        stats.metadata_version = group.map(|group| group.metadata_version);
-        stats.has_members = group.map_or(stats.has_members, |group| group.live_members().next().is_some());
-        stats.redis_behind_ms = state.clock.behind_ms;
-        stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
-        stats.txns += 1;
-        stats.conflicts += txn.conflicts;
-        stats.unknown_outcomes += txn.unknown_outcomes;
-        stats.last_txn_duration = Some(txn.duration);
-        stats.last_batch_size = Some(txn.batch_size);
-        stats.last_txn_at = now.or(stats.last_txn_at);
-        stats.last_tick_at = now.filter(|_| was_tick).or(stats.last_tick_at);
-        stats.last_commit_at = txn.committed_at.or(stats.last_commit_at);
     }
 
     fn publish_health(&mut self, outcome: &TxnOutcome) {
@@ -270,73 +219,24 @@ impl GroupActor {
         }
     }
 
-    /// Reschedules both timers. `error` is set if the last transaction failed.
-    fn reset_timers(&mut self, state: &mut ActorState, error: Option<&TxnError>, ctx: &mut Context<Self>) {
-        // Only this actor can release a leaked mutex before it expires.
-        let unlock_at = matches!(state.mutex, MutexState::MaybeHeld)
-            .then(|| Instant::now() + self.services.settings.tick_interval);
-        match self.next_tick(state, error).into_iter().chain(unlock_at).min() {
-            Some(at) if error.is_some() || state.needs_recovery() => {
-                self.schedule_tick(at, TickReason::Forced, ctx)
-            }
-            Some(at) => self.schedule_tick(at, TickReason::Deadline, ctx),
-            None => self.tick_timer.cancel(ctx),
+    /// Replaces the actix timer if the scheduler's next wake-up has changed.
+    fn set_wakeup(&mut self, ctx: &mut Context<Self>) {
+        let next = self.scheduler.next_wakeup();
+        if next == self.wakeup.map(|(at, _)| at) {
+            return;
         }
-        match state.long_polls.next_deadline() {
-            Some(at) => self.long_poll_timer.schedule(at, Duration::ZERO, ctx, Self::on_long_polls_due),
-            None => self.long_poll_timer.cancel(ctx),
+        if let Some((_, timer)) = self.wakeup {
+            ctx.cancel_future(timer);
         }
+        self.wakeup =
+            next.map(|at| (at, ctx.run_later(at.saturating_duration_since(Instant::now()), Self::on_wakeup)));
     }
 
-    /// Returns when maintenance is next needed. `None` means never: idle groups cost Redis nothing.
-    fn next_tick(&self, state: &mut ActorState, error: Option<&TxnError>) -> Option<Instant> {
-        let settings = &self.services.settings;
-        match error {
-            // These need an operator.
-            Some(TxnError::Missing | TxnError::Corrupt(_)) => None,
-            Some(_) => {
-                let has_deadline = |seen: &Loaded| seen.group.next_deadline(&settings.timing).is_some();
-                let may_have_work =
-                    state.lost_version.is_some() || state.cache.last_seen().is_none_or(has_deadline);
-                may_have_work.then(|| Instant::now() + (settings.lease() / 8).max(settings.tick_interval))
-            }
-            // Peers cannot know about the loss until this actor starts the correction.
-            None if state.lost_version.is_some() => Some(Instant::now()),
-            None => {
-                let deadline =
-                    state.cache.valid_mut()?.next_deadline(state.clock.now()?, &settings.timing)?;
-                Some(state.clock.instant_of(deadline)?.max(state.grace.expiry_resumes_at()))
-            }
-        }
-    }
-
-    /// Schedules a tick at `at`, but no sooner than one tick interval after the previous one.
-    fn schedule_tick(&mut self, at: Instant, reason: TickReason, ctx: &mut Context<Self>) {
-        let at = self.last_tick.map_or(at, |last| at.max(last + self.services.settings.tick_interval));
-        self.tick_reason = reason;
-        self.tick_timer.schedule(at, TICK_SLACK, ctx, Self::on_tick_timer);
-    }
-
-    fn on_tick_timer(&mut self, ctx: &mut Context<Self>) {
-        if let Some(at) = self.postponed_tick() {
-            self.tick_timer = Timer::Off;
-            self.schedule_tick(at, TickReason::Deadline, ctx);
-        } else {
-            self.tick_timer = Timer::Due;
-            self.advance(ctx);
-        }
-    }
-
-    fn postponed_tick(&mut self) -> Option<Instant> {
-        let (Phase::Idle(state), TickReason::Deadline) = (&mut self.phase, self.tick_reason) else {
-            return None;
-        };
-        let deadline = state.cache.valid_mut()?.postponed_deadline(&self.services.settings.timing)?;
-        state.clock.instant_of(deadline).filter(|at| *at > Instant::now())
-    }
-
-    fn on_long_polls_due(&mut self, ctx: &mut Context<Self>) {
-        self.long_poll_timer = Timer::Due;
+    fn on_wakeup(&mut self, ctx: &mut Context<Self>) {
+        self.wakeup = None;
+        let state = if let Phase::Idle(state) = &mut self.phase { Some(&mut **state) } else { None };
+        self.scheduler.on_wakeup(state, &self.services.settings, Instant::now());
+        self.set_wakeup(ctx);
         self.advance(ctx);
     }
 
@@ -344,7 +244,7 @@ impl GroupActor {
     fn poll_peer(&mut self, ctx: &mut Context<Self>) {
         let (Phase::Idle(state), None) = (&self.phase, self.peer_poll) else { return };
         let settings = &self.services.settings;
-        if state.long_polls.is_empty() || !state.has_active_peer(settings.lease()) {
+        if state.long_polls.is_empty() || !state.has_active_peer(settings.lease(), Instant::now()) {
             return;
         }
         let interval = Duration::from_millis(settings.timing.heartbeat_interval_ms);
@@ -362,8 +262,8 @@ impl GroupActor {
             if let (Ok(Some(stored)), Phase::Idle(state)) = (result, &actor.phase)
                 && state.cache.version().is_some_and(|cached| cached.revision != stored.revision)
             {
-                actor.long_poll_timer.cancel(ctx);
-                actor.on_long_polls_due(ctx);
+                actor.scheduler.recheck_long_polls();
+                actor.advance(ctx);
             } else {
                 actor.poll_peer(ctx);
             }

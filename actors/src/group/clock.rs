@@ -36,8 +36,9 @@ impl RedisClock {
         *self = Self { last_reading: Some((now, received)), behind_ms };
     }
 
-    pub(super) fn now(&self) -> Option<Timestamp> {
-        self.last_reading.map(|(time, at)| time.plus(millis(at.elapsed())))
+    /// Returns Redis time at the local time `now`.
+    pub(super) fn estimate(&self, now: Instant) -> Option<Timestamp> {
+        self.last_reading.map(|(time, at)| time.plus(millis(now - at)))
     }
 
     /// Returns the local time at which Redis time will have reached `deadline`.

@@ -1,7 +1,6 @@
 //! Calls the protocol engine in `rsc-core`, containing its panics and checking its results.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Instant;
 
 use rsc_core::{
     Command, Context, Decision, Group, Loaded, LongPolls, Validator, WriteKind, decide_with_long_polls,
@@ -9,62 +8,58 @@ use rsc_core::{
 };
 use rsc_protocol::Timestamp;
 
+use super::env::Env;
 use super::state::{ActorState, Replication};
 use crate::error::TxnError;
 use crate::metrics;
 use crate::runtime::time::millis;
-use crate::services::Services;
-
-pub(crate) fn new_metadata_token() -> String {
-    uuid::Uuid::new_v4().simple().to_string()
-}
 
 /// Applies `commands` to a copy of the cached group, and re-evaluates the parked long polls.
 pub(super) fn decide(
-    services: &Services,
+    env: Env<'_>,
     state: &mut ActorState,
     commands: &[Command],
     now: Timestamp,
 ) -> Result<Decision, TxnError> {
-    let context = context(services, state, now);
+    let context = context(env, state, now);
     let cached = state.cache.valid_mut().ok_or(TxnError::Conflict)?;
     let copy = cached.working_copy();
-    let decision = catch_panic(services, &cached.loaded, copy, commands, &state.long_polls.parked, &context)?;
+    let decision = catch_panic(env, &cached.loaded, copy, commands, &state.long_polls.parked, &context)?;
     check_invariants(&cached.loaded.group, &decision, now, &mut cached.validator);
     Ok(decision)
 }
 
 /// Applies one command to a copy of `loaded`, without touching the cache or the long polls.
 pub(crate) fn decide_uncached(
-    services: &Services,
+    env: Env<'_>,
     state: &ActorState,
     loaded: &Loaded,
     command: Command,
     now: Timestamp,
 ) -> Result<Decision, TxnError> {
-    let (copy, context) = (loaded.group.clone(), context(services, state, now));
-    let decision = catch_panic(services, loaded, copy, &[command], &LongPolls::default(), &context)?;
+    let (copy, context) = (loaded.group.clone(), context(env, state, now));
+    let decision = catch_panic(env, loaded, copy, &[command], &LongPolls::default(), &context)?;
     check_invariants(&loaded.group, &decision, now, &mut Validator::default());
     Ok(decision)
 }
 
-fn context(services: &Services, state: &ActorState, now: Timestamp) -> Context {
-    let local_now = Instant::now();
+fn context(env: Env<'_>, state: &ActorState, now: Timestamp) -> Context {
+    let local_now = env.host.now();
     Context {
         now,
-        settings: services.settings.timing.clone(),
+        settings: env.settings.timing.clone(),
         may_expire: state.grace.may_expire(local_now),
         may_grant: state.grace.may_grant(local_now),
         replicas_in_sync: state.replication != Replication::Lagging,
-        metadata_token: new_metadata_token(),
+        metadata_token: env.host.new_metadata_token(),
         // The routing cache TTL is fixed at startup.
-        routing_ttl_age_ms: millis(services.runtime.started.elapsed()).unsigned_abs(),
+        routing_ttl_age_ms: millis(local_now - env.host.started()).unsigned_abs(),
         idle_until: state.cache.idle_until(),
     }
 }
 
 fn catch_panic(
-    services: &Services,
+    env: Env<'_>,
     loaded: &Loaded,
     copy: Group,
     commands: &[Command],
@@ -73,13 +68,14 @@ fn catch_panic(
 ) -> Result<Decision, TxnError> {
     // Unwind safe: the closure modifies only `copy`, which a panic discards.
     catch_unwind(AssertUnwindSafe(|| {
-        #[cfg(test)]
-        services.hooks.before_decision(commands);
-        decide_with_long_polls(loaded, copy, commands, long_polls, context)
+        env.host.before_decision(commands);
+        let decision = decide_with_long_polls(loaded, copy, commands, long_polls, context);
+        env.host.after_decision(loaded, commands, context, &decision);
+        decision
     }))
     .map_err(|_| {
         metrics::decide_panicked();
-        let (group, instance) = (&loaded.group.key, &services.settings.instance_id);
+        let (group, instance) = (&loaded.group.key, &env.settings.instance_id);
         tracing::error!(%group, commands = commands.len(), instance, "protocol engine panicked");
         TxnError::EnginePanicked
     })

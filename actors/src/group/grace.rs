@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::{StoreVersion, is_successor};
+use rsc_core::{StoreVersion, is_successor, mutant};
 use rsc_protocol::Timestamp;
 
 use super::clock::ClockJumpDetector;
@@ -78,6 +78,12 @@ impl ExpiryGrace {
     }
 
     fn suspend_expiry(&mut self, from: Instant, cause: GraceCause) -> GraceCause {
+        use GraceCause::{KeyRestored, MetadataCorrection, VersionRegressed};
+        if mutant!(NoGracePeriodAfterLoss)
+            && matches!(cause, VersionRegressed | KeyRestored | MetadataCorrection)
+        {
+            return cause;
+        }
         self.expiry_resumes_at = self.expiry_resumes_at.max(from + self.lease);
         cause
     }
@@ -116,7 +122,7 @@ impl ExpiryGrace {
         after: Instant,
         redis: Timestamp,
     ) -> Option<GraceCause> {
-        if !self.clock.observe(before, after, redis) {
+        if !self.clock.observe(before, after, redis) || mutant!(TimeJumpUnnoticed) {
             return None;
         }
         self.grants_resume_at = self.grants_resume_at.max(after + self.lease);
@@ -151,6 +157,9 @@ impl ExpiryGrace {
     /// Redis could lose that instance's lease renewals without this one noticing. Expiry therefore
     /// waits one lease after the last observed write, plus one poll interval for unobserved ones.
     fn observe_version(&mut self, at: Instant, version: &StoreVersion) {
+        if mutant!(OnlyOwnCommitsSeen) && self.last_seen.is_some() {
+            return;
+        }
         let changed = self.last_seen.as_ref().is_some_and(|last_seen| last_seen != version);
         let own = self.own_commit.as_ref();
         let is_own = own.is_some_and(|(own, _)| own == version);
@@ -203,7 +212,7 @@ impl ExpiryGrace {
 
 /// Returns how often the supervisor polls group versions. This bounds the span of writes that Redis
 /// can lose unnoticed.
-pub(crate) fn version_poll_interval(lease: Duration) -> Duration {
+pub fn version_poll_interval(lease: Duration) -> Duration {
     lease / 3
 }
 

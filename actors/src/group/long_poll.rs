@@ -67,6 +67,7 @@ impl LongPollQueue {
         released: Vec<HeartbeatResponse>,
         group: &Group,
         settings: &CoordinatorSettings,
+        now: Instant,
     ) -> Replies {
         let mut ready: Replies = Vec::with_capacity(replies.len() + released.len());
         for response in released {
@@ -74,7 +75,6 @@ impl LongPollQueue {
                 ready.push((envelope, Ok(Response::Heartbeat(Box::new(response)))));
             }
         }
-        let now = Instant::now();
         for (envelope, reply) in replies {
             match try_park(&envelope, &reply, group) {
                 Some(parked) if self.callers.len() < settings.mailbox_capacity => {

@@ -1,14 +1,17 @@
 //! The group actor, which serializes this process's changes to one consumer group.
 //!
-//! [`actor`] decides when to run a transaction, [`txn`] runs it, and [`state`] is carried from one
-//! transaction to the next.
+//! [`scheduler`] decides when to run a transaction, [`txn`] runs it, and [`state`] is carried from
+//! one transaction to the next. [`actor`] drives them in production, and [`manual`] in the
+//! simulation.
 
 pub(crate) mod actor;
 mod cache;
 mod clock;
 pub(crate) mod engine;
+pub(crate) mod env;
 pub(crate) mod grace;
 mod long_poll;
+pub mod manual;
+mod scheduler;
 pub(crate) mod state;
-mod timer;
 pub(crate) mod txn;

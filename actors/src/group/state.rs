@@ -65,14 +65,14 @@ impl Replication {
 }
 
 impl ActorState {
-    pub(crate) fn new(settings: &CoordinatorSettings) -> Self {
+    pub(crate) fn new(settings: &CoordinatorSettings, now: Instant) -> Self {
         Self {
             cache: GroupCache::Empty,
             mutex: MutexState::Released,
             tokens: MutexTokens::new(&settings.instance_id),
             replication: Replication::Unconfirmed,
             clock: RedisClock::default(),
-            grace: ExpiryGrace::new(settings.lease(), Instant::now()),
+            grace: ExpiryGrace::new(settings.lease(), now),
             long_polls: LongPollQueue::default(),
             anomalies: AnomalyTracker::default(),
             lost_version: None,
@@ -94,7 +94,7 @@ impl ActorState {
         matches!(self.mutex, MutexState::MaybeHeld) || self.lost_version.is_some()
     }
 
-    pub(super) fn has_active_peer(&self, lease: Duration) -> bool {
-        self.peer_wrote_at.is_some_and(|at| at.elapsed() < lease)
+    pub(super) fn has_active_peer(&self, lease: Duration, now: Instant) -> bool {
+        self.peer_wrote_at.is_some_and(|at| now - at < lease)
     }
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use rsc_core::StoreVersion;
+use rsc_core::{StoreVersion, is_successor};
 use rsc_protocol::{ErrorCode, GroupKey, LiveRevision, MetadataVersion, StoreRevision, Timestamp};
 use serde::Serialize;
 
@@ -91,6 +91,25 @@ pub(crate) struct ActorStats {
     pub(crate) error: Option<CoordinatorError>,
     /// When a transaction last failed.
     pub(crate) error_at: Option<Instant>,
+}
+
+impl ActorStats {
+    /// Handles a version polled by the supervisor. Returns whether the actor must reload the group.
+    ///
+    /// Lease renewals need no reload. Their version is saved so that the actor can later detect
+    /// their loss.
+    pub(crate) fn on_polled(&mut self, at: Instant, stored: StoreVersion) -> bool {
+        match self.last_polled.as_ref().map(|(_, version)| version).or(self.version.as_ref()) {
+            Some(seen) if *seen == stored => false,
+            Some(seen) if is_successor(&stored, seen) => {
+                let changed = self.version.as_ref().is_none_or(|cached| cached.revision != stored.revision);
+                self.last_polled = Some((at, stored));
+                changed
+            }
+            // Redis lost writes, or the actor has not loaded the group yet.
+            _ => true,
+        }
+    }
 }
 
 /// Shared access to [`ActorStats`]. Survives actor restarts.

@@ -2,7 +2,7 @@
 
 pub(crate) mod access;
 mod orphaned_leases;
-mod replication;
+pub(crate) mod replication;
 pub(crate) mod write_errors;
 
 use std::sync::Arc;

@@ -15,10 +15,16 @@ impl Backoff {
         Self(INITIAL_DELAY)
     }
 
+    /// Returns the next delay, jittered by `random` in `0.0..1.0`.
+    pub(crate) fn next_delay(&mut self, random: f64) -> Duration {
+        let delay = self.0.mul_f64(0.5 + random);
+        self.0 = (self.0 * 2).min(MAX_DELAY);
+        delay
+    }
+
     /// Sleeps for the next delay. Returns `false` without sleeping if that would pass `deadline`.
     pub(crate) async fn wait(&mut self, deadline: Instant) -> bool {
-        let delay = self.0.mul_f64(rand::rng().random_range(0.5..1.5));
-        self.0 = (self.0 * 2).min(MAX_DELAY);
+        let delay = self.next_delay(rand::rng().random());
         if Instant::now() + delay >= deadline {
             return false;
         }

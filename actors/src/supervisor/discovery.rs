@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::{StreamExt, stream};
-use rsc_core::{LoadError, is_successor};
+use rsc_core::LoadError;
 use rsc_protocol::GroupKey;
 use rsc_store::{ReadResult, StoreError};
 
@@ -46,8 +46,6 @@ async fn run_all(reads: impl Iterator<Item = impl Future<Output = ()>>) {
 }
 
 /// Wakes the actor if the stored metadata changed or regressed.
-///
-/// Lease renewals do not wake it. Their version is saved so that it can later detect their loss.
 async fn poll_version(services: &Services, group: &GroupKey) {
     let Some(handle) = services.registry.get(group) else { return };
     if handle.status.stats().in_txn {
@@ -60,19 +58,7 @@ async fn poll_version(services: &Services, group: &GroupKey) {
         Ok(None) => return,
         Err(error) => return tracing::debug!(%group, %error, "failed to poll group version"),
     };
-    let mut stats = handle.status.stats();
-    let last_seen = stats.last_polled.as_ref().map(|(_, version)| version).or(stats.version.as_ref());
-    let must_reload = match last_seen {
-        Some(seen) if *seen == stored => false,
-        Some(seen) if is_successor(&stored, seen) => {
-            let changed = stats.version.as_ref().is_none_or(|cached| cached.revision != stored.revision);
-            stats.last_polled = Some((polled_at, stored));
-            changed
-        }
-        // Redis lost writes, or the actor has not loaded the group yet.
-        _ => true,
-    };
-    drop(stats);
+    let must_reload = handle.status.stats().on_polled(polled_at, stored);
     if must_reload {
         handle.inbox.request_tick();
     }

@@ -48,14 +48,21 @@
 //! | [`resharding`] | Plans migrations across the groups of a stream |
 
 /// Whether the named rule is deliberately broken. Always false without the `mutants` feature.
+#[cfg(feature = "mutants")]
+#[macro_export]
 macro_rules! mutant {
-    ($name:ident) => {{
-        #[cfg(feature = "mutants")]
-        let active = $crate::mutants::is_active($crate::mutants::Mutant::$name);
-        #[cfg(not(feature = "mutants"))]
-        let active = false;
-        active
-    }};
+    ($name:ident) => {
+        $crate::mutants::is_active($crate::mutants::Mutant::$name)
+    };
+}
+
+/// Whether the named rule is deliberately broken. Always false without the `mutants` feature.
+#[cfg(not(feature = "mutants"))]
+#[macro_export]
+macro_rules! mutant {
+    ($name:ident) => {
+        false
+    };
 }
 
 mod assignor;

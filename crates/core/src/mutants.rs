@@ -1,7 +1,7 @@
 //! Deliberately broken protocol rules, which the simulation must detect.
 //!
-//! Each mutant is switched by `mutant!(Name)` at the rule it breaks. None is active until
-//! [`activate`] is called.
+//! Each mutant is switched by `mutant!(Name)` at the rule it breaks, in this crate or in
+//! `rsc-actors`. None is active until [`activate`] is called.
 
 use std::cell::Cell;
 
@@ -101,6 +101,18 @@ define_mutants! {
     CacheLeaseIgnored,
     /// Shard counts are not compared once a migration has finished.
     CountsNotCompared,
+    /// The actor sends responses before the commit is confirmed.
+    RespondsBeforeCommit,
+    /// The actor assumes that a timed-out commit succeeded.
+    TimeoutTreatedAsCommitted,
+    /// The actor confirms a lease renewal that the store declined.
+    DeclinedRenewalConfirmed,
+    /// The actor keeps expiring members after it detects lost writes.
+    NoGracePeriodAfterLoss,
+    /// A standby actor ignores that another instance is serving the group.
+    OnlyOwnCommitsSeen,
+    /// The actor does not detect Redis clock jumps.
+    TimeJumpUnnoticed,
 }
 
 thread_local! {
@@ -112,6 +124,8 @@ pub fn activate(mutant: Option<Mutant>) {
     ACTIVE.set(mutant);
 }
 
-pub(crate) fn is_active(mutant: Mutant) -> bool {
+/// Returns whether `mutant` is active on the current thread.
+#[must_use]
+pub fn is_active(mutant: Mutant) -> bool {
     ACTIVE.get() == Some(mutant)
 }

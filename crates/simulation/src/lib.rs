@@ -1,8 +1,8 @@
 //! Deterministic simulation of the coordinator protocol.
 //!
-//! The production engine (`rsc-core`) and client state machines run against a simulated network,
-//! clock and Redis. A seed determines every delay and fault, so any failure can be replayed. See
-//! `docs/internals/simulation.md`.
+//! The production engine (`rsc-core`), group transactions (`rsc-actors`) and client state machines
+//! run against a simulated network, clock and Redis. A seed determines every delay and fault, so
+//! any failure can be replayed. See `docs/internals/simulation.md`.
 //!
 //! There are two independent scenarios, called worlds. Both build on [`common`]:
 //!

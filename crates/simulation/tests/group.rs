@@ -3,6 +3,7 @@
 #![expect(clippy::panic, reason = "test helpers may panic")]
 
 use rsc_core::mutants::Mutant as CoreMutant;
+use rsc_simulation::common::actor::TxnCounts;
 use rsc_simulation::common::plan::FaultMix;
 use rsc_simulation::group::plan::Mutant::{Core, Model};
 use rsc_simulation::group::plan::{ClientMix, ModelMutant, Mutant, Plan};
@@ -29,10 +30,14 @@ fn replay_hint(plan: Plan) -> String {
 
 fn assert_no_violations(faults: FaultMix) {
     for mix in MIXES {
+        let mut txns = TxnCounts::default();
         for seed in 0..SEEDS {
             let plan = Plan { seed, mix, faults, mutant: None };
-            assert_eq!(run(plan, false).violation, None, "{}", replay_hint(plan));
+            let outcome = run(plan, false);
+            assert_eq!(outcome.violation, None, "{}", replay_hint(plan));
+            txns.add(outcome.txns);
         }
+        assert!(txns.fast_path * 50 > txns.total, "{mix:?} rarely takes the fast path: {txns:?}");
     }
 }
 
@@ -70,8 +75,8 @@ fn no_violation_with_evictions() {
 fn runs_exercise_long_polling() {
     let plan = Plan { seed: 1, mix: ClientMix::Modern, faults: FaultMix::None, mutant: None };
     let trace = run(plan, true).trace;
-    let count = |label: &str| trace.iter().filter(|line| line.ends_with(label)).count();
-    assert!(count(" is parked") > 20 && count(" is unparked") > 20, "{}", trace.join("\n"));
+    let long_polls = trace.iter().filter(|line| line.ends_with("(long poll)")).count();
+    assert!(long_polls > 20, "{}", trace.join("\n"));
 }
 
 #[test]
@@ -101,10 +106,10 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
         Core(CoreMutant::FullLeaseAdvertised) => (ClientMix::Mixed, FaultMix::All, 386),
         Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Mixed, FaultMix::Evictions, 13),
         Core(CoreMutant::LeaveReportUnfiltered) => (ClientMix::Modern, FaultMix::Network, 13),
-        Model(ModelMutant::NoGracePeriodAfterLoss) => (ClientMix::Old, FaultMix::All, 12),
+        Core(CoreMutant::NoGracePeriodAfterLoss) => (ClientMix::Old, FaultMix::All, 12),
         Core(CoreMutant::HoldOnlyRevokedShards) => (ClientMix::Modern, FaultMix::Crash, 9),
         Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 56),
-        Model(ModelMutant::TimeJumpUnnoticed) => (ClientMix::Modern, FaultMix::Evictions, 6),
+        Core(CoreMutant::TimeJumpUnnoticed) => (ClientMix::Modern, FaultMix::Evictions, 6),
         Core(CoreMutant::StartersForgotten) => (ClientMix::Mixed, FaultMix::Network, 4),
         Model(ModelMutant::LeaseFromReceipt) => (ClientMix::Old, FaultMix::Network, 52),
         _ => return None,
@@ -113,7 +118,7 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
 
 /// Mutants that these tests do not catch; see `docs/internals/simulation.md`.
 const SURVIVING_MUTANTS: [Mutant; 2] =
-    [Core(CoreMutant::RevokedGrantKeepsVersion), Model(ModelMutant::OnlyOwnCommitsSeen)];
+    [Core(CoreMutant::RevokedGrantKeepsVersion), Core(CoreMutant::OnlyOwnCommitsSeen)];
 
 fn find(part: usize, parts: usize) {
     let all = Mutant::all();

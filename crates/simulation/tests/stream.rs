@@ -63,6 +63,7 @@ fn runs_exercise_resharding() {
         ("rollbacks", sum.rolled_back),
         ("keys deleted", sum.deletions),
         ("messages", sum.published),
+        ("fast path transactions", sum.txns.fast_path),
         ("losses", sum.losses),
     ] {
         assert!(count >= SEEDS / 4, "{label}: {count} in {sum:?}");

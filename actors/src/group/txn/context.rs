@@ -2,26 +2,27 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::{Settings, StoreVersion};
+use rsc_core::{Settings, StoreVersion, mutant};
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{StoreError, WriteOutcome};
 
 use super::batch::{Batch, Committed, Proposal};
 use crate::config::{MAX_CONFLICT_RETRIES, MAX_UNKNOWN_OUTCOME_RETRIES};
 use crate::error::{Absence, TxnError};
+use crate::group::env::Env;
 use crate::group::grace::GraceCause;
 use crate::group::state::ActorState;
 use crate::health::write_errors::Scope;
-use crate::message::Envelope;
+use crate::message::{Envelope, Replies};
 use crate::metrics;
-use crate::services::Services;
 
 pub(super) struct Txn<'a> {
-    pub(super) services: &'a Services,
+    pub(super) env: Env<'a>,
     pub(super) group: &'a GroupKey,
     pub(super) state: &'a mut ActorState,
     pub(super) stats: TxnStats,
     pub(super) lock_deadline: Instant,
+    started: Instant,
     /// The index of the arbiter that runs this transaction.
     worker: usize,
     /// The error of an earlier write in this transaction that may have been applied.
@@ -35,6 +36,12 @@ pub(crate) struct TxnStats {
     pub(crate) unknown_outcomes: u64,
     pub(crate) committed_at: Option<Timestamp>,
     pub(crate) duration: Duration,
+}
+
+pub(crate) struct TxnReport {
+    pub(crate) outcome: TxnOutcome,
+    pub(crate) replies: Replies,
+    pub(crate) stats: TxnStats,
 }
 
 pub(crate) enum TxnOutcome {
@@ -62,26 +69,38 @@ impl TxnOutcome {
 }
 
 impl<'a> Txn<'a> {
-    pub(super) fn new(
-        services: &'a Services,
-        group: &'a GroupKey,
-        worker: usize,
-        state: &'a mut ActorState,
-    ) -> Self {
-        let lock_deadline = Instant::now() + services.settings.mutex_acquire_timeout;
+    pub(super) fn start(env: Env<'a>, group: &'a GroupKey, worker: usize, state: &'a mut ActorState) -> Self {
+        let started = env.host.now();
+        state.grace.on_txn_started(started);
+        let lock_deadline = started + env.settings.mutex_acquire_timeout;
         Self {
-            services,
+            env,
             group,
             state,
             stats: TxnStats::default(),
             lock_deadline,
+            started,
             worker,
             unknown_write: None,
         }
     }
 
+    pub(super) fn finish(self, outcome: TxnOutcome, replies: Replies) -> TxnReport {
+        let stats = TxnStats { duration: self.now() - self.started, ..self.stats };
+        if matches!(outcome, TxnOutcome::Completed | TxnOutcome::Deleted | TxnOutcome::Absent(_)) {
+            self.state.grace.on_txn_finished();
+        }
+        metrics::txn_finished(outcome.label(), stats.batch_size, stats.duration);
+        TxnReport { outcome, replies, stats }
+    }
+
+    /// Returns the local time.
+    pub(super) fn now(&self) -> Instant {
+        self.env.host.now()
+    }
+
     pub(super) fn timing(&self) -> &'a Settings {
-        &self.services.settings.timing
+        &self.env.settings.timing
     }
 
     /// Returns `Ok` if a failed attempt should be retried, or else the transaction's final error.
@@ -95,7 +114,7 @@ impl<'a> Txn<'a> {
                 tracing::warn!(group = %self.group, %error, "write outcome unknown; reloading");
                 self.unknown_write = Some(error.clone());
                 // Waiting for the lost reply may have used up the acquire timeout.
-                self.lock_deadline = Instant::now() + self.services.settings.mutex_acquire_timeout;
+                self.lock_deadline = self.now() + self.env.settings.mutex_acquire_timeout;
                 self.stats.unknown_outcomes += 1;
                 self.stats.unknown_outcomes <= MAX_UNKNOWN_OUTCOME_RETRIES
             }
@@ -117,7 +136,7 @@ impl<'a> Txn<'a> {
     pub(super) fn fail(&mut self, error: TxnError) -> TxnOutcome {
         let TxnError::Absent(reason) = error else { return TxnOutcome::Failed(error) };
         self.state.forget_group();
-        self.services.health.replication.remove(self.group);
+        self.env.replication.remove(self.group);
         TxnOutcome::Absent(reason)
     }
 
@@ -125,7 +144,7 @@ impl<'a> Txn<'a> {
     pub(super) fn check_write(&mut self, outcome: WriteOutcome) -> Result<StoreVersion, TxnError> {
         match outcome {
             WriteOutcome::Applied(version) => {
-                self.services.health.write_errors.clear(self.group);
+                self.env.write_errors.clear(self.group);
                 Ok(version)
             }
             WriteOutcome::Conflict(conflict) => {
@@ -161,6 +180,9 @@ impl<'a> Txn<'a> {
                 self.on_committed(&version, now);
                 Ok(Committed { decision: proposal.decision, version: Some(version) })
             }
+            Err(TxnError::OutcomeUnknown(_)) if mutant!(TimeoutTreatedAsCommitted) => {
+                Ok(Committed { decision: proposal.decision, version: None })
+            }
             Err(error @ TxnError::OutcomeUnknown(_)) => {
                 batch.unconfirmed = Some(Box::new(proposal));
                 Err(error)
@@ -170,12 +192,12 @@ impl<'a> Txn<'a> {
     }
 
     pub(super) fn on_committed(&mut self, version: &StoreVersion, now: Timestamp) {
-        self.state.grace.on_committed(Instant::now(), version);
+        self.state.grace.on_committed(self.now(), version);
         self.stats.committed_at = Some(now);
     }
 
     pub(super) fn track_write_error(&self, error: &StoreError) {
-        self.services.health.write_errors.track(Scope::Group(self.group.clone()), error);
+        self.env.write_errors.track(Scope::Group(self.group.clone()), error);
     }
 
     /// Checks a successful round trip for pauses, outages, clock jumps and lost writes.
@@ -183,7 +205,7 @@ impl<'a> Txn<'a> {
     /// `now` is the Redis time that it returned. The cache must already reflect its result.
     pub(super) fn observe_round_trip(&mut self, sent: Instant, received: Instant, now: Timestamp) {
         // Query the watchdog after the reply, to include a pause during the round trip.
-        let pause = self.services.runtime.watchdog.last_pause(self.worker, Instant::now());
+        let pause = self.env.host.last_pause(self.worker);
         let ActorState { cache, clock, grace, lost_version, .. } = &mut *self.state;
         clock.update(now, received, cache.valid().map(|loaded| &loaded.group));
         let causes = [

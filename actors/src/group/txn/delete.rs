@@ -13,6 +13,7 @@ use crate::error::{CoordinatorError, Result, TxnError};
 use crate::group::engine;
 use crate::message::{Reply, Request, Response, unhealthy_response};
 use crate::metrics;
+use crate::services::Services;
 use crate::storage::index;
 
 /// The newest entry is normally enough; the rest allow for malformed ones.
@@ -32,11 +33,15 @@ enum Deletion {
     Rejected(CoordinatorError),
 }
 
-pub(super) async fn run(txn: &mut Txn<'_>, request: &DeleteGroupRequest) -> (TxnOutcome, Reply) {
-    let (services, group) = (txn.services, txn.group);
+pub(super) async fn run(
+    services: &Services,
+    txn: &mut Txn<'_>,
+    request: &DeleteGroupRequest,
+) -> (TxnOutcome, Reply) {
+    let group = txn.group;
     let mut unconfirmed = None;
     let (outcome, reply) = loop {
-        let result = attempt(txn, request.force, &mut unconfirmed).await;
+        let result = attempt(services, txn, request.force, &mut unconfirmed).await;
         lock::unlock_if_held(txn).await;
         break match result {
             Ok(Deletion::Done(response)) => {
@@ -64,11 +69,11 @@ pub(super) async fn run(txn: &mut Txn<'_>, request: &DeleteGroupRequest) -> (Txn
 
 /// Makes one attempt. `unconfirmed` is the plan of the last attempt whose write got no reply.
 async fn attempt(
+    services: &Services,
     txn: &mut Txn<'_>,
     force: bool,
     unconfirmed: &mut Option<DeletePlan>,
 ) -> Result<Deletion, TxnError> {
-    let (services, group) = (txn.services, txn.group);
     let (lock, loaded) = lock::acquire(txn).await?;
     if let Some(deletion) = unconfirmed.as_ref().and_then(|plan| recover(txn, plan, &loaded)) {
         return Ok(deletion);
@@ -78,11 +83,11 @@ async fn attempt(
             Ok(plan) => plan,
             Err(error) => return Ok(Deletion::Rejected(error)),
         },
-        Err(key) => plan_unusable(txn, key, force, lock.now).await?,
+        Err(key) => plan_unusable(services, txn, key, force, lock.now).await?,
     };
-    let outcome = match lock.renew_if_needed(services, group).await {
+    let outcome = match lock.renew_if_needed(txn).await {
         Ok(()) => {
-            services.store.delete(group, &lock.token, plan.expected.as_ref(), Some(&plan.tombstone)).await
+            services.store.delete(txn.group, &lock.token, plan.expected.as_ref(), Some(&plan.tombstone)).await
         }
         Err(not_sent) => not_sent,
     };
@@ -122,7 +127,7 @@ fn plan_valid(txn: &Txn<'_>, force: bool, now: Timestamp) -> Result<DeletePlan> 
         return Err(CoordinatorError::in_correction(txn.group));
     }
     // Run maintenance first, so that members with expired leases do not block the deletion.
-    let maintained = engine::decide_uncached(txn.services, txn.state, loaded, Command::Tick, now);
+    let maintained = engine::decide_uncached(txn.env, txn.state, loaded, Command::Tick, now);
     let group = maintained.as_ref().map_or(&loaded.group, |decision| &decision.group);
     Ok(DeletePlan {
         expected: Some(loaded.store_version.clone()),
@@ -133,6 +138,7 @@ fn plan_valid(txn: &Txn<'_>, force: bool, now: Timestamp) -> Result<DeletePlan> 
 
 /// Plans the deletion of missing metadata or, with `force`, corrupt metadata.
 async fn plan_unusable(
+    services: &Services,
     txn: &Txn<'_>,
     key: UnusableKey,
     force: bool,
@@ -148,12 +154,8 @@ async fn plan_unusable(
         error => return Err(error),
     };
     // A peer may have served the group last, so the cache alone is not enough.
-    let history = txn
-        .services
-        .store
-        .history(txn.group, None, HISTORY_ENTRIES_TO_READ)
-        .await
-        .map_err(TxnError::Store)?;
+    let history =
+        services.store.history(txn.group, None, HISTORY_ENTRIES_TO_READ).await.map_err(TxnError::Store)?;
     let mut bounds = CounterBounds::from_history(history.entries.iter().map(|(_, json)| json.as_str()), now);
     bounds.include_state(txn.state);
     if let Some(version) = &stored_version {
@@ -162,7 +164,7 @@ async fn plan_unusable(
     let last_seen = txn.state.cache.last_seen().map(|seen| seen.group.response());
     Ok(DeletePlan {
         expected: None,
-        tombstone: bounds.into_tombstone(txn.group, now, txn.services.settings.lease()),
+        tombstone: bounds.into_tombstone(txn.group, now, services.settings.lease()),
         response: Box::new(unhealthy_response(txn.group, last_seen, &error.to_api_error(txn.group))),
     })
 }

@@ -4,9 +4,7 @@
 //! only if the group is unlocked, its version is unchanged, and the estimate is within a hundredth
 //! of a lease. That error is safe because members stop a tenth of a lease early (ADR 0012).
 
-use std::time::Instant;
-
-use rsc_core::{Group, Loaded, Write};
+use rsc_core::{Group, Loaded, Write, mutant};
 use rsc_protocol::HeartbeatEpoch;
 use rsc_store::{RenewOutcome, WriteOutcome};
 
@@ -22,26 +20,28 @@ use crate::runtime::time::millis;
 pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<Result<Replies, TxnError>> {
     let base =
         txn.state.cache.valid().filter(|cached| is_eligible(txn, cached, batch))?.store_version.clone();
-    let estimate = txn.state.clock.now()?;
-    let decision = engine::decide(txn.services, txn.state, &batch.commands(), estimate).ok()?;
+    let estimate = txn.state.clock.estimate(txn.now())?;
+    let decision = engine::decide(txn.env, txn.state, &batch.commands(), estimate).ok()?;
     let write = decision.write.as_ref();
     if !decision.transitions.is_empty() || !write.is_none_or(Write::only_renews_leases) {
         return None;
     }
 
-    let tolerance = millis(txn.services.settings.lease()) / 100;
+    let tolerance = millis(txn.env.settings.lease()) / 100;
     let time_range = estimate.plus(-tolerance)..=estimate.plus(tolerance);
-    let sent = Instant::now();
-    let (outcome, now) = match txn.services.store.try_renew_leases(txn.group, &base, write, time_range).await
-    {
+    let sent = txn.now();
+    let (outcome, now) = match txn.env.store.try_renew_leases(txn.group, &base, write, time_range).await {
         RenewOutcome::Applied { version, now } => {
-            txn.observe_round_trip(sent, Instant::now(), now);
+            txn.observe_round_trip(sent, txn.now(), now);
             (WriteOutcome::Applied(version), now)
         }
         RenewOutcome::Unknown(error) => (WriteOutcome::Unknown(error), estimate),
         RenewOutcome::NotApplied(error) => (WriteOutcome::NotApplied(error), estimate),
+        RenewOutcome::Declined if mutant!(DeclinedRenewalConfirmed) => {
+            (WriteOutcome::Applied(base.clone()), estimate)
+        }
         RenewOutcome::Declined => {
-            txn.state.fast_path_declined_at = Some(Instant::now());
+            txn.state.fast_path_declined_at = Some(txn.now());
             return None;
         }
     };
@@ -56,8 +56,8 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<
 }
 
 fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
-    let (settings, state) = (&txn.services.settings, &txn.state);
-    txn.services.store.supports_fast_path()
+    let (settings, state, now) = (txn.env.settings, &txn.state, txn.now());
+    txn.env.store.supports_fast_path()
         && !settings.waits_for_replicas
         && batch.unconfirmed.is_none()
         && !state.needs_recovery()
@@ -65,8 +65,8 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
         // If the supervisor saw a newer version, a match with the cache means Redis lost writes.
         && state.grace.is_last_seen(&cached.store_version)
         // The remaining conditions only avoid attempts that are likely to fail.
-        && !state.has_active_peer(settings.lease())
-        && state.fast_path_declined_at.is_none_or(|at| at.elapsed() >= settings.lease() / 15)
+        && !state.has_active_peer(settings.lease(), now)
+        && state.fast_path_declined_at.is_none_or(|at| now - at >= settings.lease() / 15)
         && batch.requests.iter().all(|envelope| looks_like_renewal(&cached.group, &envelope.request))
 }
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use rsc_core::{LoadError, RawFields, StoreVersion, Tombstone};
-use rsc_protocol::{GroupKey, Timestamp};
+use rsc_protocol::Timestamp;
 use rsc_store::{Conflict, LockResult, MutexToken, ReadResult, WriteOutcome};
 
 use super::context::Txn;
@@ -11,7 +11,6 @@ use crate::error::{Absence, Corruption, TxnError, may_have_executed};
 use crate::group::state::MutexState;
 use crate::metrics;
 use crate::runtime::backoff::Backoff;
-use crate::services::Services;
 
 /// An acquired group mutex.
 pub(super) struct GroupLock {
@@ -29,15 +28,11 @@ impl GroupLock {
     ///
     /// # Errors
     /// Returns the outcome to report instead of sending the write.
-    pub(super) async fn renew_if_needed(
-        &self,
-        services: &Services,
-        group: &GroupKey,
-    ) -> Result<(), WriteOutcome> {
-        if self.requested_at.elapsed() <= services.settings.mutex_ttl / 3 {
+    pub(super) async fn renew_if_needed(&self, txn: &Txn<'_>) -> Result<(), WriteOutcome> {
+        if txn.now() - self.requested_at <= txn.env.settings.mutex_ttl / 3 {
             return Ok(());
         }
-        match services.store.extend_lock(group, &self.token).await {
+        match txn.env.store.extend_lock(txn.group, &self.token).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(WriteOutcome::Conflict(Conflict::MutexLost)),
             Err(error) => Err(WriteOutcome::NotApplied(error)),
@@ -64,7 +59,7 @@ impl UnusableKey {
             }
             Self::Missing { .. } if txn.state.cache.last_seen().is_some() => TxnError::Missing,
             // Not cached, because an operator may repair the index.
-            Self::Missing { .. } => match txn.services.store.index_contains(txn.group).await {
+            Self::Missing { .. } => match txn.env.index.index_contains(txn.group).await {
                 Ok(true) => TxnError::Missing,
                 Ok(false) => TxnError::Absent(Absence::Unknown),
                 Err(error) => TxnError::Store(error),
@@ -83,15 +78,15 @@ pub(super) type LoadResult = Result<(), UnusableKey>;
 
 /// Acquires the mutex, waiting until the transaction's lock deadline, and updates the cache.
 pub(super) async fn acquire(txn: &mut Txn<'_>) -> Result<(GroupLock, LoadResult), TxnError> {
-    let (store, group, timing) = (&txn.services.store, txn.group, txn.timing());
+    let (host, store, group, timing) = (txn.env.host, txn.env.store, txn.group, txn.timing());
     let mut takeover = None;
     let mut backoff = Backoff::new();
     loop {
         let state = &mut *txn.state;
         let token = state.tokens.generate();
-        let requested_at = Instant::now();
+        let requested_at = host.now();
         let result = store.lock_and_load(group, &token, takeover.as_ref(), state.cache.version()).await;
-        let received_at = Instant::now();
+        let received_at = host.now();
         let (now, key_has_ttl, loaded) = match result {
             Ok(LockResult::Busy { holder }) => {
                 // An actor runs one transaction at a time, so any earlier token of its own leaked.
@@ -102,10 +97,12 @@ pub(super) async fn acquire(txn: &mut Txn<'_>) -> Result<(GroupLock, LoadResult)
                 }
                 state.mutex = MutexState::Released;
                 tracing::debug!(%group, holder, "the mutex is busy");
-                if backoff.wait(txn.lock_deadline).await {
-                    continue;
+                let delay = backoff.next_delay(host.random());
+                if received_at + delay >= txn.lock_deadline {
+                    return Err(TxnError::LockTimeout);
                 }
-                return Err(TxnError::LockTimeout);
+                host.sleep(delay).await;
+                continue;
             }
             Ok(LockResult::Unchanged { now, has_ttl }) => (now, has_ttl, Ok(())),
             Ok(LockResult::Changed { now, changes, has_ttl }) => {
@@ -165,7 +162,7 @@ pub(super) fn after_write(txn: &mut Txn<'_>, outcome: &WriteOutcome) {
 
 pub(super) async fn unlock_if_held(txn: &mut Txn<'_>) {
     let MutexState::Held(token) = &txn.state.mutex else { return };
-    txn.state.mutex = match txn.services.store.unlock(txn.group, token).await {
+    txn.state.mutex = match txn.env.store.unlock(txn.group, token).await {
         Ok(()) => MutexState::Released,
         Err(error) => {
             tracing::debug!(group = %txn.group, %error, "failed to release group mutex");
@@ -185,7 +182,7 @@ fn decode_into_cache(txn: &mut Txn<'_>, fields: &RawFields) -> LoadResult {
 
 /// Checks that applying a peer's changes gave the same result as a full load.
 async fn verify_cache(txn: &mut Txn<'_>) {
-    if let Ok(ReadResult::Metadata { fields, .. }) = txn.services.store.read(txn.group).await
+    if let Ok(ReadResult::Metadata { fields, .. }) = txn.env.store.read(txn.group).await
         && let Ok(stored) = rsc_core::load(txn.group, &fields, txn.timing())
         && let Some(cached) = txn.state.cache.valid()
         && cached.store_version == stored.store_version

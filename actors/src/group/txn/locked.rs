@@ -1,8 +1,6 @@
 //! Applies a batch under the group mutex.
 
-use std::time::Instant;
-
-use rsc_core::{Command, Decision, Write, WriteKind};
+use rsc_core::{Command, Decision, Write, WriteKind, mutant};
 
 use super::batch::{Batch, Committed, Proposal};
 use super::context::Txn;
@@ -51,11 +49,11 @@ async fn lock_and_load(txn: &mut Txn<'_>) -> Result<GroupLock, TxnError> {
 /// Returns the previous attempt's decision if its commit succeeded after all. Otherwise updates
 /// the batch for a new decision.
 fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>) -> Option<Committed> {
-    let settings = &txn.services.settings;
+    let settings = txn.env.settings;
     let Some(proposal) = batch.unconfirmed.take() else {
         // A late arrival's lease starts at `lock.now`, possibly before it was sent. Keep that error
         // far below the tenth of a lease by which members stop early (protocol: "Heartbeats").
-        if lock.requested_at.elapsed() <= settings.lease() / 1_000 {
+        if txn.now() - lock.requested_at <= settings.lease() / 1_000 {
             txn.stats.batch_size += batch.refill();
         }
         return None;
@@ -81,12 +79,12 @@ fn decide(txn: &mut Txn<'_>, lock: &GroupLock, batch: &Batch<'_>) -> Result<Prop
         // Start the correction before applying any request (protocol: "Metadata correction").
         commands.insert(0, Command::LostWrites { observed_metadata_version });
     }
-    let mut decision = engine::decide(txn.services, txn.state, &commands, lock.now)?;
+    let mut decision = engine::decide(txn.env, txn.state, &commands, lock.now)?;
     if txn.state.lost_version.is_some() {
         decision.replies.remove(0);
     }
     if decision.group.in_correction_grace_period(lock.now, txn.timing())
-        && let Some(cause) = txn.state.grace.on_recent_correction(Instant::now())
+        && let Some(cause) = txn.state.grace.on_recent_correction(txn.now())
     {
         txn.report_grace_period(cause);
     }
@@ -100,23 +98,24 @@ async fn commit(
     batch: &mut Batch<'_>,
     mut proposal: Proposal,
 ) -> Result<Committed, TxnError> {
-    let (services, group) = (txn.services, txn.group);
+    let (env, group) = (txn.env, txn.group);
     let replicate = must_wait_for_replicas(txn, batch, &mut proposal.decision);
     finalize_write(txn, lock, &mut proposal.decision, replicate);
     let Some(write) = &proposal.decision.write else {
         return Ok(Committed { decision: proposal.decision, version: Some(proposal.base) });
     };
-    let (outcome, shortfall) = match lock.renew_if_needed(services, group).await {
+    if mutant!(RespondsBeforeCommit) {
+        reply::send_uncommitted(batch, &proposal.decision);
+    }
+    let (outcome, shortfall) = match lock.renew_if_needed(txn).await {
         Err(not_sent) => (not_sent, None),
-        Ok(()) if replicate => {
-            services.store.commit_replicated(group, &lock.token, &proposal.base, write).await
-        }
-        Ok(()) => (services.store.commit(group, &lock.token, &proposal.base, write).await, None),
+        Ok(()) if replicate => env.store.commit_replicated(group, &lock.token, &proposal.base, write).await,
+        Ok(()) => (env.store.commit(group, &lock.token, &proposal.base, write).await, None),
     };
     lock::after_write(txn, &outcome);
     let mut committed = txn.check_commit(outcome, proposal, batch, lock.now)?;
     if replicate {
-        services.health.replication.track(group, shortfall);
+        env.replication.track(group, shortfall);
         txn.state.replication = shortfall.map_or(Replication::Confirmed, |_| Replication::Lagging);
         if shortfall.is_some() {
             reply::withhold_new_shards(txn, batch, &mut committed.decision);
@@ -127,7 +126,7 @@ async fn commit(
 
 /// Returns whether replicas must acknowledge the metadata before the replies are sent (ADR 0017).
 fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decision) -> bool {
-    if !txn.services.settings.waits_for_replicas {
+    if !txn.env.settings.waits_for_replicas {
         return false;
     }
     let changes_metadata = decision.write.as_ref().is_some_and(|write| write.kind != WriteKind::LeaseOnly);
@@ -140,9 +139,9 @@ fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decis
 
 /// Adds storage housekeeping to the decision's write.
 fn finalize_write(txn: &mut Txn<'_>, lock: &GroupLock, decision: &mut Decision, replicate: bool) {
-    let settings = &txn.services.settings;
-    let peer_needs_changelog =
-        txn.state.has_active_peer(settings.lease()) && settings.timing.partial_writes.from_members > 0;
+    let settings = txn.env.settings;
+    let peer_needs_changelog = txn.state.has_active_peer(settings.lease(), txn.now())
+        && settings.timing.partial_writes.from_members > 0;
     let Some(cached) = txn.state.cache.valid_mut() else { return };
     if lock.key_has_ttl {
         metrics::ttl_found();

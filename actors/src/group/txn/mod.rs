@@ -13,29 +13,21 @@ mod locked;
 mod reply;
 mod tombstone;
 
-use std::time::Instant;
-
 use rsc_protocol::GroupKey;
 use rsc_store::TRACE_TARGET;
 use tracing::{Instrument, Span, field};
 
 use self::batch::Batch;
 use self::context::Txn;
+use super::env::Env;
 use super::state::ActorState;
 use crate::error::TxnError;
 use crate::handle::inbox::Work;
 use crate::handle::registry::GroupHandle;
 use crate::message::{Envelope, Replies, Request};
-use crate::metrics;
 use crate::services::Services;
 
-pub(super) use self::context::{TxnOutcome, TxnStats};
-
-pub(super) struct TxnReport {
-    pub(super) outcome: TxnOutcome,
-    pub(super) replies: Replies,
-    pub(super) stats: TxnStats,
-}
+pub(super) use self::context::{TxnOutcome, TxnReport, TxnStats};
 
 /// Runs one transaction to completion.
 pub(super) async fn run(
@@ -46,28 +38,34 @@ pub(super) async fn run(
     work: Work,
 ) -> TxnReport {
     let span = txn_span(group, &work);
-    let started = Instant::now();
-    state.grace.on_txn_started(started);
-    let mut txn = Txn::new(services, group, handle.worker, state);
+    let mut txn = Txn::start(Env::new(services), group, handle.worker, state);
     txn.stats.batch_size = work.spans().count();
     let body = async {
         match work {
             Work::Batch(requests) => run_batch(&mut txn, Batch::new(requests, Some(&handle.inbox))).await,
             Work::Single(request) => run_batch(&mut txn, Batch::new(vec![request], None)).await,
             Work::Delete(request, reply, span) => {
-                let (outcome, result) = Box::pin(delete::run(&mut txn, &request)).await;
+                let (outcome, result) = Box::pin(delete::run(services, &mut txn, &request)).await;
                 (outcome, vec![(Envelope { request: Request::Delete(request), reply, span }, result)])
             }
         }
     };
     let (outcome, replies) = body.instrument(span.clone()).await;
-    let stats = TxnStats { duration: started.elapsed(), ..txn.stats };
-    if matches!(outcome, TxnOutcome::Completed | TxnOutcome::Deleted | TxnOutcome::Absent(_)) {
-        state.grace.on_txn_finished();
-    }
-    span.record("rsc.batch", stats.batch_size).record("rsc.outcome", outcome.label());
-    metrics::txn_finished(outcome.label(), stats.batch_size, stats.duration);
-    TxnReport { outcome, replies, stats }
+    span.record("rsc.batch", txn.stats.batch_size).record("rsc.outcome", outcome.label());
+    txn.finish(outcome, replies)
+}
+
+/// Like [`run`] for a batch, but without a span and in any environment.
+pub(super) async fn run_untraced(
+    env: Env<'_>,
+    group: &GroupKey,
+    handle: &GroupHandle,
+    state: &mut ActorState,
+    requests: Vec<Envelope>,
+) -> TxnReport {
+    let mut txn = Txn::start(env, group, handle.worker, state);
+    let (outcome, replies) = run_batch(&mut txn, Batch::new(requests, Some(&handle.inbox))).await;
+    txn.finish(outcome, replies)
 }
 
 /// Attempts `batch` until it commits or fails permanently.

@@ -3,6 +3,7 @@
 use rsc_core::{Decision, Reply as EngineReply};
 use rsc_protocol::heartbeat::{HeartbeatRequest, ShardRef};
 use rsc_protocol::{HeartbeatEpoch, HeartbeatResponse, Status};
+use tokio::sync::oneshot;
 
 use super::batch::{Batch, Committed};
 use super::context::Txn;
@@ -13,14 +14,15 @@ use crate::message::{Replies, Reply, Response};
 /// Applies a committed decision to the actor's state and returns the replies that are not parked.
 pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Committed) -> Replies {
     let Committed { decision, version } = committed;
-    let (settings, state) = (&txn.services.settings, &mut *txn.state);
+    let (now, settings, state) = (txn.now(), txn.env.settings, &mut *txn.state);
     log_transitions(&decision);
     state.lost_version = None;
     state.anomalies.observe(decision.anomalies, &decision.group, &settings.timing);
 
     let mut replies = std::mem::take(&mut batch.early_replies);
     replies.extend(batch.requests.drain(..).zip(decision.replies.into_iter().map(from_engine)));
-    let replies = state.long_polls.settle(replies, decision.long_poll_responses, &decision.group, settings);
+    let replies =
+        state.long_polls.settle(replies, decision.long_poll_responses, &decision.group, settings, now);
 
     if let (Some(cached), Some(version)) = (state.cache.valid_mut(), version) {
         cached.apply_commit(decision.group, version, decision.write.as_ref(), &settings.timing);
@@ -40,6 +42,13 @@ pub(super) fn failure(txn: &mut Txn<'_>, batch: Batch<'_>, error: &TxnError) -> 
         replies.push((envelope, reply));
     }
     replies
+}
+
+/// Sends replies that must not be sent yet. Only a mutant calls this.
+pub(super) fn send_uncommitted(batch: &mut Batch<'_>, decision: &Decision) {
+    for (envelope, reply) in batch.requests.iter_mut().zip(&decision.replies) {
+        let _ = std::mem::replace(&mut envelope.reply, oneshot::channel().0).send(from_engine(reply.clone()));
+    }
 }
 
 fn from_engine(reply: EngineReply) -> Reply {

@@ -2,8 +2,12 @@
 //!
 //! Each violation message starts with the name of the invariant.
 
-use rsc_core::{Correction, Decision, Group, Hold, RawFields, Termination, Transition, validate_transition};
+use rsc_core::{
+    Correction, Decision, Group, Hold, Loaded, RawFields, Termination, Transition, validate_transition,
+};
 use rsc_protocol::Timestamp;
+
+use super::redis::Snapshot;
 
 /// Checks the committed state and the transition from `before`.
 #[must_use]
@@ -46,6 +50,13 @@ pub(crate) fn check_round_trip(
         Ok(_) => Some("storage-round-trip: the loaded group differs from the committed one".to_owned()),
         Err(error) => Some(format!("storage-round-trip: failed to load the metadata: {error}")),
     }
+}
+
+/// Checks that an actor's cache equals the stored group if their versions are equal.
+#[must_use]
+pub(crate) fn check_cache(cached: &Loaded, stored: &Snapshot) -> Option<String> {
+    (cached.store_version == stored.version && cached.group != stored.group)
+        .then(|| "cache-matches-store: the cached group differs from the stored one".to_owned())
 }
 
 /// Returns the (shard, member) grants that are in `after` but not in `before`.

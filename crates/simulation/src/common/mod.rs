@@ -1,7 +1,8 @@
 //! Components shared by both worlds.
 
+pub mod actor;
 pub(crate) mod consumer;
-pub(crate) mod grace;
+pub(crate) mod host;
 pub(crate) mod invariants;
 pub(crate) mod legacy_client;
 pub mod plan;

@@ -14,6 +14,32 @@ pub(crate) const RESHARDING_MUTANTS: &[CoreMutant] = &[
     CoreMutant::CountsNotCompared,
 ];
 
+/// A disabled check in the simulated Lua scripts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ScriptMutant {
+    /// No script compares `writeId`.
+    WriteIdNotCompared,
+    /// The commit checks neither the mutex nor the store version.
+    CommitUnchecked,
+    /// The fast path does not compare the store version.
+    RenewalIgnoresVersion,
+    /// The fast path does not check the actor's estimate of Redis time.
+    RenewalIgnoresTime,
+    /// The fast path writes while the mutex is held.
+    RenewalIgnoresMutex,
+}
+
+impl ScriptMutant {
+    /// All variants.
+    pub const ALL: &[ScriptMutant] = &[
+        ScriptMutant::WriteIdNotCompared,
+        ScriptMutant::CommitUnchecked,
+        ScriptMutant::RenewalIgnoresVersion,
+        ScriptMutant::RenewalIgnoresTime,
+        ScriptMutant::RenewalIgnoresMutex,
+    ];
+}
+
 /// The kinds of fault in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum FaultMix {

@@ -1,9 +1,17 @@
 //! A model of one group's Redis state: metadata hash, mutex, clock, and a history for rollbacks.
 
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use rsc_core::{Group, RawFields, StoreVersion, Write};
-use rsc_protocol::Timestamp;
+use rsc_core::{
+    Command, Context, Group, Loaded, RawFields, Settings, StoreVersion, Write, changes_since, decide,
+    lifecycle,
+};
+use rsc_protocol::{GroupKey, Timestamp};
+use rsc_store::{Conflict, LockResult, MutexToken, RenewOutcome, WriteOutcome};
+
+use super::host::{Call, CallResult};
+use super::plan::ScriptMutant;
 
 /// Redis time when a run begins.
 pub(crate) const EPOCH: i64 = 1_800_000_000_000;
@@ -17,23 +25,6 @@ pub(crate) struct Snapshot {
     pub(crate) group: Group,
 }
 
-#[derive(Clone, Debug)]
-pub(crate) enum LockResult {
-    /// Another token holds the mutex.
-    Busy,
-    /// The caller's cached version is current.
-    Unchanged,
-    Loaded(Rc<Snapshot>),
-    Missing,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum CommitResult {
-    Applied(StoreVersion),
-    /// Nothing was written, for the given reason.
-    Conflict(&'static str),
-}
-
 #[derive(Debug, Default)]
 pub(crate) struct Redis {
     /// `None` if the key does not exist.
@@ -41,9 +32,10 @@ pub(crate) struct Redis {
     /// All previous states, oldest first.
     pub(crate) history: Vec<Rc<Snapshot>>,
     /// The holder's token and the expiry in Redis time.
-    mutex: Option<(String, i64)>,
+    mutex: Option<(MutexToken, Timestamp)>,
     /// The sum of all clock jumps, in milliseconds.
     pub(crate) clock_offset: i64,
+    pub(crate) mutant: Option<ScriptMutant>,
     writes: u64,
 }
 
@@ -54,86 +46,141 @@ impl Redis {
         EPOCH + at + self.clock_offset
     }
 
-    /// Models the lock-and-load script. The mutex may be taken over from a token in `takeover`.
-    pub(crate) fn lock_and_load(
+    /// Runs a script. `decided` is the group from which the call's write was derived.
+    pub(crate) fn execute(
         &mut self,
         at: i64,
-        token: &str,
-        takeover: &[String],
-        cached_version: Option<&StoreVersion>,
-        ttl: i64,
-        compare_write_id: bool,
-    ) -> LockResult {
-        let now = self.time(at);
-        if let Some((holder, until)) = &self.mutex
-            && *until > now
-            && !takeover.contains(holder)
-        {
-            return LockResult::Busy;
-        }
-        self.mutex = Some((token.to_owned(), now + ttl));
-        match &self.stored {
-            None => LockResult::Missing,
-            Some(snapshot)
-                if cached_version
-                    .is_some_and(|version| same(version, &snapshot.version, compare_write_id)) =>
-            {
-                LockResult::Unchanged
+        call: &Call,
+        decided: Option<&Group>,
+        mutex_ttl: i64,
+    ) -> CallResult {
+        let now = self.timestamp(at);
+        let mutex_until = now.plus(mutex_ttl);
+        self.mutex.take_if(|(_, until)| *until <= now);
+        match call {
+            Call::LockAndLoad { token, takeover, cached } => {
+                if let Some((holder, until)) = &mut self.mutex
+                    && Some(&*holder) != takeover.as_ref()
+                {
+                    *until = mutex_until.min(*until);
+                    return CallResult::Locked(LockResult::Busy { holder: holder.as_str().to_owned() });
+                }
+                self.mutex = Some((token.clone(), mutex_until));
+                CallResult::Locked(self.load(now, cached.as_ref()))
             }
-            Some(snapshot) => LockResult::Loaded(Rc::clone(snapshot)),
+            Call::Commit { token, expected, write } => {
+                CallResult::Committed(self.commit(token, expected, write, decided))
+            }
+            Call::RenewLeases { expected, write, times } => {
+                CallResult::Renewed(self.renew_leases(now, expected, write.as_ref().zip(decided), times))
+            }
+            Call::ExtendLock { token } => {
+                let held = self.mutex.as_mut().filter(|(holder, _)| holder == token);
+                CallResult::Held(held.map(|(_, until)| *until = mutex_until).is_some())
+            }
+            Call::Unlock { token } => CallResult::Held(self.unlock(token)),
         }
     }
 
-    /// Models the commit script. `decided` is the group from which `write` was derived.
-    #[expect(clippy::too_many_arguments, reason = "the script's arguments plus two mutant switches")]
-    pub(crate) fn commit(
+    fn load(&self, now: Timestamp, cached: Option<&StoreVersion>) -> LockResult {
+        let Some(stored) = &self.stored else { return LockResult::Missing { now, tombstone: None } };
+        if cached.is_some_and(|cached| self.has_version(cached)) {
+            return LockResult::Unchanged { now, has_ttl: false };
+        }
+        match cached.and_then(|cached| changes_since(&stored.fields, cached)) {
+            Some(changes) => LockResult::Changed { now, changes, has_ttl: false },
+            None => LockResult::Loaded { now, fields: stored.fields.clone(), has_ttl: false },
+        }
+    }
+
+    fn commit(
         &mut self,
-        at: i64,
-        token: &str,
+        token: &MutexToken,
         expected: &StoreVersion,
         write: &Write,
-        decided: &Group,
-        compare_write_id: bool,
-        checked: bool,
-    ) -> CommitResult {
-        let now = self.time(at);
-        let holds_mutex = self.mutex.as_ref().is_some_and(|(holder, until)| holder == token && *until > now);
-        if !holds_mutex && checked {
-            return CommitResult::Conflict("mutex lost");
+        decided: Option<&Group>,
+    ) -> WriteOutcome {
+        let is_checked = self.mutant != Some(ScriptMutant::CommitUnchecked);
+        if !self.unlock(token) && is_checked {
+            return WriteOutcome::Conflict(Conflict::MutexLost);
         }
-        let Some(before) = self.stored.clone() else {
-            self.release(token);
-            return CommitResult::Conflict("missing");
-        };
-        if checked && !same(expected, &before.version, compare_write_id) {
-            self.release(token);
-            return CommitResult::Conflict("version mismatch");
+        match decided.filter(|_| self.stored.is_some()) {
+            None => WriteOutcome::Conflict(Conflict::Missing),
+            Some(_) if is_checked && !self.has_version(expected) => {
+                WriteOutcome::Conflict(Conflict::VersionMismatch)
+            }
+            Some(decided) => WriteOutcome::Applied(self.write(write, decided)),
         }
-        let mut fields = before.fields.clone();
-        let version = self.write(&mut fields, &before.version, write);
-        self.history.push(before);
-        self.stored = Some(Rc::new(Snapshot { fields, version: version.clone(), group: decided.clone() }));
-        self.release(token);
-        CommitResult::Applied(version)
     }
 
-    fn write(&mut self, fields: &mut RawFields, before: &StoreVersion, write: &Write) -> StoreVersion {
+    fn renew_leases(
+        &mut self,
+        now: Timestamp,
+        expected: &StoreVersion,
+        write: Option<(&Write, &Group)>,
+        times: &RangeInclusive<Timestamp>,
+    ) -> RenewOutcome {
+        let may_write = self.stored.is_some()
+            && (self.mutex.is_none() || self.mutant == Some(ScriptMutant::RenewalIgnoresMutex))
+            && (self.has_version(expected) || self.mutant == Some(ScriptMutant::RenewalIgnoresVersion))
+            && (times.contains(&now) || self.mutant == Some(ScriptMutant::RenewalIgnoresTime));
+        if !may_write {
+            return RenewOutcome::Declined;
+        }
+        let version = write.map_or_else(|| expected.clone(), |(write, decided)| self.write(write, decided));
+        RenewOutcome::Applied { version, now }
+    }
+
+    /// Releases the mutex. Returns `false` if `token` does not hold it.
+    fn unlock(&mut self, token: &MutexToken) -> bool {
+        self.mutex.take_if(|(holder, _)| holder == token).is_some()
+    }
+
+    fn has_version(&self, expected: &StoreVersion) -> bool {
+        self.stored.as_ref().map(|stored| &stored.version).is_some_and(|stored| {
+            (stored.revision, stored.live_revision) == (expected.revision, expected.live_revision)
+                && (stored.write_id == expected.write_id
+                    || self.mutant == Some(ScriptMutant::WriteIdNotCompared))
+        })
+    }
+
+    /// Applies `write`, creating the key if necessary.
+    fn write(&mut self, write: &Write, decided: &Group) -> StoreVersion {
+        let before = self.stored.take();
+        let (mut fields, version) =
+            before.as_ref().map(|before| (before.fields.clone(), before.version.clone())).unwrap_or_default();
         self.writes += 1;
-        write.apply(fields, before, &format!("write-{}", self.writes))
+        let version = write.apply(&mut fields, &version, &format!("write-{}", self.writes));
+        self.history.extend(before);
+        self.stored = Some(Rc::new(Snapshot { fields, version: version.clone(), group: decided.clone() }));
+        version
     }
 
-    /// Creates the key.
-    pub(crate) fn create(&mut self, write: &Write, group: &Group) {
-        let mut fields = RawFields::new();
-        let version = self.write(&mut fields, &StoreVersion::default(), write);
-        self.stored = Some(Rc::new(Snapshot { fields, version, group: group.clone() }));
+    /// Stores a new group, with provisioning still pending.
+    pub(crate) fn create(&mut self, at: i64, key: &GroupKey, shards: u32, settings: &Settings) {
+        let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings);
+        self.write(&creation.write, &creation.group);
     }
 
-    /// Releases the mutex if `token` holds it.
-    pub(crate) fn release(&mut self, token: &str) {
-        if self.mutex.as_ref().is_some_and(|(holder, _)| holder == token) {
-            self.mutex = None;
+    /// Marks the group as provisioned at the start of a run. Rollbacks cannot undo this.
+    pub(crate) fn finish_provisioning(&mut self, settings: &Settings) {
+        let Some(stored) = &self.stored else { return };
+        let context = Context {
+            now: self.timestamp(0),
+            settings: settings.clone(),
+            may_expire: true,
+            may_grant: true,
+            replicas_in_sync: true,
+            metadata_token: "provisioned".to_owned(),
+            routing_ttl_age_ms: 0,
+            idle_until: None,
+        };
+        let created = Loaded::from_snapshot(stored.group.clone(), stored.version.clone());
+        let decision = decide(&created, &[Command::Provisioned], &context);
+        if let Some(write) = &decision.write {
+            self.write(write, &decision.group);
         }
+        self.history.clear();
     }
 
     /// Undoes up to `writes` writes and drops the mutex. Returns the replaced state, if any.
@@ -161,10 +208,4 @@ impl Redis {
     pub(crate) fn timestamp(&self, at: i64) -> Timestamp {
         Timestamp::from_millis(self.time(at))
     }
-}
-
-fn same(one: &StoreVersion, other: &StoreVersion, compare_write_id: bool) -> bool {
-    one.revision == other.revision
-        && one.live_revision == other.live_revision
-        && (one.write_id == other.write_id || !compare_write_id)
 }

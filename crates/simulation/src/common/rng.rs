@@ -12,9 +12,19 @@ impl Rng {
         Rng(Pcg64Mcg::seed_from_u64(seed))
     }
 
+    /// Returns an independent generator that is seeded from this one.
+    pub(crate) fn fork(&mut self) -> Self {
+        Self::new(self.0.random())
+    }
+
+    /// Returns a number in `0.0..1.0`.
+    pub(crate) fn fraction(&mut self) -> f64 {
+        self.0.random_range(0.0..1.0)
+    }
+
     /// `true` with the given probability.
     pub(crate) fn chance(&mut self, probability: f64) -> bool {
-        self.0.random_range(0.0..1.0) < probability
+        self.fraction() < probability
     }
 
     /// Returns a number in `low..high`, or `low` if the range is empty.

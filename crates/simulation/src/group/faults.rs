@@ -2,8 +2,11 @@
 
 use std::rc::Rc;
 
+use rsc_core::Command;
+
 use super::single_reader::{ClockJump, WriteLoss};
 use super::world::{Event, MEMBERS, World};
+use crate::common::actor::ActorWorld;
 use crate::common::consumer::ClientKind;
 use crate::common::redis::Snapshot;
 
@@ -84,7 +87,7 @@ impl World {
             }
             D::CoordinatorCrashes => {
                 let index = self.rng.below(self.coordinators.len());
-                if self.coordinators[index].alive {
+                if self.coordinators[index].is_alive() {
                     self.log(|_| format!("coordinator {index} crashes"));
                     self.crash_coordinator(index);
                 }
@@ -113,7 +116,7 @@ impl World {
                 let coordinator = self.rng.below(self.coordinators.len());
                 let id = self.processes[index].member;
                 self.log(|_| format!("an operator evicts {id} through coordinator {coordinator}"));
-                self.coordinators[coordinator].evictions.push(id.to_owned());
+                self.submit(self.actor_id(coordinator), None, Command::Evict { member_id: id.to_owned() });
             }
             D::MemberLeaves => {
                 self.log(|_| format!("process {index} starts leaving"));
@@ -253,19 +256,19 @@ impl World {
         }
     }
 
-    /// Sums the matching forward jumps within the last lease. Stored leases may expire this much
+    /// Sums the matching forward jumps in the lease before `at`. Stored leases may expire this much
     /// early.
-    pub(crate) fn recent_clock_gain(&self, counts: impl Fn(&ClockJump) -> bool) -> i64 {
-        let recent = self.jumps.iter().filter(|jump| jump.at + self.timing.lease > self.now);
+    pub(crate) fn recent_clock_gain(&self, at: i64, counts: impl Fn(&ClockJump) -> bool) -> i64 {
+        let recent = self.jumps.iter().filter(|jump| jump.at <= at && jump.at + self.timing.lease > at);
         recent.filter(|jump| counts(jump)).map(|jump| jump.by).sum()
     }
 
-    /// Whether Redis time recently gained more than a tenth of a lease, and an instance that first
-    /// sampled it at `first_sample` missed some of that.
-    pub(crate) fn missed_clock_jump(&self, first_sample: i64) -> bool {
+    /// Whether Redis time gained more than a tenth of a lease shortly before `at`, and an instance
+    /// that first sampled it at `first_sample` missed some of that.
+    pub(crate) fn missed_clock_jump(&self, first_sample: i64, at: i64) -> bool {
         let lease = self.timing.lease;
-        self.recent_clock_gain(|_| true) > lease / 10
-            && self.jumps.iter().any(|jump| first_sample >= jump.at && self.now < jump.at + lease)
+        self.recent_clock_gain(at, |_| true) > lease / 10
+            && self.jumps.iter().any(|jump| first_sample >= jump.at && at < jump.at + lease)
     }
 
     /// Stops injecting faults, repairs all components, and leaves at most one process per member.

@@ -235,6 +235,14 @@ pub(crate) fn no_expiry(decision: &Decision) -> Option<String> {
     })
 }
 
+/// A write's timestamps precede Redis time at the start of its transaction by at most a hundredth
+/// of a lease. Otherwise a stored lease could end before the member stops reading (ADR 0012).
+#[must_use]
+pub(crate) fn uses_redis_time(used: Timestamp, txn_started: Timestamp, lease: i64) -> Option<String> {
+    let behind = txn_started.since(used);
+    (behind > lease / 100).then(|| format!("uses-redis-time: a write is {behind} ms behind Redis time"))
+}
+
 /// Whether the group is stable, has no correction, no process is about to join or leave, and each
 /// shard is read only by its target member.
 #[must_use]

@@ -3,15 +3,12 @@
 //! The main invariant is that no two consumers believe they may read the same shard. Start with
 //! [`run`] for the phases of a run, then `world.rs` for the event loop.
 
-mod coordinator;
+mod coordinators;
 mod faults;
 mod invariants;
-mod long_poll;
 mod network;
 pub mod plan;
 pub mod report;
-mod restarts;
 pub mod run;
 mod single_reader;
-mod txn;
 mod world;

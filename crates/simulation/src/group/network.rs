@@ -1,12 +1,14 @@
 //! The network between consumers and coordinators, and the trace format of its messages.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
-use rsc_core::Reply;
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_core::{Command, Decision};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
-use super::coordinator::{Job, PendingCommit};
+use super::coordinators::{Coordinator, Heartbeat};
 use super::world::{Event, World};
+use crate::common::actor::ActorWorld;
+use crate::common::host::Decided;
 
 impl World {
     fn network_delay(&mut self) -> i64 {
@@ -35,7 +37,7 @@ impl World {
         if !self.is_sticky {
             return any;
         }
-        self.coordinators.iter().position(|coordinator| coordinator.alive).unwrap_or(any)
+        self.coordinators.iter().position(Coordinator::is_alive).unwrap_or(any)
     }
 
     /// Sends a heartbeat, which may be lost, delayed or duplicated.
@@ -45,31 +47,21 @@ impl World {
             self.log(|_| format!("         {} is lost", request.request_id));
             return;
         }
-        let request = Rc::new(request);
+        let heartbeat = Heartbeat { request: Arc::new(request), process, sent_at: self.now };
         for _ in 0..self.copies() {
             let coordinator = self.pick_coordinator();
             let arrives = self.now + self.network_delay();
-            let request = Rc::clone(&request);
-            let sent_at = self.now;
-            self.schedule(arrives, Event::Request { coordinator, process, request, sent_at });
+            self.schedule(arrives, Event::Request { coordinator, heartbeat: heartbeat.clone() });
         }
     }
 
-    pub(crate) fn receive_heartbeat(
-        &mut self,
-        coordinator: usize,
-        process: usize,
-        request: Rc<HeartbeatRequest>,
-        sent_at: i64,
-    ) {
-        if !self.coordinators[coordinator].alive {
-            self.respond(process, &request.request_id, None, self.now);
-            return;
+    pub(crate) fn receive_heartbeat(&mut self, coordinator: usize, heartbeat: Heartbeat) {
+        let request = Arc::clone(&heartbeat.request);
+        if !self.coordinators[coordinator].is_alive() {
+            return self.respond(heartbeat.process, &request.request_id, None, self.now);
         }
-        self.coordinators[coordinator].queue.push_back(Job { request, process, sent_at });
-        if self.coordinators[coordinator].txn.is_none() {
-            self.start_txn(coordinator);
-        }
+        let command = Command::Heartbeat { path_member_id: request.member_id.clone(), request };
+        self.submit(self.actor_id(coordinator), Some(heartbeat), command);
     }
 
     /// Sends a response. `None` stands for an HTTP or connection error.
@@ -90,23 +82,6 @@ impl World {
             let request_id = request_id.to_owned();
             self.schedule(arrives, Event::Response { process, request_id, response, decided_at });
         }
-    }
-
-    pub(crate) fn reject(&mut self, jobs: Vec<Job>, reason: &str) {
-        for job in jobs {
-            let response =
-                rsc_core::response_without_group(&job.request, Status::Retry, reason, &self.timing.core);
-            self.respond(job.process, &job.request.request_id, Some(response), self.now);
-        }
-    }
-
-    pub(crate) fn send_reply(&mut self, pending: &PendingCommit, job: &Job, reply: &Reply) {
-        self.log(|_| format_reply(job, reply));
-        let response = match reply {
-            Reply::Heartbeat(response) => Some((**response).clone()),
-            Reply::Rejected { .. } | Reply::Evicted(_) | Reply::Done => None,
-        };
-        self.respond(job.process, &job.request.request_id, response, pending.decided_at);
     }
 }
 
@@ -135,10 +110,10 @@ fn format_request(world: &World, process: usize, request: &HeartbeatRequest) -> 
     )
 }
 
-fn format_reply(job: &Job, reply: &Reply) -> String {
-    let Reply::Heartbeat(response) = reply else { return format!("         {reply:?}") };
+pub(crate) fn format_response(response: &HeartbeatResponse, decided: Option<&Decided>) -> String {
+    let was_parked = decided.is_some_and(|it| it.decision.long_poll_responses.contains(response));
     format!(
-        "         {} < {:?} epoch {} v{} {} assigned {} pending {} {}",
+        "         {} < {:?} epoch {} v{} {} assigned {} pending {} {}{}",
         response.response_to,
         response.status,
         response.member_epoch,
@@ -146,13 +121,14 @@ fn format_reply(job: &Job, reply: &Reply) -> String {
         response.metadata_token,
         format_shards(response.assignment.assigned_shards.iter().map(|shard| shard.shard_index)),
         format_shards(response.assignment.pending_shards.iter().map(|shard| shard.shard_index)),
-        if response.reason.is_empty() { &job.request.member_id } else { &response.reason },
+        if response.reason.is_empty() { &response.member_id } else { &response.reason },
+        if was_parked { " (long poll)" } else { "" },
     )
 }
 
-pub(crate) fn format_commit(pending: &PendingCommit) -> String {
-    let group = &pending.decision.group;
-    let transitions: Vec<String> =
-        pending.decision.transitions.iter().map(|one| format!("{one:?}")).collect();
-    format!("committed r{} v{} {}", group.store_revision, group.metadata_version, transitions.join(", "))
+pub(crate) fn format_commit(coordinator: usize, Decision { group, transitions, .. }: &Decision) -> String {
+    format!(
+        "coordinator {coordinator} commits r{} v{} {transitions:?}",
+        group.store_revision, group.metadata_version
+    )
 }

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use rsc_core::mutants::Mutant as CoreMutant;
 
-use crate::common::plan::{FaultMix, RESHARDING_MUTANTS};
+use crate::common::plan::{FaultMix, RESHARDING_MUTANTS, ScriptMutant};
 
 /// The kinds of client in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -18,23 +18,9 @@ pub enum ClientMix {
     Mixed,
 }
 
-/// A disabled safety rule in the simulated actor, store or legacy client.
+/// A disabled safety rule in the simulated legacy client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ModelMutant {
-    /// Neither load nor commit compares `writeId`.
-    WriteIdNotCompared,
-    /// The commit checks neither the mutex nor the store version.
-    CommitUnchecked,
-    /// Responses are sent before the commit is confirmed.
-    RespondsBeforeCommit,
-    /// A timed-out commit is assumed to have succeeded.
-    TimeoutTreatedAsCommitted,
-    /// The actor keeps expiring members after it detects lost writes.
-    NoGracePeriodAfterLoss,
-    /// A standby actor ignores that another instance is serving the group.
-    OnlyOwnCommitsSeen,
-    /// The actor does not detect Redis clock jumps.
-    TimeJumpUnnoticed,
     /// A legacy client measures its lease from the response instead of the request.
     LeaseFromReceipt,
     /// A legacy client keeps reading after its lease expires.
@@ -43,25 +29,17 @@ pub enum ModelMutant {
 
 impl ModelMutant {
     /// All variants.
-    pub const ALL: &[ModelMutant] = &[
-        ModelMutant::WriteIdNotCompared,
-        ModelMutant::CommitUnchecked,
-        ModelMutant::RespondsBeforeCommit,
-        ModelMutant::TimeoutTreatedAsCommitted,
-        ModelMutant::NoGracePeriodAfterLoss,
-        ModelMutant::OnlyOwnCommitsSeen,
-        ModelMutant::TimeJumpUnnoticed,
-        ModelMutant::LeaseFromReceipt,
-        ModelMutant::OldClientIgnoresLeaseEnd,
-    ];
+    pub const ALL: &[ModelMutant] = &[ModelMutant::LeaseFromReceipt, ModelMutant::OldClientIgnoresLeaseEnd];
 }
 
 /// A deliberately disabled safety rule that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutant {
-    /// A rule in `rsc-core`.
+    /// A rule in `rsc-core` or `rsc-actors`.
     Core(CoreMutant),
-    /// A rule in a simulated component.
+    /// A check in a simulated Lua script.
+    Script(ScriptMutant),
+    /// A rule in the simulated legacy client.
     Model(ModelMutant),
 }
 
@@ -71,7 +49,8 @@ impl Mutant {
     pub fn all() -> Vec<Mutant> {
         let core = CoreMutant::ALL.iter().filter(|mutant| !RESHARDING_MUTANTS.contains(mutant));
         let core = core.copied().map(Mutant::Core);
-        core.chain(ModelMutant::ALL.iter().copied().map(Mutant::Model)).collect()
+        let scripts = ScriptMutant::ALL.iter().copied().map(Mutant::Script);
+        core.chain(scripts).chain(ModelMutant::ALL.iter().copied().map(Mutant::Model)).collect()
     }
 
     /// Returns the name used on the command line.
@@ -79,6 +58,7 @@ impl Mutant {
     pub fn name(self) -> String {
         match self {
             Mutant::Core(mutant) => format!("{mutant:?}"),
+            Mutant::Script(mutant) => format!("{mutant:?}"),
             Mutant::Model(mutant) => format!("{mutant:?}"),
         }
     }

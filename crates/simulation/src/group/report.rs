@@ -6,6 +6,7 @@ use std::fmt::Write;
 use serde::{Deserialize, Serialize};
 
 use super::run::Outcome;
+use crate::common::actor::TxnCounts;
 
 /// Totals for the runs of one kind.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -14,8 +15,8 @@ pub struct Summary {
     pub runs: u64,
     /// Total simulated time.
     pub simulated_ms: i64,
-    /// Number of engine decisions.
-    pub decisions: u64,
+    /// Transaction counts.
+    pub txns: TxnCounts,
     /// Number of times Redis lost writes.
     pub losses: u64,
     /// Number of overlaps that the specification allows.
@@ -29,7 +30,7 @@ impl Summary {
     pub fn add(&mut self, outcome: &Outcome) {
         self.runs += 1;
         self.simulated_ms += outcome.simulated_ms;
-        self.decisions += outcome.decisions;
+        self.txns.add(outcome.txns);
         self.losses += u64::try_from(outcome.losses).unwrap_or(0);
         self.excused += outcome.allowed_overlaps;
         self.longest_healing_ms = self.longest_healing_ms.max(outcome.convergence_ms);
@@ -40,17 +41,19 @@ impl Summary {
 #[must_use]
 pub fn table(summaries: &BTreeMap<String, Summary>) -> String {
     let mut text = String::from(
-        "| clients | faults | runs | simulated hours | decisions | write losses | allowed overlaps | max convergence, s |\n\
-         | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
+        "| clients | faults | runs | simulated hours | transactions | on the fast path | write losses | \
+         allowed overlaps | max convergence, s |\n\
+         | --- | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
     for (kind, sum) in summaries {
         let (mix, faults) = kind.split_once('/').unwrap_or((kind, ""));
         let _ = writeln!(
             text,
-            "| {mix} | {faults} | {} | {} | {} | {} | {} | {}.{} |",
+            "| {mix} | {faults} | {} | {} | {} | {} | {} | {} | {}.{} |",
             sum.runs,
             sum.simulated_ms / 3_600_000,
-            sum.decisions,
+            sum.txns.total,
+            sum.txns.fast_path,
             sum.losses,
             sum.excused,
             sum.longest_healing_ms / 1_000,

@@ -1,8 +1,9 @@
 //! Runs the group world: inject faults, wait for convergence, then check the steady state.
 
 use super::invariants::has_converged;
-use super::plan::Plan;
+use super::plan::{Mutant, Plan};
 use super::world::World;
+use crate::common::actor::{ActorWorld, TxnCounts};
 use crate::common::plan::FaultMix;
 
 /// The result of a run.
@@ -16,8 +17,8 @@ pub struct Outcome {
     pub simulated_ms: i64,
     /// Simulated time from the last fault to convergence.
     pub convergence_ms: i64,
-    /// Number of engine decisions.
-    pub decisions: u64,
+    /// Transaction counts.
+    pub txns: TxnCounts,
     /// Number of times Redis lost writes.
     pub losses: usize,
     /// Number of overlaps that the specification allows.
@@ -28,7 +29,9 @@ pub struct Outcome {
 #[must_use]
 pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     let mut world = World::new(plan, with_trace);
-    rsc_core::mutants::activate(world.core_mutant());
+    if let Some(Mutant::Core(mutant)) = plan.mutant {
+        rsc_core::mutants::activate(Some(mutant));
+    }
     let faults_end = world.timing.fault_period;
     world.run_until(faults_end);
     let mut convergence_ms = 0;
@@ -46,7 +49,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
         trace: world.trace.unwrap_or_default(),
         simulated_ms: world.now,
         convergence_ms,
-        decisions: world.decisions,
+        txns: world.txns,
         losses: world.losses.len(),
         allowed_overlaps: world.allowed_overlap_count,
     }

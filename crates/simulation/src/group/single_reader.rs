@@ -3,8 +3,9 @@
 //! The specification lists a few cases in which a bounded overlap cannot be prevented (protocol:
 //! "Metadata correction"). This module recognises them and checks the bounds.
 
-use super::coordinator::Job;
+use super::coordinators::Heartbeat;
 use super::world::World;
+use crate::common::actor::ActorWorld;
 use crate::common::consumer::Process;
 
 /// A rollback or key loss in Redis.
@@ -146,11 +147,11 @@ impl World {
     ///
     /// Once the metadata reaches their version again, the coordinator cannot tell that they are
     /// stale.
-    pub(crate) fn track_stale_heartbeats(&mut self, jobs: &[Job]) {
+    pub(crate) fn track_stale_heartbeats(&mut self, heartbeats: &[Heartbeat]) {
         let Some(last) = self.losses.last().map(|loss| loss.at) else { return };
-        let stale_heartbeats = jobs.iter().filter(|job| job.sent_at < last);
+        let stale_heartbeats = heartbeats.iter().filter(|it| it.sent_at < last);
         let stale_heartbeats =
-            stale_heartbeats.map(|job| &self.processes[job.process]).filter(|it| !it.kind.has_sequence());
+            stale_heartbeats.map(|it| &self.processes[it.process]).filter(|it| !it.kind.has_sequence());
         let stale_heartbeats: Vec<_> = stale_heartbeats.map(|process| (process.member, self.now)).collect();
         self.stale_heartbeats.extend(stale_heartbeats);
     }
@@ -163,7 +164,7 @@ impl World {
         let since = |process: &Process| process.started.get(&shard).copied();
         let former = if since(first) < since(second) { first } else { second };
         let tenth = self.timing.lease / 10;
-        let unnoticed = self.recent_clock_gain(|jump| jump.by <= tenth).min(tenth);
+        let unnoticed = self.recent_clock_gain(self.now, |jump| jump.by <= tenth).min(tenth);
         (former.uses_configured_lease() && unnoticed > 0).then_some(self.now + unnoticed)
     }
 

@@ -2,17 +2,17 @@
 
 use std::rc::Rc;
 
-use rsc_core::{Command, Context, Loaded, decide, lifecycle};
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{GroupKey, HeartbeatResponse};
 
-use super::coordinator::{Coordinator, PendingCommit};
-use super::plan::{ClientMix, ModelMutant, Plan};
+use super::coordinators::{Coordinator, Heartbeat};
+use super::plan::{ClientMix, ModelMutant, Mutant, Plan};
 use super::single_reader::{AllowedOverlap, ClockJump, Grant, WriteLoss};
+use crate::common::actor::{ActorEvent, ActorId, ActorWorld, TxnCounts};
 use crate::common::consumer::{ClientKind, Effect, Process};
 use crate::common::legacy_client::ClientMutants;
 use crate::common::plan::Timing;
 use crate::common::queue::EventQueue;
-use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
+use crate::common::redis::{Redis, Snapshot};
 use crate::common::rng::Rng;
 
 pub(crate) const MEMBERS: [&str; 4] = ["a", "b", "c", "d"];
@@ -21,31 +21,15 @@ pub(crate) const SHARDS: u32 = 4;
 #[derive(Debug)]
 pub(crate) enum Event {
     /// A heartbeat reaches a coordinator.
-    Request { coordinator: usize, process: usize, request: Rc<HeartbeatRequest>, sent_at: i64 },
+    Request { coordinator: usize, heartbeat: Heartbeat },
     /// A response reaches a process. `None` means that the request failed.
     Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>>, decided_at: i64 },
     /// A process's timer fires.
     Wake { process: usize, timer: u64 },
     /// A process finishes its in-flight work on a shard.
     Drained { process: usize, shard: u32 },
-    /// A lock-and-load call reaches Redis.
-    LockAndLoad { coordinator: usize, generation: u64, rpc: u64, token: String },
-    /// The lock-and-load reply reaches the coordinator.
-    Locked { coordinator: usize, generation: u64, rpc: u64, redis_time: i64, lock_result: LockResult },
-    /// A commit reaches Redis.
-    Commit { coordinator: usize, generation: u64, rpc: u64, token: String, pending: Box<PendingCommit> },
-    /// The commit reply reaches the coordinator.
-    Committed { coordinator: usize, generation: u64, rpc: u64, committed: CommitResult },
-    /// An unlock call reaches Redis.
-    Release { token: String },
-    /// A Redis call times out.
-    TimedOut { coordinator: usize, generation: u64, rpc: u64 },
-    /// A transaction runs its next step.
-    Continue { coordinator: usize, generation: u64, step: Step },
-    /// A coordinator's tick is due.
-    Tick { coordinator: usize, generation: u64, timer: u64 },
-    /// A supervisor polls the store version.
-    Poll { coordinator: usize, generation: u64 },
+    /// A step of a group actor or of one of its Redis calls.
+    Actor(ActorId, ActorEvent),
     /// A coordinator restarts after a crash.
     StartCoordinator { coordinator: usize },
     /// A consumer process starts.
@@ -56,15 +40,6 @@ pub(crate) enum Event {
     Restore { snapshot: Rc<Snapshot> },
 }
 
-/// The next step of a transaction.
-#[derive(Debug)]
-pub(crate) enum Step {
-    LockAndLoad,
-    Commit(Box<PendingCommit>),
-    Reply(Box<PendingCommit>),
-}
-
-#[derive(Debug)]
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) timing: Timing,
@@ -92,9 +67,8 @@ pub(crate) struct World {
     pub(crate) violation: Option<String>,
     /// `None` unless tracing is enabled.
     pub(crate) trace: Option<Vec<String>>,
-    pub(crate) decisions: u64,
+    pub(crate) txns: TxnCounts,
     pub(crate) generations: u64,
-    tokens: u64,
 }
 
 impl World {
@@ -131,37 +105,24 @@ impl World {
             faults_enabled: true,
             violation: None,
             trace: with_trace.then(Vec::new),
-            decisions: 0,
+            txns: TxnCounts::default(),
             generations: 0,
-            tokens: 0,
         };
-        world.create_group();
+        if let Some(Mutant::Script(mutant)) = plan.mutant {
+            world.redis.mutant = Some(mutant);
+        }
+        world.redis.create(0, &world.key, SHARDS, &world.timing.core);
+        world.redis.finish_provisioning(&world.timing.core);
         world.populate();
         world
-    }
-
-    fn create_group(&mut self) {
-        let now = self.redis.timestamp(0);
-        let creation = lifecycle::create(&self.key, SHARDS, now, "token-0", None, &self.timing.core);
-        self.redis.create(&creation.write, &creation.group);
-        let context = self.context(now, true, true);
-        let Some(stored) = self.redis.stored.clone() else { return };
-        let created = Loaded::from_snapshot(creation.group, stored.version.clone());
-        let decision = decide(&created, &[Command::Provisioned], &context);
-        if let Some(write) = &decision.write {
-            self.redis.commit(0, "", &stored.version, write, &decision.group, true, false);
-        }
-        self.redis.history.clear();
     }
 
     fn populate(&mut self) {
         self.is_sticky = self.rng.chance(0.3);
         let coordinators = usize::try_from(self.rng.between(2, 4)).unwrap_or(2);
         for index in 0..coordinators {
-            self.generations += 1;
-            let coordinator = Coordinator::new(self.generations, 0, &self.timing);
-            self.coordinators.push(coordinator);
-            self.start_polling(index);
+            self.coordinators.push(Coordinator::default());
+            self.start_coordinator(index);
         }
         for member in 0..3 {
             let at = self.rng.between(0, self.timing.heartbeat);
@@ -201,31 +162,6 @@ impl World {
         }
     }
 
-    /// Logs a violation and keeps the first one.
-    pub(crate) fn report_violation(&mut self, message: String) {
-        self.log(|_| format!("VIOLATION {message}"));
-        self.violation.get_or_insert(message);
-    }
-
-    pub(crate) fn context(
-        &mut self,
-        now: rsc_protocol::Timestamp,
-        may_expire: bool,
-        may_grant: bool,
-    ) -> Context {
-        self.tokens += 1;
-        Context {
-            now,
-            settings: self.timing.core.clone(),
-            may_expire,
-            may_grant,
-            replicas_in_sync: true,
-            metadata_token: format!("t{}", self.tokens),
-            routing_ttl_age_ms: 0,
-            idle_until: None,
-        }
-    }
-
     pub(crate) fn cancel_starts(&mut self) {
         self.events.retain(|event| !matches!(event, Event::StartProcess { .. }));
     }
@@ -250,12 +186,8 @@ impl World {
             Event::Response { process, .. }
             | Event::Wake { process, .. }
             | Event::Drained { process, .. } => self.processes[*process].paused_until,
-            Event::Request { coordinator, .. }
-            | Event::Locked { coordinator, .. }
-            | Event::Committed { coordinator, .. }
-            | Event::TimedOut { coordinator, .. }
-            | Event::Continue { coordinator, .. }
-            | Event::Tick { coordinator, .. } => self.coordinators[*coordinator].paused_until,
+            Event::Request { coordinator, .. } => self.coordinators[*coordinator].paused_until,
+            Event::Actor(id, event) if event.is_local() => self.coordinators[id.coordinator].paused_until,
             _ => 0,
         };
         (paused_until > self.now).then_some(paused_until)
@@ -263,9 +195,7 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Request { coordinator, process, request, sent_at } => {
-                self.receive_heartbeat(coordinator, process, request, sent_at);
-            }
+            Event::Request { coordinator, heartbeat } => self.receive_heartbeat(coordinator, heartbeat),
             Event::Response { process, request_id, response, decided_at } => {
                 if !self.processes[process].is_stopped() {
                     let effects =
@@ -289,7 +219,7 @@ impl World {
             Event::StartCoordinator { coordinator } => self.start_coordinator(coordinator),
             Event::Disrupt => self.disrupt(),
             Event::Restore { snapshot } => self.restore(snapshot),
-            rpc => self.handle_txn_event(rpc),
+            Event::Actor(id, event) => self.handle_actor_event(id, event),
         }
     }
 

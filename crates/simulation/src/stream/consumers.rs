@@ -1,12 +1,14 @@
 //! Simulated consumers, which read, process and acknowledge the messages of their shards.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
+use std::sync::Arc;
 
-use rsc_protocol::{HeartbeatRequest, HeartbeatResponse, Status};
+use rsc_core::Command;
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
-use super::coordinator::Job;
+use super::coordinators::Sender;
 use super::world::{Event, MEMBERS, StreamWorld};
+use crate::common::actor::ActorWorld;
 use crate::common::consumer::{ClientKind, Effect, Process};
 use crate::common::legacy_client::ClientMutants;
 
@@ -182,13 +184,14 @@ impl StreamWorld {
         if self.processes[process].partitioned_until > self.now || self.is_lost() {
             return;
         }
-        let request = Rc::new(request);
+        let request = Arc::new(request);
         let copies =
             if self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.03) { 2 } else { 1 };
         for _ in 0..copies {
-            let coordinator = self.rng.below(self.coordinators.len());
+            let sticky = self.coordinators.iter().position(|it| self.params.is_sticky && it.alive);
+            let coordinator = sticky.unwrap_or_else(|| self.rng.below(self.coordinators.len()));
             let arrives = self.now + self.network_delay();
-            self.schedule(arrives, Event::Request { coordinator, process, request: Rc::clone(&request) });
+            self.schedule(arrives, Event::Request { coordinator, process, request: Arc::clone(&request) });
         }
     }
 
@@ -196,11 +199,15 @@ impl StreamWorld {
         &mut self,
         coordinator: usize,
         process: usize,
-        request: Rc<HeartbeatRequest>,
+        request: Arc<HeartbeatRequest>,
     ) {
         if self.coordinators[coordinator].alive {
-            let group = self.readers[process].group;
-            self.enqueue(coordinator, group, Job::Heartbeat { request, process });
+            let id = self.actor_id(coordinator, self.readers[process].group);
+            let command = Command::Heartbeat {
+                path_member_id: request.member_id.clone(),
+                request: Arc::clone(&request),
+            };
+            self.submit(id, Sender::Consumer { process, request }, command);
         } else {
             self.respond(process, &request.request_id, None);
         }
@@ -213,13 +220,6 @@ impl StreamWorld {
         let arrives = self.now + self.network_delay();
         let (request_id, response) = (request_id.to_owned(), response.map(Box::new));
         self.schedule(arrives, Event::Response { process, request_id, response });
-    }
-
-    pub(crate) fn reject(&mut self, process: usize, request: &HeartbeatRequest, retry: Option<&str>) {
-        let core = &self.params.timing.core;
-        let response =
-            retry.map(|reason| rsc_core::response_without_group(request, Status::Retry, reason, core));
-        self.respond(process, &request.request_id, response);
     }
 
     /// Checks that no other process of the group uses this process's shards.

@@ -6,19 +6,20 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use rsc_core::resharding::{self, Action, DrainCheck, Plan, StreamView};
-use rsc_core::{Group, MigrationStep, Reply};
+use rsc_core::{Command, Group, MigrationStep};
 use rsc_protocol::Timestamp;
 
-use super::coordinator::Job;
+use super::coordinators::Sender;
 use super::operator::Request;
 use super::plan::StreamModelMutant;
 use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
+use crate::common::actor::ActorWorld;
 
 /// One call to Redis or a group actor. A planner action consists of one or more calls.
 #[derive(Debug)]
 enum Call {
     Redis(Op),
-    Actor { group: usize, job: Job },
+    Actor { group: usize, command: Command },
 }
 
 #[derive(Debug, Default)]
@@ -292,20 +293,18 @@ impl StreamWorld {
         if !keeps_checks {
             driver.drain_checks.clear();
         }
-        let call_id = |calls: &VecDeque<Call>| u64::try_from(calls.len()).unwrap_or(0);
         match action {
             Action::Provision { group, shards } => {
                 let Some(group) = index_of(group.consumer_group()) else { return };
                 driver.calls.extend(shards.iter().map(|shard| Call::Redis(Op::Provision { group, shard })));
                 if is_creation {
-                    let call_id = call_id(&driver.calls);
-                    driver.calls.push_back(Call::Actor { group, job: Job::Provisioned { call_id } });
+                    driver.calls.push_back(Call::Actor { group, command: Command::Provisioned });
                 }
             }
             Action::Step { group, resharding_id, step } => {
                 let Some(group) = index_of(group.consumer_group()) else { return };
-                let job = Job::Migrate { id: resharding_id, step: Box::new(step), call_id: 0 };
-                driver.calls.push_back(Call::Actor { group, job });
+                let command = Command::Migrate { resharding_id, step };
+                driver.calls.push_back(Call::Actor { group, command });
             }
             Action::CheckDrained(shards) => {
                 let check_drained =
@@ -329,33 +328,26 @@ impl StreamWorld {
         match self.driver(index).calls.pop_front() {
             None => self.renew_before_action(index),
             Some(Call::Redis(op)) => self.driver_send(index, Phase::Executing, op),
-            Some(Call::Actor { group, mut job }) => {
+            Some(Call::Actor { group, command }) => {
                 self.rpc_count += 1;
-                let number = self.rpc_count;
-                if let Job::Migrate { call_id, .. } | Job::Provisioned { call_id } = &mut job {
-                    *call_id = number;
-                }
+                let call_id = self.rpc_count;
                 let driver = self.driver(index);
-                (driver.phase, driver.pending_call) = (Phase::Executing, number);
-                self.enqueue(index, group, job);
+                (driver.phase, driver.pending_call) = (Phase::Executing, call_id);
+                self.submit(self.actor_id(index, group), Sender::Driver { call_id }, command);
             }
         }
     }
 
-    /// Handles an actor's reply. `None` means that its transaction failed.
-    pub(crate) fn on_step_result(&mut self, index: usize, call_id: u64, reply: Option<Reply>) {
+    /// Handles an actor's reply.
+    pub(crate) fn on_step_result(&mut self, index: usize, call_id: u64, succeeded: bool) {
         if self.driver(index).pending_call != call_id {
             return;
         }
         self.driver(index).pending_call = 0;
-        match reply {
-            Some(Reply::Done) => {
-                if !self.crash_point(index, "after a migration step", 0.02) {
-                    return;
-                }
-                self.next_call(index);
-            }
-            reply => self.step_failed(index, reply.as_ref()),
+        if !succeeded {
+            self.step_failed(index);
+        } else if self.crash_point(index, "after a migration step", 0.02) {
+            self.next_call(index);
         }
     }
 
@@ -363,8 +355,8 @@ impl StreamWorld {
     ///
     /// A failed preparation is first rolled back in every group, because it may have been
     /// committed.
-    fn step_failed(&mut self, index: usize, reply: Option<&Reply>) {
-        self.log(|_| format!("driver {index}: step failed: {reply:?}"));
+    fn step_failed(&mut self, index: usize) {
+        self.log(|_| format!("driver {index}: step failed"));
         let driver = self.driver(index);
         if driver.is_aborting {
             self.next_call(index);

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use super::coordinator::Coordinator;
 use super::world::{Event, GROUPS, MEMBERS, StreamWorld};
 
 #[derive(Clone, Copy, Debug)]
@@ -281,39 +280,6 @@ impl StreamWorld {
             }
             self.destroyed.push((shard, group));
         }
-    }
-
-    /// Crashes a coordinator, dropping its work, and schedules its restart.
-    pub(crate) fn crash_coordinator(&mut self, index: usize) {
-        self.generations += 1;
-        let mut dead = Coordinator::new(self.generations, self.now, &self.params.timing);
-        dead.alive = false;
-        self.coordinators[index] = dead;
-        self.counts.crashes += 1;
-        let delay = self.rng.between(1, self.params.timing.lease * 2);
-        self.schedule(self.now + delay, Event::StartCoordinator { coordinator: index });
-    }
-
-    pub(crate) fn start_coordinator(&mut self, index: usize) {
-        if self.coordinators[index].alive {
-            return;
-        }
-        self.generations += 1;
-        self.log(|_| format!("coordinator {index} starts"));
-        self.coordinators[index] = Coordinator::new(self.generations, self.now, &self.params.timing);
-        for group in 0..GROUPS.len() {
-            if self.groups[group].exists {
-                self.start_txn(index, group);
-            }
-        }
-        self.schedule_drive(index, 1);
-    }
-
-    pub(crate) fn pause_coordinator(&mut self, index: usize, length: i64) {
-        let until = self.now + length;
-        let coordinator = &mut self.coordinators[index];
-        coordinator.paused_until = coordinator.paused_until.max(until);
-        coordinator.actors.iter_mut().for_each(|actor| actor.grace.stalled(length, until));
     }
 
     /// Stops faults and publishing. Returns the time at which the last paused process resumes.

@@ -1,11 +1,12 @@
 //! The stream world: resharding a stream with several groups under faults (protocol: "Resharding").
 //!
-//! The engine, the resharding planner, and the consumer and producer state machines are production
-//! code. Redis (including the shard streams), the network and operators are modelled. The main
-//! invariants are that no message is lost and that every migration finishes.
+//! The engine, the group transactions, the resharding planner, and the consumer and producer state
+//! machines are production code. Redis (including the shard streams), the resharding driver, the
+//! network and operators are modelled. The main invariants are that no message is lost and that
+//! every migration finishes.
 
 mod consumers;
-mod coordinator;
+mod coordinators;
 mod driver;
 mod faults;
 mod ledger;
@@ -17,5 +18,4 @@ mod redis_ops;
 pub mod report;
 pub mod run;
 mod streams;
-mod txn;
 mod world;

@@ -3,12 +3,14 @@
 use std::collections::VecDeque;
 
 use rsc_core::resharding::{self, Action, Plan};
-use rsc_core::{Group, Migration, MigrationSpec, MigrationStep};
+use rsc_core::{Command, Group, Migration, MigrationSpec, MigrationStep};
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 
+use super::coordinators::Sender;
 use super::plan::StreamModelMutant;
 use super::world::{Event, GROUPS, MAX_SHARDS, StreamWorld};
+use crate::common::actor::ActorWorld;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
@@ -102,9 +104,11 @@ impl StreamWorld {
             self.create_group(group, count);
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
-            if self.coordinators[index].alive {
-                self.enqueue(index, group, super::coordinator::Job::Provisioned { call_id: 0 });
-            }
+            self.submit(
+                self.actor_id(index, group),
+                Sender::Driver { call_id: u64::MAX },
+                Command::Provisioned,
+            );
         } else {
             self.request(Request::CreateGroup);
         }

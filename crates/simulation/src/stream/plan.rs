@@ -116,6 +116,8 @@ pub(crate) struct Parameters {
     pub(crate) producer_timeout: i64,
     /// Maximum one-way delay to Redis without faults.
     pub(crate) latency: i64,
+    /// Whether all heartbeats go to the first running coordinator, which can then use the fast path.
+    pub(crate) is_sticky: bool,
     /// Interval between driver passes.
     pub(crate) tick: i64,
     /// Whether claiming drops pending entries of deleted messages, as in Redis 7.
@@ -147,6 +149,7 @@ impl Parameters {
             max_publish_delay: flight,
             producer_timeout: if rng.chance(0.5) { timing.request_timeout } else { cache },
             latency: if rng.chance(0.7) { 4 } else { timing.redis_timeout / 4 },
+            is_sticky: rng.chance(0.3),
             tick: timing.heartbeat * 2 / 3,
             drops_dangling: rng.chance(0.5),
             has_static_producer: !loses_writes && rng.chance(0.3),

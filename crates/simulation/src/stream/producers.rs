@@ -7,6 +7,7 @@ use rsc_protocol::routing::ProducerRouting;
 
 use super::plan::StreamModelMutant;
 use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
+use crate::common::actor::ActorWorld;
 
 #[derive(Debug)]
 pub(crate) struct ProducerProcess {
@@ -203,7 +204,7 @@ impl StreamWorld {
     ) {
         let group = self.producers[producer].group;
         if self.plan.has_mutant(StreamModelMutant::RoutingFromMemory)
-            && let Some(cached) = &self.coordinators[coordinator].actors[group].cached
+            && let Some(cached) = self.coordinators[coordinator].actors[group].inner.cached()
         {
             let routing = Box::new(cached.group.routing(self.params.timing.core.routing_cache_ttl_ms));
             self.send_routing(producer, request, Some(Some(routing)), sent_at);

@@ -2,49 +2,18 @@
 
 use std::rc::Rc;
 
+use rsc_core::Group;
 use rsc_core::resharding::DrainCheck;
-use rsc_core::{Command, Group, WriteKind};
 use rsc_protocol::resharding::MigrationState;
 
-use super::coordinator::{Job, PendingCommit};
 use super::plan::StreamModelMutant;
 use super::world::{Event, Op, RedisReply, StreamWorld};
-use crate::common::invariants::{check_commit, check_round_trip};
-use crate::common::redis::CommitResult;
+use crate::common::actor::ActorWorld;
 
 impl StreamWorld {
-    pub(crate) fn execute(&mut self, coordinator: usize, generation: u64, op: Op) -> RedisReply {
+    pub(crate) fn execute(&mut self, op: Op) -> RedisReply {
         let now = self.groups[0].redis.time(self.now);
         match op {
-            Op::LockAndLoad { group, token } => {
-                let caller = &self.coordinators[coordinator];
-                let actor = &caller.actors[group];
-                let (takeover, cached_version) = if caller.generation == generation {
-                    (
-                        actor.stale_tokens.clone(),
-                        actor.cached.as_ref().map(|cached| cached.store_version.clone()),
-                    )
-                } else {
-                    (Vec::new(), None)
-                };
-                let (at, ttl) = (self.now, self.params.timing.mutex_ttl);
-                let redis = &mut self.groups[group].redis;
-                RedisReply::GroupLocked(redis.lock_and_load(
-                    at,
-                    &token,
-                    &takeover,
-                    cached_version.as_ref(),
-                    ttl,
-                    true,
-                ))
-            }
-            Op::Commit { group, token, pending } => {
-                RedisReply::Committed(self.apply(group, &token, &pending))
-            }
-            Op::Release { group, token } => {
-                self.groups[group].redis.release(&token);
-                RedisReply::Done
-            }
             Op::Read { group } => RedisReply::Read(self.groups[group].redis.stored.clone()),
             Op::Lock { token } => {
                 let is_free = self.lock.as_ref().is_none_or(|(_, until)| *until <= now);
@@ -121,38 +90,8 @@ impl StreamWorld {
         DrainCheck { is_empty: true, ..DrainCheck::default() }
     }
 
-    /// Runs the commit script and checks the invariants.
-    fn apply(&mut self, group: usize, token: &str, pending: &PendingCommit) -> CommitResult {
-        let Some(write) = &pending.decision.write else { return CommitResult::Conflict("nothing to write") };
-        let (at, lease) = (self.now, self.params.timing.lease);
-        let storage = &mut self.groups[group];
-        let before = storage.redis.stored.clone();
-        let decided = &pending.decision.group;
-        let committed = storage.redis.commit(at, token, &pending.expected, write, decided, true, true);
-        let (CommitResult::Applied(_), Some(before)) = (&committed, before) else { return committed };
-        storage.replaced_at.push(at);
-        let mut violations = check_commit(&before.group, &pending.decision, pending.now, lease);
-        if write.kind != WriteKind::LeaseOnly
-            && let Some(stored) = &self.groups[group].redis.stored
-        {
-            violations.extend(check_round_trip(&pending.decision, &stored.fields, &self.params.timing.core));
-        }
-        self.log(|world| format_commit(world.name(group), pending));
-        violations.extend(self.check_steps(group, &before.group, decided));
-        for message in violations {
-            self.report_violation(message);
-        }
-        if pending.jobs.iter().any(|job| matches!(job.command(), Command::Provisioned))
-            && !decided.provisioning_pending
-            && !self.groups[group].is_admitted
-        {
-            self.admit(group, decided.shard_count);
-        }
-        committed
-    }
-
     /// Checks the invariants of committed migration steps (protocol: "Resharding").
-    fn check_steps(&mut self, group: usize, before: &Group, after: &Group) -> Vec<String> {
+    pub(crate) fn check_steps(&mut self, group: usize, before: &Group, after: &Group) -> Vec<String> {
         let mut violations = Vec::new();
         for (id, migration) in &after.migrations {
             let former = before.migrations.get(id);
@@ -214,24 +153,4 @@ impl StreamWorld {
     pub(crate) fn stored(&self) -> Vec<Rc<crate::common::redis::Snapshot>> {
         self.groups.iter().filter_map(|group| group.redis.stored.clone()).collect()
     }
-}
-
-fn format_commit(group: &str, pending: &PendingCommit) -> String {
-    let decided = &pending.decision.group;
-    let steps = pending.jobs.iter().filter_map(|job| match job {
-        Job::Migrate { id, step, .. } => Some(format!("{id} {}", step.name())),
-        Job::Provisioned { .. } => Some("provisioned".to_owned()),
-        Job::Heartbeat { .. } => None,
-    });
-    let steps: Vec<String> = steps.collect();
-    let transitions: Vec<String> =
-        pending.decision.transitions.iter().map(|one| format!("{one:?}")).collect();
-    format!(
-        "{group} commits r{} v{} count {} {} {}",
-        decided.store_revision,
-        decided.metadata_version,
-        decided.shard_count,
-        steps.join(", "),
-        transitions.join(", ")
-    )
 }

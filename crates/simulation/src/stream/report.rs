@@ -34,18 +34,19 @@ impl StreamSummary {
 #[must_use]
 pub fn stream_table(summaries: &BTreeMap<String, StreamSummary>) -> String {
     let mut text = String::from(
-        "| faults | runs | simulated hours | decisions | migrations | rolled back | keys deleted | messages | \
-         write losses | unread after lost activation | max convergence, s |\n\
-         | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
+        "| faults | runs | simulated hours | transactions | on the fast path | migrations | rolled back | \
+         keys deleted | messages | write losses | unread after lost activation | max convergence, s |\n\
+         | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
     );
     for (faults, sum) in summaries {
         let counts = &sum.counts;
         let _ = writeln!(
             text,
-            "| {faults} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {}.{} |",
+            "| {faults} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {} | {}.{} |",
             sum.runs,
             sum.simulated_ms / 3_600_000,
-            counts.decisions,
+            counts.txns.total,
+            counts.txns.fast_path,
             counts.scales,
             counts.rolled_back,
             counts.deletions,

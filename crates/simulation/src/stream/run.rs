@@ -7,13 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use super::plan::{StreamMutant, StreamPlan};
 use super::world::{GROUPS, StreamWorld};
+use crate::common::actor::{ActorWorld, TxnCounts};
 use crate::common::plan::FaultMix;
 
 /// Event counts of one or more runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counters {
-    /// Engine decisions.
-    pub decisions: u64,
+    /// Transaction counts.
+    pub txns: TxnCounts,
     /// Migrations started.
     pub scales: u64,
     /// Operator requests rejected.
@@ -39,7 +40,7 @@ pub struct Counters {
 impl Counters {
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Counters) {
-        self.decisions += other.decisions;
+        self.txns.add(other.txns);
         self.scales += other.scales;
         self.rejected += other.rejected;
         self.finished += other.finished;

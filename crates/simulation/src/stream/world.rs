@@ -2,21 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use rsc_core::resharding::DrainCheck;
-use rsc_core::{Command, Context, Loaded, decide, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, Timestamp};
+use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
 use super::consumers::Reader;
-use super::coordinator::{Coordinator, PendingCommit, Step};
+use super::coordinators::Coordinator;
 use super::ledger::Ledger;
 use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
 use super::streams::{DrainCheckRules, Streams};
+use crate::common::actor::{ActorEvent, ActorId, ActorWorld};
 use crate::common::consumer::Process;
 use crate::common::queue::EventQueue;
-use crate::common::redis::{CommitResult, LockResult, Redis, Snapshot};
+use crate::common::redis::{Redis, Snapshot};
 use crate::common::rng::Rng;
 
 /// The stream's groups. The last one is created during the run.
@@ -41,11 +42,9 @@ pub(crate) struct GroupStorage {
     pub(crate) restored_with: Option<Rc<Snapshot>>,
 }
 
-/// The sender of a Redis operation.
+/// The sender of a Redis operation, other than a group actor.
 #[derive(Clone, Debug)]
 pub(crate) enum Caller {
-    /// The actor of the group with this index.
-    Actor(usize),
     Driver,
     /// A producer's request for routing.
     Routing {
@@ -59,19 +58,6 @@ pub(crate) enum Caller {
 /// An atomic Redis operation. `Lock`, `Renew` and `Unlock` act on the stream mutex.
 #[derive(Debug)]
 pub(crate) enum Op {
-    LockAndLoad {
-        group: usize,
-        token: String,
-    },
-    Commit {
-        group: usize,
-        token: String,
-        pending: Box<PendingCommit>,
-    },
-    Release {
-        group: usize,
-        token: String,
-    },
     Read {
         group: usize,
     },
@@ -106,8 +92,6 @@ pub(crate) enum Op {
 
 #[derive(Debug)]
 pub(crate) enum RedisReply {
-    GroupLocked(LockResult),
-    Committed(CommitResult),
     Read(Option<Rc<Snapshot>>),
     StreamLocked(bool),
     DrainCheck(u32, DrainCheck),
@@ -119,10 +103,9 @@ pub(crate) enum Event {
     RedisRequest { caller: Caller, coordinator: usize, generation: u64, rpc: u64, op: Op },
     RedisReply { caller: Caller, coordinator: usize, generation: u64, rpc: u64, now: i64, reply: RedisReply },
     TimedOut { caller: Caller, coordinator: usize, generation: u64, rpc: u64 },
-    Continue { coordinator: usize, generation: u64, group: usize, step: Step },
-    Request { coordinator: usize, process: usize, request: Rc<HeartbeatRequest> },
+    Actor(ActorId, ActorEvent),
+    Request { coordinator: usize, process: usize, request: Arc<HeartbeatRequest> },
     Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>> },
-    Tick { coordinator: usize, generation: u64, group: usize, timer: u64 },
     Drive { coordinator: usize, generation: u64, timer: u64 },
     Wake { process: usize, timer: u64 },
     Drained { process: usize, shard: u32 },
@@ -146,7 +129,6 @@ pub(crate) enum Event {
     ScaleOut,
 }
 
-#[derive(Debug)]
 pub(crate) struct StreamWorld {
     pub(crate) plan: StreamPlan,
     pub(crate) params: Parameters,
@@ -182,7 +164,6 @@ pub(crate) struct StreamWorld {
     pub(crate) counts: super::run::Counters,
     pub(crate) generations: u64,
     pub(crate) rpc_count: u64,
-    tokens: u64,
 }
 
 impl StreamWorld {
@@ -214,7 +195,6 @@ impl StreamWorld {
             counts: super::run::Counters::default(),
             generations: 0,
             rpc_count: 0,
-            tokens: 0,
         };
         world.create_groups();
         world.populate();
@@ -238,17 +218,7 @@ impl StreamWorld {
         for group in 0..self.params.groups {
             self.create_group(group, count);
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
-            let storage = &self.groups[group];
-            if let Some(stored) = storage.redis.stored.clone() {
-                let context = self.context(storage.redis.timestamp(0), true, true);
-                let created = Loaded::from_snapshot(stored.group.clone(), stored.version.clone());
-                let decision = decide(&created, &[Command::Provisioned], &context);
-                if let Some(write) = &decision.write {
-                    let redis = &mut self.groups[group].redis;
-                    redis.commit(0, "", &stored.version, write, &decision.group, true, false);
-                    redis.history.clear();
-                }
-            }
+            self.groups[group].redis.finish_provisioning(&self.params.timing.core);
             self.admit(group, count);
         }
     }
@@ -256,10 +226,7 @@ impl StreamWorld {
     /// Stores a new group's metadata, with provisioning still pending.
     pub(crate) fn create_group(&mut self, group: usize, count: u32) {
         let storage = &mut self.groups[group];
-        let now = storage.redis.timestamp(self.now);
-        let token = format!("born-{group}");
-        let creation = lifecycle::create(&storage.key, count, now, &token, None, &self.params.timing.core);
-        storage.redis.create(&creation.write, &creation.group);
+        storage.redis.create(self.now, &storage.key, count, &self.params.timing.core);
         storage.exists = true;
     }
 
@@ -270,13 +237,9 @@ impl StreamWorld {
     }
 
     fn populate(&mut self) {
-        for _ in 0..self.rng.between(2, 4) {
-            self.generations += 1;
-            let coordinator = Coordinator::new(self.generations, 0, &self.params.timing);
-            self.coordinators.push(coordinator);
-        }
-        for coordinator in 0..self.coordinators.len() {
-            self.schedule_drive(coordinator, self.params.tick);
+        for index in 0..2 + self.rng.below(2) {
+            self.coordinators.push(Coordinator::default());
+            self.start_coordinator(index);
         }
         for group in 0..self.params.groups {
             for member in 0..self.rng.below(MEMBERS.len() + 1) {
@@ -302,26 +265,6 @@ impl StreamWorld {
             if let Some(trace) = &mut self.trace {
                 trace.push(line);
             }
-        }
-    }
-
-    /// Logs a violation and keeps the first one.
-    pub(crate) fn report_violation(&mut self, message: String) {
-        self.log(|_| format!("VIOLATION {message}"));
-        self.violation.get_or_insert(message);
-    }
-
-    pub(crate) fn context(&mut self, now: Timestamp, may_expire: bool, may_grant: bool) -> Context {
-        self.tokens += 1;
-        Context {
-            now,
-            settings: self.params.timing.core.clone(),
-            may_expire,
-            may_grant,
-            replicas_in_sync: true,
-            metadata_token: format!("t{}", self.tokens),
-            routing_ttl_age_ms: 0,
-            idle_until: None,
         }
     }
 
@@ -366,11 +309,10 @@ impl StreamWorld {
             | Event::Processed { process, .. } => self.processes[*process].paused_until,
             Event::RedisReply { coordinator, .. }
             | Event::TimedOut { coordinator, .. }
-            | Event::Continue { coordinator, .. }
             | Event::Request { coordinator, .. }
-            | Event::Tick { coordinator, .. }
             | Event::Drive { coordinator, .. }
             | Event::Route { coordinator, .. } => self.coordinators[*coordinator].paused_until,
+            Event::Actor(id, event) if event.is_local() => self.coordinators[id.coordinator].paused_until,
             Event::Publish { producer }
             | Event::PublishOne { producer }
             | Event::ProducerWakes { producer, .. }
@@ -385,30 +327,19 @@ impl StreamWorld {
     fn dispatch(&mut self, event: Event) {
         match event {
             Event::RedisRequest { caller, coordinator, generation, rpc, op } => {
-                let reply = self.execute(coordinator, generation, op);
+                let reply = self.execute(op);
                 let now = self.groups[0].redis.time(self.now);
-                if self.connection_fails() {
-                    self.log(|_| "         the Redis reply is lost".to_owned());
-                } else {
-                    let arrives = self.now + self.rng.between(0, self.params.latency);
+                if let Some(delay) = self.reply_delay() {
                     self.schedule(
-                        arrives,
+                        self.now + delay,
                         Event::RedisReply { caller, coordinator, generation, rpc, now, reply },
                     );
                 }
             }
             Event::RedisReply { coordinator, generation, .. }
             | Event::TimedOut { coordinator, generation, .. }
-            | Event::Continue { coordinator, generation, .. }
-            | Event::Tick { coordinator, generation, .. }
             | Event::Drive { coordinator, generation, .. }
                 if self.coordinators[coordinator].generation != generation => {}
-            Event::RedisReply { caller: Caller::Actor(group), coordinator, rpc, now, reply, .. } => {
-                self.on_actor_reply(coordinator, group, rpc, now, reply);
-            }
-            Event::TimedOut { caller: Caller::Actor(group), coordinator, rpc, .. } => {
-                self.on_actor_timeout(coordinator, group, rpc);
-            }
             Event::RedisReply { caller: Caller::Driver, coordinator, rpc, now, reply, .. } => {
                 self.on_driver_reply(coordinator, rpc, now, reply);
             }
@@ -419,8 +350,7 @@ impl StreamWorld {
                 caller: Caller::Routing { producer, request, tag, sent_at }, reply, ..
             } => self.respond_with_routing(producer, request, tag.as_deref(), sent_at, reply),
             Event::TimedOut { caller: Caller::Routing { .. }, .. } => {}
-            Event::Continue { coordinator, group, step, .. } => self.continue_txn(coordinator, group, step),
-            Event::Tick { coordinator, group, timer, .. } => self.tick(coordinator, group, timer),
+            Event::Actor(id, event) => self.handle_actor_event(id, event),
             Event::Drive { coordinator, timer, .. } => self.drive(coordinator, timer),
             Event::Request { coordinator, process, request } => {
                 self.receive_heartbeat(coordinator, process, request)

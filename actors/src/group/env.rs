@@ -1,0 +1,104 @@
+//! Everything that a transaction uses outside its actor's state.
+//!
+//! Transactions must reach the clock, sleeps and the store only through [`Env`], so that the
+//! simulation can run them deterministically.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::LocalBoxFuture;
+use rand::RngExt;
+use rsc_core::{Command, Context, Decision, Loaded};
+use rsc_store::{GroupIndex, MetadataStore};
+
+use crate::config::CoordinatorSettings;
+use crate::health::replication::ReplicationTracker;
+use crate::health::write_errors::WriteErrorTracker;
+use crate::services::Services;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Env<'a> {
+    pub(super) settings: &'a CoordinatorSettings,
+    pub(super) host: &'a dyn Host,
+    pub(super) store: &'a dyn MetadataStore,
+    pub(super) index: &'a dyn GroupIndex,
+    pub(super) replication: &'a ReplicationTracker,
+    pub(super) write_errors: &'a WriteErrorTracker,
+}
+
+impl<'a> Env<'a> {
+    pub(crate) fn new(services: &'a Services) -> Self {
+        Self {
+            settings: &services.settings,
+            host: services,
+            store: &*services.store,
+            index: &*services.store,
+            replication: &services.health.replication,
+            write_errors: &services.health.write_errors,
+        }
+    }
+}
+
+/// The time and randomness of the process that runs a group actor.
+pub trait Host {
+    /// Returns the current monotonic time.
+    fn now(&self) -> Instant;
+
+    /// Returns when the process started.
+    fn started(&self) -> Instant;
+
+    /// Returns when the last pause that affected arbiter `worker` ended.
+    fn last_pause(&self, worker: usize) -> Option<Instant>;
+
+    /// Waits for `duration`.
+    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()>;
+
+    /// Returns a random number in `0.0..1.0`.
+    fn random(&self) -> f64;
+
+    /// Returns a metadata token that has not been used before.
+    fn new_metadata_token(&self) -> String;
+
+    /// Observes the start of an engine call.
+    fn before_decision(&self, _commands: &[Command]) {}
+
+    /// Observes the result of an engine call, which may never be committed.
+    fn after_decision(
+        &self,
+        _base: &Loaded,
+        _commands: &[Command],
+        _context: &Context,
+        _decision: &Decision,
+    ) {
+    }
+}
+
+impl Host for Services {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn started(&self) -> Instant {
+        self.runtime.started
+    }
+
+    fn last_pause(&self, worker: usize) -> Option<Instant> {
+        self.runtime.watchdog.last_pause(worker, Instant::now())
+    }
+
+    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn random(&self) -> f64 {
+        rand::rng().random()
+    }
+
+    fn new_metadata_token(&self) -> String {
+        uuid::Uuid::new_v4().simple().to_string()
+    }
+
+    #[cfg(test)]
+    fn before_decision(&self, commands: &[Command]) {
+        self.hooks.before_decision(commands);
+    }
+}

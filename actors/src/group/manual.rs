@@ -1,0 +1,136 @@
+//! A group actor that its caller polls by hand, for the simulation.
+//!
+//! It runs the same scheduler and transactions as the actix actor, without a runtime. It does not
+//! delete or provision groups, poll peers for long polls, or isolate requests after a panic.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Instant;
+
+use futures_util::future::LocalBoxFuture;
+use rsc_core::{Command, Loaded, StoreVersion};
+use rsc_protocol::GroupKey;
+use rsc_store::{GroupIndex, MetadataStore};
+use tokio::sync::oneshot;
+
+use super::env::Env;
+pub use super::env::Host;
+pub use super::grace::version_poll_interval;
+use super::scheduler::Scheduler;
+use super::state::ActorState;
+use super::txn::{self, TxnOutcome, TxnReport};
+use crate::config::CoordinatorSettings;
+use crate::error::CoordinatorError;
+use crate::handle::inbox::{Inbox, Work};
+use crate::handle::registry::GroupHandle;
+use crate::health::replication::ReplicationTracker;
+use crate::health::write_errors::WriteErrorTracker;
+use crate::message::Request;
+pub use crate::message::Response;
+
+/// A group actor whose clock and store are both provided by `H`.
+pub struct ManualActor<H> {
+    shared: Rc<Shared<H>>,
+    scheduler: Scheduler,
+    /// `None` while a transaction owns the state.
+    state: Option<Box<ActorState>>,
+    txn: Option<LocalBoxFuture<'static, (Box<ActorState>, TxnReport)>>,
+}
+
+struct Shared<H> {
+    host: H,
+    settings: CoordinatorSettings,
+    group: GroupKey,
+    handle: GroupHandle,
+    replication: ReplicationTracker,
+    write_errors: WriteErrorTracker,
+}
+
+impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
+    /// Creates an idle actor with an empty cache.
+    pub fn new(host: H, settings: CoordinatorSettings, group: GroupKey) -> Self {
+        let state = Some(Box::new(ActorState::new(&settings, host.now())));
+        let inbox = Arc::new(Inbox::new(settings.mailbox_capacity));
+        let handle = GroupHandle { inbox, status: Arc::default(), worker: 0, generation: 0 };
+        let (replication, write_errors) = Default::default();
+        let shared = Rc::new(Shared { host, settings, group, handle, replication, write_errors });
+        Self { shared, scheduler: Scheduler::default(), state, txn: None }
+    }
+
+    /// Returns the host.
+    pub fn host(&self) -> &H {
+        &self.shared.host
+    }
+
+    /// Returns the cached metadata, unless it is stale or a transaction is running.
+    pub fn cached(&self) -> Option<&Loaded> {
+        self.state.as_ref()?.cache.valid()
+    }
+
+    /// Returns whether the group had active members after the last transaction.
+    pub fn has_members(&self) -> bool {
+        self.shared.handle.status.stats().has_members
+    }
+
+    /// Queues a command and returns the receiver for its reply, or `None` if the inbox is full.
+    pub fn submit(&self, command: Command) -> Option<oneshot::Receiver<Result<Response, CoordinatorError>>> {
+        self.shared.handle.inbox.push(Request::Command(command)).ok()
+    }
+
+    /// Handles the result of the supervisor's version poll.
+    pub fn on_polled(&self, stored: StoreVersion) {
+        let Shared { host, handle, .. } = &*self.shared;
+        if self.txn.is_none() && handle.status.stats().on_polled(host.now(), stored) {
+            handle.inbox.request_tick();
+        }
+    }
+
+    /// Returns when [`Self::start_txn`] must be called even if nothing else happens.
+    pub fn next_wakeup(&self) -> Option<Instant> {
+        self.scheduler.next_wakeup()
+    }
+
+    /// Fires due timers, then starts a transaction if the actor is idle and has work.
+    ///
+    /// Returns whether it started one.
+    pub fn start_txn(&mut self) -> bool {
+        let Shared { host, settings, handle, .. } = &*self.shared;
+        let now = host.now();
+        if self.state.is_some() && handle.inbox.take_tick_request() {
+            self.scheduler.force_tick(now, settings);
+        }
+        self.scheduler.on_wakeup(self.state.as_deref_mut(), settings, now);
+        let Some(mut state) = self.state.take() else { return false };
+        let Some(Work::Batch(requests)) = self.scheduler.next_work(&mut state, &handle.inbox) else {
+            self.state = Some(state);
+            return false;
+        };
+        self.scheduler.on_txn_started(&mut state, &handle.status, now);
+        let shared = Rc::clone(&self.shared);
+        self.txn = Some(Box::pin(async move {
+            let Shared { host, settings, group, handle, replication, write_errors } = &*shared;
+            let env = Env { settings, host, store: host, index: host, replication, write_errors };
+            let report = txn::run_untraced(env, group, handle, &mut state, requests).await;
+            (state, report)
+        }));
+        true
+    }
+
+    /// Runs the transaction until it waits for the host. Returns whether it finished and replied.
+    pub fn poll_txn(&mut self) -> bool {
+        let polled = self.txn.as_mut().map(|txn| txn.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+        let Some(Poll::Ready((mut state, TxnReport { outcome, replies, stats }))) = polled else {
+            return false;
+        };
+        let Shared { host, settings, handle, .. } = &*self.shared;
+        self.scheduler.on_txn_finished(&state, &stats, &handle.status, host.now());
+        for (envelope, reply) in replies {
+            envelope.respond(reply);
+        }
+        let error = if let TxnOutcome::Failed(error) = &outcome { Some(error) } else { None };
+        self.scheduler.reset_timers(&mut state, error, settings, host.now());
+        (self.state, self.txn) = (Some(state), None);
+        true
+    }
+}
