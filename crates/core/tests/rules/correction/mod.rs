@@ -2,6 +2,7 @@
 
 mod detection;
 mod holds;
+mod limits;
 mod progress;
 mod races;
 mod recovery;

@@ -75,8 +75,8 @@ fn duplicate_sequence_is_not_reapplied() {
     let response = fixture.send(request.clone());
     fixture.advance(1_000);
     assert_eq!(fixture.send(request.clone()), response);
-    // Even if the body differs: a release, a leave or a join.
-    for epoch in [p.epoch, HeartbeatEpoch::LEAVE, HeartbeatEpoch(0)] {
+    // Even if the body differs: a release or a join.
+    for epoch in [p.epoch, HeartbeatEpoch(0)] {
         let mut other = request.clone().epoch(epoch).owned(&[]);
         other.runtime_consumer_capacity.runtime_max_concurrency = 77;
         let again = fixture.send(other);
@@ -88,6 +88,17 @@ fn duplicate_sequence_is_not_reapplied() {
             (MemberState::Active, 4, 2)
         );
     }
+}
+
+#[test]
+fn leave_with_reused_sequence_is_applied() {
+    let (mut fixture, p) = one_settled(2);
+    let leave =
+        fixture.request("p").epoch(HeartbeatEpoch::LEAVE).version(p.version).instance("p-1", p.sequence);
+    assert_eq!(fixture.send(leave.clone().draining(&[1])).status, Status::Ok);
+    assert_eq!(fixture.group().members["p"].state, MemberState::Leaving);
+    assert_eq!(fixture.send(leave).status, Status::Ok);
+    assert!(fixture.group().members["p"].has_left());
 }
 
 #[test]

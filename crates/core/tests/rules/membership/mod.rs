@@ -1,6 +1,8 @@
 //! How members enter and leave a group.
 
+mod clock_reset;
 mod eviction;
 mod incarnations;
 mod join_and_leave;
+mod mixed_leases;
 mod timers;

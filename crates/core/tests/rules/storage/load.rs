@@ -1,9 +1,10 @@
 //! Validation on load, and merging of lease fields.
 
+use crate::support::lost_writes::{heartbeat_for, heartbeat_until};
 use crate::support::*;
 use proptest::prelude::*;
 use rsc_core::{LoadError, Settings, StoreVersion, load, read_version};
-use rsc_protocol::{GroupKey, LiveRevision, Status, Timestamp};
+use rsc_protocol::{GroupKey, LiveRevision, Status};
 use serde_json::{Value, json};
 
 fn edit_lease(fixture: &mut Fixture, id: &str, edit: impl FnOnce(&mut Value)) {
@@ -270,17 +271,28 @@ fn join_overwrites_orphaned_lease_field() {
 }
 
 #[test]
-fn invalid_lease_field_falls_back_to_snapshot() {
-    for broken in ["", "{", "null", r#"{"memberEpoch": "x"}"#] {
-        let (mut fixture, mut p) = one_settled(2);
-        let join = fixture.request("q");
-        fixture.send(join);
-        set_field(&mut fixture.fields, "live:p", broken);
-        let loaded = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
-        assert_eq!(loaded.orphaned_leases, ["p"], "{broken}");
-        assert!(loaded.group.members["p"].is_live());
-        assert_eq!(p.heartbeat_draining(&mut fixture).status, Status::Ok);
-        assert!(serde_json::from_slice::<Value>(&fixture.fields["live:p"]).unwrap().is_object(), "rewritten");
+fn missing_or_damaged_lease_field_means_one_lease_from_last_write() {
+    let damages: [fn(&mut Fixture); 7] = [
+        |fixture| drop(fixture.fields.remove("live:m")),
+        |fixture| set_field(&mut fixture.fields, "live:m", "{"),
+        |fixture| set_field(&mut fixture.fields, "live:m", "{}"),
+        |fixture| edit_lease(fixture, "m", |lease| lease["memberEpoch"] = json!("x")),
+        |fixture| {
+            edit_lease(fixture, "m", |it| drop(it.as_object_mut().unwrap().remove("memberLeaseExpiresAt")))
+        },
+        |fixture| edit_lease(fixture, "m", |it| it["memberLeaseExpiresAt"] = json!("2020-01-01T00:00:00Z")),
+        |fixture| edit_lease(fixture, "m", |it| it["memberLeaseExpiresAt"] = json!("2099-01-01T00:00:00Z")),
+    ];
+    for (case, damage) in damages.into_iter().enumerate() {
+        let (mut fixture, mut p, mut m) = two_settled();
+        // The leases in the snapshot end during this time.
+        heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
+        let end = lease_end(&fixture, "m");
+        damage(&mut fixture);
+        heartbeat_until(&mut fixture, end, &mut [&mut p]);
+        assert_eq!(p.owned, [0, 1], "case {case}");
+        p.heartbeat(&mut fixture);
+        assert_eq!(p.owned, [0, 1, 2, 3], "case {case}");
     }
 }
 
@@ -294,10 +306,9 @@ fn clamps_time_to_updated_at_field() {
     p.heartbeat(&mut fixture);
     assert_eq!(fixture.group().members["p"].lease.member_lease_expires_at, ahead.plus(LEASE));
     // Earlier or invalid values are ignored.
-    let floor: Timestamp = serde_json::from_value(snapshot(&fixture)["updatedAt"].clone()).unwrap();
-    for text in [floor.plus(-1).to_string(), "yesterday".to_owned(), String::new()] {
+    for text in [ahead.plus(-1).to_string(), "yesterday".to_owned(), String::new()] {
         set_field(&mut fixture.fields, "updatedAt", &text);
-        assert_eq!(fixture.group().updated_at, floor, "{text}");
+        assert_eq!(fixture.group().updated_at, ahead, "{text}");
     }
 }
 
