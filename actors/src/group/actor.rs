@@ -425,6 +425,14 @@ impl Actor for GroupActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
+        if self.handle.generation > 0 {
+            // The crashed actor's timers are lost. The delay limits the rate of repeated crashes.
+            self.schedule_tick(
+                Instant::now() + self.services.settings.tick_interval,
+                TickReason::Forced,
+                ctx,
+            );
+        }
         self.advance(ctx);
     }
 }

@@ -29,7 +29,6 @@ impl RedisClock {
     pub(super) fn update(&mut self, now: Timestamp, received: Instant, group: Option<&Group>) {
         let behind_ms = group.map(|group| group.updated_at.since(now)).filter(|ms| *ms >= BEHIND_WARNING_MS);
         if let (Some(group), Some(behind_ms), None) = (group, behind_ms, self.behind_ms) {
-            // No lease, hold or correction can end until Redis time catches up.
             metrics::redis_time_behind();
             tracing::warn!(group = %group.key, behind_ms, "Redis time is behind the last write");
         }

@@ -2,7 +2,8 @@
 //!
 //! Missing heartbeats can mean that the coordinator or Redis was unavailable, not that members
 //! failed. For one lease period after such an event, the actor keeps serving requests but suspends
-//! expiry, timeout fencing and pruning. A Redis clock jump also suspends new grants.
+//! expiry, timeout fencing and pruning. A Redis clock jump also suspends new grants. If instances
+//! have different lease settings, the period is the longest of them.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use rsc_core::{StoreVersion, is_successor};
 use rsc_protocol::Timestamp;
 
 use super::clock::ClockJumpDetector;
+use crate::runtime::time::millis;
 
 /// The event that started a grace period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +20,7 @@ pub(crate) enum GraceCause {
     ProcessPaused,
     /// No transaction completed for half a lease, despite attempts.
     NoProgress,
-    /// Redis time jumped forward.
+    /// Redis time jumped forward, or an instance reset the group's times after a backward jump.
     ClockJumped,
     /// The stored metadata is older than a version this actor has seen.
     VersionRegressed,
@@ -47,8 +49,10 @@ impl GraceCause {
 #[derive(Clone, Debug)]
 pub(crate) struct ExpiryGrace {
     lease: Duration,
-    expiry_resumes_at: Instant,
-    grants_resume_at: Instant,
+    /// The length of a grace period, in milliseconds.
+    longest_lease_ms: u64,
+    expiry_suspended_at: Instant,
+    grants_suspended_at: Option<Instant>,
     /// The start of the first transaction since the last successful one.
     trying_since: Option<Instant>,
     /// The end of the latest process pause already handled.
@@ -59,6 +63,8 @@ pub(crate) struct ExpiryGrace {
     last_seen: Option<StoreVersion>,
     key_was_missing: bool,
     clock: ClockJumpDetector,
+    /// The group's `clock_resets` at the last load.
+    clock_resets: Option<u32>,
 }
 
 impl ExpiryGrace {
@@ -66,19 +72,21 @@ impl ExpiryGrace {
     pub(crate) fn new(lease: Duration, now: Instant) -> Self {
         ExpiryGrace {
             lease,
-            expiry_resumes_at: now + lease,
-            grants_resume_at: now,
+            longest_lease_ms: millis(lease).unsigned_abs(),
+            expiry_suspended_at: now,
+            grants_suspended_at: None,
             trying_since: None,
             last_pause: None,
             own_commit: None,
             last_seen: None,
             key_was_missing: false,
             clock: ClockJumpDetector::new(lease, now),
+            clock_resets: None,
         }
     }
 
     fn suspend_expiry(&mut self, from: Instant, cause: GraceCause) -> GraceCause {
-        self.expiry_resumes_at = self.expiry_resumes_at.max(from + self.lease);
+        self.expiry_suspended_at = self.expiry_suspended_at.max(from);
         cause
     }
 
@@ -116,11 +124,34 @@ impl ExpiryGrace {
         after: Instant,
         redis: Timestamp,
     ) -> Option<GraceCause> {
-        if !self.clock.observe(before, after, redis) {
-            return None;
+        self.clock.observe(before, after, redis).then(|| self.on_clock_jump(after))
+    }
+
+    /// Handles the loaded number of clock resets.
+    ///
+    /// A reset lowers lease expiries. If the clock then returned before this instance read it,
+    /// valid leases would appear to have ended.
+    pub(crate) fn on_clock_resets(&mut self, now: Instant, resets: u32) -> Option<GraceCause> {
+        let changed = self.clock_resets.replace(resets).is_some_and(|before| before != resets);
+        changed.then(|| self.on_clock_jump(now))
+    }
+
+    fn on_clock_jump(&mut self, now: Instant) -> GraceCause {
+        self.grants_suspended_at = Some(now);
+        self.suspend_expiry(now, GraceCause::ClockJumped)
+    }
+
+    /// Handles the group's loaded longest lease. Call it after [`Self::on_loaded`].
+    ///
+    /// The value is not lowered during a grace period, because Redis may have lost its increase.
+    pub(crate) fn on_longest_lease(&mut self, now: Instant, lease_ms: u64) {
+        if lease_ms > self.longest_lease_ms || self.may_expire(now) {
+            self.longest_lease_ms = lease_ms;
         }
-        self.grants_resume_at = self.grants_resume_at.max(after + self.lease);
-        Some(self.suspend_expiry(after, GraceCause::ClockJumped))
+    }
+
+    pub(crate) fn longest_lease_ms(&self) -> u64 {
+        self.longest_lease_ms
     }
 
     /// Handles a loaded version. If it does not follow the last seen version, Redis lost writes.
@@ -156,8 +187,7 @@ impl ExpiryGrace {
         let is_own = own.is_some_and(|(own, _)| own == version);
         let is_idle = own.is_none_or(|(_, made)| at.saturating_duration_since(*made) > self.lease);
         if changed && !is_own && is_idle {
-            self.expiry_resumes_at =
-                self.expiry_resumes_at.max(at + self.lease + version_poll_interval(self.lease));
+            self.expiry_suspended_at = self.expiry_suspended_at.max(at + version_poll_interval(self.lease));
         }
         self.last_seen = Some(version.clone());
     }
@@ -179,6 +209,7 @@ impl ExpiryGrace {
         self.own_commit = None;
         self.last_seen = None;
         self.key_was_missing = false;
+        self.clock_resets = None;
     }
 
     pub(crate) fn on_committed(&mut self, now: Instant, version: &StoreVersion) {
@@ -188,16 +219,16 @@ impl ExpiryGrace {
 
     /// Returns whether members may be expired, fenced for timeouts and pruned.
     pub(crate) fn may_expire(&self, now: Instant) -> bool {
-        now >= self.expiry_resumes_at
+        now >= self.expiry_resumes_at()
     }
 
     /// Returns whether new shards may be granted.
     pub(crate) fn may_grant(&self, now: Instant) -> bool {
-        now >= self.grants_resume_at
+        self.grants_suspended_at.is_none_or(|at| now >= at + Duration::from_millis(self.longest_lease_ms))
     }
 
     pub(crate) fn expiry_resumes_at(&self) -> Instant {
-        self.expiry_resumes_at
+        self.expiry_suspended_at + Duration::from_millis(self.longest_lease_ms)
     }
 }
 

@@ -290,11 +290,13 @@ pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec
         });
         let (lease, lease_before) =
             (later.lease.member_lease_expires_at, member.lease.member_lease_expires_at);
-        findings.require(lease >= lease_before, "lease-monotonic", || {
-            format!("{id}: {lease} after {lease_before}")
-        });
+        findings.require(
+            lease >= lease_before || after.clock_resets != before.clock_resets,
+            "lease-monotonic",
+            || format!("{id}: {lease} after {lease_before}"),
+        );
     }
-    validate_grants(before, after, now, &mut findings);
+    validate_grants(before, after, now.max(after.updated_at), &mut findings);
     if after.metadata_version == before.metadata_version {
         findings.require(observable(before) == observable(after), "observable-moves-version", || {
             format!("observable state changed within version {}", after.metadata_version)
@@ -308,7 +310,6 @@ pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec
 
 /// Checks that no shard on hold was newly granted.
 fn validate_grants(before: &Group, after: &Group, now: Timestamp, findings: &mut Findings) {
-    let now = now.max(before.updated_at);
     for (id, member) in after.live_members() {
         for (shard, grant) in &member.granted {
             let owned_before = before.members.get(id).is_some_and(|former| {

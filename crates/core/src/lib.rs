@@ -90,7 +90,7 @@ pub use engine::{decide, decide_with_long_polls};
 pub use invariants::{INVARIANTS, Validator, Violation, validate_transition};
 pub use model::group::{
     ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionParty, CorrectionStarter, Group, Hold, HoldCause,
-    RoutingCap,
+    LongestLease, RoutingCap,
 };
 pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
 pub use model::member_map::{MemberMap, Members, Targets};

@@ -23,6 +23,10 @@ macro_rules! define_mutants {
 define_mutants! {
     /// Members receive the full lease, without the margin for clock error.
     FullLeaseAdvertised,
+    /// A member without a lease field has the outdated lease in the snapshot.
+    MissingLeaseExpires,
+    /// An instance assumes that no lease is longer than its own.
+    LongestLeaseIgnored,
     /// A granted but unreported shard counts as free.
     GrantIgnoresGranted,
     /// Shards on hold are granted.

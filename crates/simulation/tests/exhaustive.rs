@@ -122,7 +122,10 @@ impl World {
         let mut commands = vec![command];
         if !is_successor(&loaded.store_version, &state.own) {
             state.expires_from = state.steps + LEASE / STEP;
-            commands.insert(0, Command::LostWrites { observed_metadata_version: MetadataVersion(0) });
+            commands.insert(
+                0,
+                Command::LostWrites { observed_metadata_version: MetadataVersion(0), longest_lease_ms: 0 },
+            );
         }
         let context = Context {
             now,

@@ -318,7 +318,7 @@ spec:
             severity: warning
           annotations:
             summary: The Redis clock is behind the last metadata update
-            description: Leases do not expire until it catches up. The clock was set back, or Redis failed over to a host whose clock is behind.
+            description: Replacing crashed consumers can take up to three leases. The clock was set back, or Redis failed over to a host whose clock is behind.
             runbook_url: docs/runbooks/other.md#the-redis-clock-is-behind
         - alert: RscHistoryNotWritten
           expr: |

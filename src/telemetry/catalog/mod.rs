@@ -152,8 +152,7 @@ const FAULTS: &[Metric] = define! {
         "Transactions that found corrupt metadata or an unsupported format version.";
     Counter rsc_metadata_ttl_found_total() "Transactions that found a TTL on the metadata key.";
     Counter rsc_redis_time_behind_total()
-        "Times the Redis clock was at least 1 s behind the metadata. Nothing expires until it \
-         catches up.";
+        "Times the Redis clock was at least 1 s behind the metadata.";
     Counter rsc_expiry_grace_period_total(cause)
         "Times member expiry was suspended for one lease: `process_paused`, `no_progress`, \
          `clock_jumped`, `version_regressed`, `key_restored`, `metadata_correction`.";

@@ -108,7 +108,7 @@ async fn coordinator_clock_skew_does_not_affect_deadlines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backward_redis_jump_suspends_expiry() {
+async fn replaces_crashed_member_after_backward_redis_jump() {
     let clock = ShiftedClock::with_offset_secs(0);
     let redis = RedisServer::start_with_clock(&clock);
     let daemons = [(); 2].map(|()| Daemon::redis(&redis).lease(3_000, 30_000).start());
@@ -122,29 +122,19 @@ async fn backward_redis_jump_suspends_expiry() {
     wait_for_expiry_enabled(&apis, &group).await;
 
     clock.set_offset_ms(-HOUR * 1_000);
-    // The crashed member is not expired, because the elapsed time is unknown.
+    let crashed_at = std::time::Instant::now();
     take_consumer(&mut consumers, "m1").crash().await;
-    tokio::time::sleep(LEASE.mul_f64(1.5)).await;
-    for api in &apis {
-        let behind = api.actor_status(&group).await["redisTimeBehindMs"].as_i64();
-        assert!(behind.is_some_and(|behind| behind > 3_000_000), "{behind:?}");
-        assert_eq!(api.group(&group).await.live_members, 4);
-    }
-    // Joining and leaving still work.
-    consumers.push(factory.start("late"));
-    take_consumer(&mut consumers, "m2").leave().await;
-    wait_until("the new member reads the released shards", async || {
-        let stats = consumers.iter().find(|consumer| consumer.id() == "late").unwrap().stats();
-        stats.settled && !stats.reading.is_empty()
+    wait_until("the others read all shards", async || {
+        consumers.iter().map(|consumer| consumer.stats().reading.len()).sum::<usize>() == 12
     })
     .await;
+    assert!(crashed_at.elapsed() < 3 * LEASE, "takeover took {:?}", crashed_at.elapsed());
 
-    // Restoring the clock is a forward jump.
+    // Restoring the clock is a forward jump, which must not expire the others.
     clock.set_offset_ms(0);
-    wait_until("m1 expires", async || expired_at(&history(&redis, &group).await, "m1").is_some()).await;
+    consumers.push(factory.start("late"));
     for api in &apis {
         settle(api, &group, &consumers, SHARDS).await;
-        assert!(api.actor_status(&group).await["redisTimeBehindMs"].is_null());
     }
     let observed = observer.stop().await;
     assert_eq!(observed.replay.forced_removals(), BTreeMap::from([("MEMBER_GONE LEASE_EXPIRED", 1)]));

@@ -237,3 +237,27 @@ fn recreated_group_is_not_a_regression() {
     assert_eq!(fixture.grace.on_loaded(now, &version(1, 0, "new")), None);
     assert!(fixture.grace.may_expire(now));
 }
+
+#[test]
+fn grace_period_is_the_longest_lease_even_if_redis_loses_it() {
+    let mut fixture = past_startup_grace();
+    let now = fixture.at(0);
+    fixture.grace.on_loaded(now, &version(2, 2, "b"));
+    fixture.grace.on_longest_lease(now, 60_000);
+    fixture.grace.on_loaded(now, &version(1, 1, "a"));
+    fixture.grace.on_longest_lease(now, 15_000);
+    assert_eq!(fixture.grace.expiry_resumes_at(), fixture.at(60_000));
+    fixture.grace.on_longest_lease(fixture.at(60_000), 15_000);
+    assert_eq!(fixture.grace.longest_lease_ms(), 15_000);
+}
+
+#[test]
+fn clock_reset_counts_as_clock_jump() {
+    let mut fixture = past_startup_grace();
+    let now = fixture.at(0);
+    assert_eq!(fixture.grace.on_clock_resets(now, 3), None, "the first load");
+    assert_eq!(fixture.grace.on_clock_resets(now, 3), None);
+    assert_eq!(fixture.grace.on_clock_resets(now, 4), Some(GraceCause::ClockJumped));
+    fixture.assert_suspended_for_one_lease_from(0);
+    assert!(!fixture.grace.may_grant(now));
+}

@@ -185,13 +185,18 @@ impl<'a> Txn<'a> {
         // Query the watchdog after the reply, to include a pause during the round trip.
         let pause = self.services.runtime.watchdog.last_pause(self.worker, Instant::now());
         let ActorState { cache, clock, grace, lost_version, .. } = &mut *self.state;
-        clock.update(now, received, cache.valid().map(|loaded| &loaded.group));
+        let group = cache.valid().map(|loaded| &loaded.group);
+        clock.update(now, received, group);
         let causes = [
             grace.on_process_pause(pause),
             grace.on_store_reply(received),
             grace.on_redis_time(sent, received, now),
             cache.version().and_then(|version| grace.on_loaded(received, version)),
+            group.and_then(|group| grace.on_clock_resets(received, group.clock_resets)),
         ];
+        if let Some(group) = group {
+            grace.on_longest_lease(received, group.longest_lease_ms(&self.services.settings.timing));
+        }
         if causes.contains(&Some(GraceCause::VersionRegressed)) {
             *lost_version =
                 (*lost_version).max(cache.valid_mut().map(|cached| cached.highest_version_seen()));
@@ -203,7 +208,7 @@ impl<'a> Txn<'a> {
 
     pub(super) fn report_grace_period(&self, grace_cause: GraceCause) {
         let (group, cause) = (self.group, grace_cause.label());
-        let grace_period_ms = self.timing().member_lease_ttl_ms;
+        let grace_period_ms = self.state.grace.longest_lease_ms();
         metrics::grace_period_started(cause);
         if grace_cause == GraceCause::VersionRegressed {
             metrics::version_regressed();

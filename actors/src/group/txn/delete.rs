@@ -2,6 +2,8 @@
 //!
 //! A tombstone makes a recreated group start with higher epochs and versions.
 
+use std::time::Duration;
+
 use rsc_core::{Command, StoreVersion, Tombstone, lifecycle};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
@@ -162,7 +164,11 @@ async fn plan_unusable(
     let last_seen = txn.state.cache.last_seen().map(|seen| seen.group.response());
     Ok(DeletePlan {
         expected: None,
-        tombstone: bounds.into_tombstone(txn.group, now, txn.services.settings.lease()),
+        tombstone: bounds.into_tombstone(
+            txn.group,
+            now,
+            Duration::from_millis(txn.state.grace.longest_lease_ms()),
+        ),
         response: Box::new(unhealthy_response(txn.group, last_seen, &error.to_api_error(txn.group))),
     })
 }

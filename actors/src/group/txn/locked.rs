@@ -79,7 +79,8 @@ fn decide(txn: &mut Txn<'_>, lock: &GroupLock, batch: &Batch<'_>) -> Result<Prop
     let mut commands = batch.commands();
     if let Some(observed_metadata_version) = txn.state.lost_version {
         // Start the correction before applying any request (protocol: "Metadata correction").
-        commands.insert(0, Command::LostWrites { observed_metadata_version });
+        let longest_lease_ms = txn.state.grace.longest_lease_ms();
+        commands.insert(0, Command::LostWrites { observed_metadata_version, longest_lease_ms });
     }
     let mut decision = engine::decide(txn.services, txn.state, &commands, lock.now)?;
     if txn.state.lost_version.is_some() {

@@ -159,9 +159,15 @@ impl Loaded {
         if removed.iter().any(is_member_lease) {
             return None;
         }
-        self.orphaned_leases.retain(|id| !ids.contains(id));
-        self.orphaned_leases.extend(load::merge_leases(&mut self.group, fields));
-        self.orphaned_leases.sort_unstable();
+        let invalid = load::merge_leases(&mut self.group, fields, settings);
+        // A full load replaces the lease data that a live member has lost.
+        if removed.iter().filter_map(lease_member_id).chain(invalid.clone()).any(|id| self.group.is_live(&id))
+        {
+            return None;
+        }
+        self.invalid_leases.retain(|id| !ids.contains(id));
+        self.invalid_leases.extend(invalid);
+        self.invalid_leases.sort_unstable();
         self.store_version = store_version;
         Some(ids)
     }

@@ -13,7 +13,7 @@ use super::error::{LoadError, out_of_range, parse_field};
 use super::snapshot::StoredGroup;
 use super::types::{LEASE_FIELD_PREFIX, Loaded, RawFields};
 use super::version::StoreVersion;
-use crate::config::Settings;
+use crate::config::{Settings, millis};
 use crate::model::group::Group;
 use crate::model::member::LeaseState;
 
@@ -88,9 +88,19 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         return Err(LoadError::RevisionMismatch { revision, store_revision });
     }
     merge_updated_at(&mut group, fields)?;
-    let orphaned_leases = merge_leases(&mut group, fields);
+    let mut invalid_leases = merge_leases(&mut group, fields, settings);
+    let has_no_field = |id: &&String| !fields.contains_key(&format!("{LEASE_FIELD_PREFIX}{id}"));
+    invalid_leases.extend(group.live_members().map(|(id, _)| id).filter(has_no_field).cloned());
+    invalid_leases.sort_unstable();
+    // `updatedAt` may be damaged too.
+    let heartbeats = group.members.values().map(|member| member.lease.last_heartbeat_at);
+    group.updated_at = heartbeats.fold(group.updated_at, Timestamp::max);
+    // Earlier layouts have no lease fields, so their snapshot has the current leases.
+    if layout >= SNAPSHOT_LAYOUT_VERSION && !mutant!(MissingLeaseExpires) {
+        assume_longest_leases(&mut group, &invalid_leases, settings);
+    }
     merge_acknowledgements(&mut group);
-    Ok(Loaded { group, store_version, orphaned_leases, delta })
+    Ok(Loaded { group, store_version, invalid_leases, delta })
 }
 
 /// Applies the hash's `updatedAt`, which lease-only writes advance without touching the snapshot.
@@ -129,23 +139,43 @@ fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
 ///
 /// The later expiry and higher epochs win. A field from an earlier incarnation contributes only its
 /// expiry.
-pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields) -> Vec<String> {
-    let mut orphaned = Vec::new();
+pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields, settings: &Settings) -> Vec<String> {
+    // Generous, because older coordinators do not record their lease in the group.
+    let max_lease =
+        millis(group.longest_lease_ms(settings).saturating_add(settings.stale_member_retention_ms));
+    let updated_at = group.updated_at;
+    let is_intact = |lease: &LeaseState| {
+        let (heartbeat, expiry) = (lease.last_heartbeat_at, lease.member_lease_expires_at);
+        // Invalid epochs would make the next snapshot unreadable, or mask later lease writes.
+        lease.confirmed_member_epoch <= lease.member_epoch
+            && lease.member_epoch.0 <= MAX_COUNTER
+            && heartbeat > Timestamp::MIN
+            && (heartbeat..=heartbeat.max(updated_at).plus(max_lease)).contains(&expiry)
+    };
+    let mut invalid = Vec::new();
     for (field, value) in fields {
         let Some(member_id) = field.strip_prefix(LEASE_FIELD_PREFIX) else {
             continue;
         };
-        // Invalid epochs would make the next snapshot unreadable, or mask later lease writes.
-        let is_bounded = |lease: &LeaseState| {
-            lease.confirmed_member_epoch <= lease.member_epoch && lease.member_epoch.0 <= MAX_COUNTER
-        };
-        let lease = serde_json::from_slice::<LeaseState>(value).ok().filter(is_bounded);
+        let lease = serde_json::from_slice::<LeaseState>(value).ok().filter(is_intact);
         match (group.members.get_mut(member_id), lease) {
             (Some(member), Some(lease)) => merge_lease(&mut member.lease, lease),
-            _ => orphaned.push(member_id.to_owned()),
+            _ => invalid.push(member_id.to_owned()),
         }
     }
-    orphaned
+    invalid
+}
+
+/// Assumes the worst for live members whose lease field is lost: the last write renewed their
+/// lease, and they still claim every shard for which they have a correction hold.
+fn assume_longest_leases(group: &mut Group, ids: &[String], settings: &Settings) {
+    let end = group.updated_at.plus(millis(group.longest_lease_ms(settings)));
+    for id in ids {
+        let Some(member) = group.members.get_mut(id).filter(|member| member.is_live()) else { continue };
+        member.lease.member_lease_expires_at = member.lease.member_lease_expires_at.max(end);
+        let own_holds = group.holds.iter().filter(|hold| hold.follows_lease && hold.member_id == *id);
+        member.lease.lost_claims = own_holds.map(|hold| hold.shard_index).collect();
+    }
 }
 
 /// Applies the correction's acknowledgement list, since other implementations write no lease

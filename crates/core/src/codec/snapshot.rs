@@ -21,7 +21,7 @@ use super::types::Checksum;
 use super::write::WriteKind;
 use crate::config::Settings;
 use crate::model::group::{
-    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, Group, Hold, RoutingCap,
+    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, Group, Hold, LongestLease, RoutingCap,
 };
 use crate::model::member::Grant;
 use crate::model::member_map::{Members, Targets};
@@ -53,6 +53,10 @@ pub(crate) struct StoredGroup<'g> {
     fencing_tokens: Vec<StoredToken>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grants_from: Option<Timestamp>,
+    #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
+    longest_lease: Option<LongestLease>,
+    #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
+    clock_resets: Option<u32>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     provisioning_pending: bool,
     #[serde(default)]
@@ -67,6 +71,8 @@ pub(crate) struct StoredGroup<'g> {
     metadata_correction: Option<Correction>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
     correction_starters: Vec<CorrectionStarter>,
+    #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
+    correction_debt_until: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     consumer_warnings: Option<Vec<Warning>>,
     #[serde(default)]
@@ -161,6 +167,8 @@ impl StoredGroup<'_> {
             holds: self.holds,
             fencing_tokens: self.fencing_tokens.into_iter().map(|row| (row.shard_index, row.token)).collect(),
             grants_from: self.grants_from,
+            longest_lease: self.longest_lease,
+            clock_resets: self.clock_resets.unwrap_or(0),
             provisioning_pending: self.provisioning_pending,
             max_routing_cache_ttl_ms: self.max_routing_cache_ttl_ms.unwrap_or(ASSUMED_ROUTING_CACHE_TTL_MS),
             routing_cap: self.routing_cap,
@@ -169,6 +177,7 @@ impl StoredGroup<'_> {
             active_resharding_id: self.active_resharding_id,
             metadata_correction: self.metadata_correction,
             correction_starters: self.correction_starters,
+            correction_debt_until: self.correction_debt_until,
             warnings: self.consumer_warnings.unwrap_or_default(),
             created_at: self.created_at.unwrap_or(updated_at),
             updated_at,
@@ -279,6 +288,8 @@ fn group_level_fields<'g>(
             .map(|(shard_index, token)| StoredToken { shard_index: *shard_index, token: *token })
             .collect(),
         grants_from: group.grants_from,
+        longest_lease: group.longest_lease,
+        clock_resets: (group.clock_resets > 0).then_some(group.clock_resets),
         provisioning_pending: group.provisioning_pending,
         max_routing_cache_ttl_ms: Some(group.max_routing_cache_ttl_ms),
         routing_cap: group.routing_cap,
@@ -286,6 +297,7 @@ fn group_level_fields<'g>(
         active_resharding_id: group.active_resharding_id.clone(),
         metadata_correction: group.metadata_correction.clone(),
         correction_starters: group.correction_starters.clone(),
+        correction_debt_until: group.correction_debt_until,
         consumer_warnings: (!group.warnings.is_empty()).then(|| group.warnings.clone()),
         created_at: Some(group.created_at),
         updated_at: Some(group.updated_at),

@@ -31,9 +31,9 @@ pub struct Loaded {
     pub group: Group,
     /// The version to compare against in the next commit.
     pub store_version: StoreVersion,
-    /// Ids of lease fields that are invalid or have no member. The next metadata change deletes
-    /// them.
-    pub orphaned_leases: Vec<String>,
+    /// Ids of lease fields that are missing, damaged or have no member. The next write restores
+    /// those of live members, and the next metadata change deletes the others.
+    pub invalid_leases: Vec<String>,
     /// The changes stored on top of the snapshot, if any.
     pub delta: Option<Delta>,
 }
@@ -42,7 +42,7 @@ impl Loaded {
     /// Wraps a group that is stored without a delta.
     #[must_use]
     pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
-        Loaded { group, store_version, orphaned_leases: Vec::new(), delta: None }
+        Loaded { group, store_version, invalid_leases: Vec::new(), delta: None }
     }
 }
 

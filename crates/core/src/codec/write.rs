@@ -36,7 +36,7 @@ pub enum WriteKind {
 pub struct Write {
     /// How much is written.
     pub kind: WriteKind,
-    /// `live:<memberId>` fields to set: member id and JSON.
+    /// `live:<memberId>` fields to set: member id and JSON, sorted by id.
     pub leases: Vec<(String, String)>,
     /// Members whose lease field is deleted.
     pub removed_leases: Vec<String>,
@@ -166,11 +166,14 @@ impl Loaded {
         store_version: StoreVersion,
         write: Option<&Write>,
     ) -> Group {
+        if let Some(write) = write {
+            self.invalid_leases.retain(|id| write.leases.binary_search_by_key(&id, |(id, _)| id).is_err());
+        }
         match write.map(|write| &write.kind) {
             None | Some(WriteKind::LeaseOnly) => {}
-            Some(WriteKind::Full { .. }) => (self.orphaned_leases, self.delta) = (Vec::new(), None),
+            Some(WriteKind::Full { .. }) => (self.invalid_leases, self.delta) = (Vec::new(), None),
             Some(WriteKind::Partial { delta, .. }) => {
-                self.orphaned_leases = Vec::new();
+                self.invalid_leases = Vec::new();
                 self.delta.get_or_insert_default().add(delta);
             }
         }

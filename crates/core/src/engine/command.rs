@@ -29,6 +29,8 @@ pub enum Command {
     LostWrites {
         /// The metadata version of that commit.
         observed_metadata_version: MetadataVersion,
+        /// The longest member lease that the group had before the loss, in milliseconds.
+        longest_lease_ms: u64,
     },
     /// All shard streams have been created, so members may join.
     Provisioned,
@@ -51,7 +53,7 @@ pub enum Command {
 /// The inputs to a decision other than the group and the commands.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// Redis `TIME`. Clamped to be no earlier than the group's `updated_at`.
+    /// Redis `TIME`. May be earlier than the group's `updated_at` (protocol: "Clocks").
     pub now: Timestamp,
     /// Timing and limits.
     pub settings: Settings,

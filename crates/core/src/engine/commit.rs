@@ -35,6 +35,8 @@ pub(crate) fn finish(
     }
     if changed {
         txn.group.updated_at = txn.now;
+        // Store assumed leases, or they would move forward with `updated_at` at every load.
+        txn.touched.extend(before.invalid_leases.iter().filter(|id| txn.group.is_live(id)).cloned());
     }
     let has_new_events = txn.drop_repeated_regrants();
     txn.touched.sort_unstable();
@@ -59,8 +61,8 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
         WriteKind::LeaseOnly
     };
     // The store deletes fields after setting them, so keep the lease of a member that just joined.
-    let orphaned: &[String] = if txn.metadata_changed { &before.orphaned_leases } else { &[] };
-    let removed = txn.removed.iter().chain(orphaned);
+    let invalid: &[String] = if txn.metadata_changed { &before.invalid_leases } else { &[] };
+    let removed = txn.removed.iter().chain(invalid);
     let removed = removed.filter(|id| !txn.touched.contains(*id));
     let add_history =
         (txn.version_bumped && has_new_events) || txn.transitions.iter().any(Transition::is_milestone);

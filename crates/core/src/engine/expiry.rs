@@ -24,8 +24,8 @@ pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
     // Lease renewals may be among the lost writes.
     let in_grace_period = txn.group.in_correction_grace_period(txn.now, &txn.context.settings)
         && !mutant!(ExpiryDuringGracePeriod);
-    // After a backward clock jump, `txn.now` is the time of the last write, which may be hours
-    // ahead of every lease.
+    // After a small backward clock jump, `txn.now` is the time of the last write, which is ahead
+    // of the real time.
     let runs_backwards = txn.context.now < txn.now;
     let enforce_timeouts =
         txn.context.may_expire && !in_grace_period && !correction_pending && !runs_backwards;

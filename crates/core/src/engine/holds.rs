@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet};
 
 use super::txn::GroupTxn;
-use crate::config::millis;
 use crate::model::group::{Hold, HoldCause};
 
 /// Puts `shards` on hold until the lease of the member's accepted incarnation expires.
@@ -23,7 +22,7 @@ pub(crate) fn set(
     let (instance_id, sequence) = (member.instance_id.clone(), member.lease.sequence.max(sequence));
     if until <= txn.now && !txn.context.may_expire {
         // Expiry is suspended, so the stored lease may be missing its latest renewals.
-        until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
+        until = txn.now.plus(txn.longest_lease());
     }
     let is_skipped = match cause {
         HoldCause::Superseded => mutant!(SupersededNotHeld),

@@ -17,7 +17,7 @@ use crate::codec::types::Loaded;
 use crate::codec::version::StoreVersion;
 use crate::codec::write::Write;
 use crate::config::{Settings, millis};
-use crate::model::group::Group;
+use crate::model::group::{Group, LongestLease};
 use crate::model::member_map::Members;
 use crate::model::migration::Migration;
 use crate::model::tombstone::Tombstone;
@@ -75,6 +75,8 @@ pub fn create(
         holds: Vec::new(),
         fencing_tokens: Default::default(),
         grants_from: (reading_until > now).then_some(reading_until),
+        longest_lease: Some(LongestLease { ttl_ms: settings.member_lease_ttl_ms, since: now }),
+        clock_resets: 0,
         provisioning_pending: true,
         max_routing_cache_ttl_ms: settings.routing_cache_ttl_ms,
         routing_cap: None,
@@ -83,6 +85,7 @@ pub fn create(
         active_resharding_id: None,
         metadata_correction: None,
         correction_starters: Vec::new(),
+        correction_debt_until: None,
         warnings: Vec::new(),
         created_at: now.max(deleted_at),
         updated_at: now.max(deleted_at),
@@ -162,11 +165,17 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
     };
     let mut txn = GroupTxn::new(loaded.group.clone(), &context);
     txn.emit(Transition::Restored {});
-    correction::start(&mut txn, observed_metadata_version);
+    correction::start_for_known_loss(&mut txn, observed_metadata_version);
     let decision = finish(txn, &loaded, Vec::new(), Vec::new());
     let history = history_entry(&decision.group, &decision.transitions);
     let write = Write {
-        removed_leases: loaded.orphaned_leases.clone(),
+        leases: decision.write.map(|write| write.leases).unwrap_or_default(),
+        removed_leases: loaded
+            .invalid_leases
+            .iter()
+            .filter(|id| !decision.group.is_live(id))
+            .cloned()
+            .collect(),
         history: Some(history),
         ..Write::new(full_write(&decision.group), Some(&loaded), decision.group.updated_at)
     };

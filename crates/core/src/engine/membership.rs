@@ -37,6 +37,10 @@ pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
         return None;
     }
     if member.is_live() {
+        // A leave can only release shards, so applying it twice is harmless.
+        if request.member_epoch == HeartbeatEpoch::LEAVE {
+            return None;
+        }
         // The response extends the client's lease, so the stored lease must be extended too.
         renew_lease(txn, &request.member_id);
         return Some(Outcome::Assignment);

@@ -4,6 +4,7 @@
 //! checks on one request.
 
 pub(crate) mod anomalies;
+mod clock;
 pub(crate) mod command;
 mod commit;
 mod correction;
@@ -15,6 +16,7 @@ mod heartbeat;
 mod holds;
 pub mod lifecycle;
 pub(crate) mod long_poll;
+mod longest_lease;
 mod membership;
 mod migration;
 mod ownership;
@@ -52,7 +54,9 @@ pub fn decide_with_long_polls(
     let mut txn = GroupTxn::new(scratch, context);
     txn.touched.reserve(commands.len());
     txn.only_heartbeats = commands.iter().all(|command| matches!(command, Command::Heartbeat { .. }));
+    clock::reset_if_behind(&mut txn);
     let correction_pending = correction::will_start(&txn, commands);
+    longest_lease::update(&mut txn, correction_pending);
     expiry::run(&mut txn, correction_pending);
     let outcomes = commands.iter().map(|command| apply(&mut txn, command)).collect();
     reconcile::reconcile(&mut txn);
@@ -76,8 +80,9 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
                 return Outcome::Ready(Reply::Rejected(error));
             }
         }
-        Command::LostWrites { observed_metadata_version } => {
-            correction::start(txn, *observed_metadata_version)
+        Command::LostWrites { observed_metadata_version, longest_lease_ms } => {
+            longest_lease::raise(txn, *longest_lease_ms);
+            correction::start_for_known_loss(txn, *observed_metadata_version);
         }
         Command::Provisioned => txn.metadata_changed |= std::mem::take(&mut txn.group.provisioning_pending),
         Command::Warn(warnings) => anomalies::record(txn, warnings),

@@ -6,6 +6,7 @@ use rsc_protocol::{Epoch, MetadataVersion, Timestamp};
 
 use super::command::Context;
 use super::event::{DecisionStats, Transition};
+use crate::config::millis;
 use crate::model::group::Group;
 use crate::model::member::Member;
 use crate::model::member_map::{MemberIds, Targets};
@@ -92,6 +93,11 @@ impl<'c> GroupTxn<'c> {
     /// Returns whether the targets and all members outside `touched` are known to be unchanged.
     pub(crate) fn only_touched_members_changed(&self) -> bool {
         self.is_idle() && self.only_heartbeats && !self.membership_changed
+    }
+
+    /// Returns the longest lease that a client can have, in milliseconds.
+    pub(crate) fn longest_lease(&self) -> i64 {
+        millis(self.group.longest_lease_ms(&self.context.settings))
     }
 
     pub(crate) fn member(&self, id: &str) -> Option<&Member> {

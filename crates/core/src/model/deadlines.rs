@@ -10,11 +10,6 @@ use crate::config::{Settings, millis};
 /// The most terminated members a group retains, regardless of the retention period.
 pub(crate) const MAX_TERMINATED_MEMBERS: usize = 1_000;
 
-/// Returns the end of a correction's first lease period.
-pub(crate) fn grace_period_end(settings: &Settings, correction: &Correction) -> Timestamp {
-    correction.requested_at.plus(millis(settings.member_lease_ttl_ms))
-}
-
 impl Group {
     /// Returns the earliest time at which a lease, hold or other timer expires.
     #[must_use]
@@ -75,12 +70,17 @@ impl Group {
         Some(next.map_or(until, |next| next.min(until)))
     }
 
+    /// Returns the end of a correction's grace period, when every lease issued before it has ended.
+    pub(crate) fn grace_period_end(&self, correction: &Correction, settings: &Settings) -> Timestamp {
+        correction.requested_at.plus(millis(self.longest_lease_ms(settings)))
+    }
+
     /// Returns whether a metadata correction started less than one lease ago.
     #[must_use]
     pub fn in_correction_grace_period(&self, now: Timestamp, settings: &Settings) -> bool {
         self.metadata_correction
             .as_ref()
-            .is_some_and(|correction| grace_period_end(settings, correction) > now)
+            .is_some_and(|correction| self.grace_period_end(correction, settings) > now)
     }
 
     /// Returns when the last routing lease above the current cap expires, if there may be one.
@@ -97,7 +97,7 @@ impl Group {
         let Some(correction) = &self.metadata_correction else {
             return Vec::new();
         };
-        let grace_period_end = grace_period_end(settings, correction);
+        let grace_period_end = self.grace_period_end(correction, settings);
         let unsynchronised = self.live_members().filter(|(_, member)| !member.has_synchronised(correction));
         let claimed = self.holds.iter().filter_map(|hold| {
             let member = self.lease_followed_by(hold)?;

@@ -12,6 +12,7 @@ use super::member::Member;
 use super::member_map::{Members, Targets, with_targets};
 use super::migration::Migration;
 use super::warning::Warning;
+use crate::config::Settings;
 
 /// The routing lease assumed for metadata without `maxRoutingCacheTtlMs`, in milliseconds.
 pub const ASSUMED_ROUTING_CACHE_TTL_MS: u64 = 30_000;
@@ -46,6 +47,11 @@ pub struct Group {
     pub fencing_tokens: foldhash::HashMap<u32, FencingToken>,
     /// Blocks grants until the leases of a deleted group with the same name have expired.
     pub grants_from: Option<Timestamp>,
+    /// The longest member lease that any instance issues. `None` if another implementation wrote
+    /// the group. Read it through [`Group::longest_lease_ms`].
+    pub longest_lease: Option<LongestLease>,
+    /// How often the stored times were moved back to follow the Redis clock.
+    pub clock_resets: u32,
     /// Whether shard streams are still being created. Members cannot join until then.
     pub provisioning_pending: bool,
     /// The longest routing lease a producer may still have, in milliseconds.
@@ -62,11 +68,13 @@ pub struct Group {
     pub metadata_correction: Option<Correction>,
     /// Incarnations that started a correction and have not synchronised since.
     pub correction_starters: Vec<CorrectionStarter>,
+    /// When the debt for corrections that clients started will be repaid (protocol: "Progress").
+    pub correction_debt_until: Option<Timestamp>,
     /// Warnings about misbehaving consumers. Diagnostic only.
     pub warnings: Vec<Warning>,
     /// When the group was created.
     pub created_at: Timestamp,
-    /// The time of the last write. The state machine never uses an earlier time.
+    /// The time of the last write. Only a clock reset lowers it.
     pub updated_at: Timestamp,
     /// Unrecognised fields, preserved verbatim.
     pub unknown: serde_json::Map<String, serde_json::Value>,
@@ -81,6 +89,16 @@ pub struct RoutingCap {
     /// The maximum routing lease, in milliseconds.
     pub cache_ttl_ms: u64,
     /// When the cap was set.
+    pub since: Timestamp,
+}
+
+/// The longest member lease in use, so that instances with shorter leases can wait for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LongestLease {
+    /// The lease duration in milliseconds.
+    pub ttl_ms: u64,
+    /// When this value was stored.
     pub since: Timestamp,
 }
 
@@ -130,6 +148,17 @@ impl Group {
     /// The live members, by id.
     pub fn live_members(&self) -> impl Iterator<Item = (&String, &Member)> {
         self.members.iter().filter(|(_, member)| member.is_live())
+    }
+
+    pub(crate) fn is_live(&self, member_id: &str) -> bool {
+        self.members.get(member_id).is_some_and(Member::is_live)
+    }
+
+    /// Returns the longest lease that a client of this group can have, in milliseconds.
+    #[must_use]
+    pub fn longest_lease_ms(&self, settings: &Settings) -> u64 {
+        let stored = self.longest_lease.filter(|_| !mutant!(LongestLeaseIgnored));
+        stored.map_or(0, |longest| longest.ttl_ms).max(settings.member_lease_ttl_ms)
     }
 
     /// The target of a member; empty when it has none.

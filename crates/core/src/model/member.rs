@@ -64,7 +64,7 @@ pub struct Member {
 pub struct LeaseState {
     /// When the last heartbeat was applied.
     pub last_heartbeat_at: Timestamp,
-    /// When the lease expires. Never decreases.
+    /// When the lease expires. Only a clock reset lowers it.
     pub member_lease_expires_at: Timestamp,
     /// The lease duration in milliseconds. The member receives [`crate::advertised_lease_ms`].
     pub member_lease_ttl_ms: u64,
@@ -220,7 +220,7 @@ impl Member {
 
     /// Returns whether the member owns a shard outside `target`.
     pub(crate) fn owns_beyond_target(&self, target: Option<&ShardSet>) -> bool {
-        // Fast path for a converged self.
+        // Fast path for a converged member.
         if let Some(target) = target
             && self.revoking.is_empty()
             && self.current == *target

@@ -135,9 +135,10 @@ impl Coordinator {
 
     #[must_use]
     pub(crate) fn commands(&self, jobs: &[Job]) -> Vec<Command> {
-        let loss = self
-            .loss_to_report
-            .then_some(Command::LostWrites { observed_metadata_version: self.seen_version });
+        let loss = self.loss_to_report.then_some(Command::LostWrites {
+            observed_metadata_version: self.seen_version,
+            longest_lease_ms: 0,
+        });
         let heartbeats = jobs.iter().map(|job| Command::Heartbeat {
             path_member_id: job.request.member_id.clone(),
             request: (*job.request).clone().into(),

@@ -218,8 +218,10 @@ impl StreamWorld {
         let jobs = txn.jobs.clone();
         let (may_expire, may_grant) = (actor.grace.may_expire(now), actor.grace.may_grant(now));
         let reports_loss = actor.loss_to_report;
-        let loss = reports_loss
-            .then_some(rsc_core::Command::LostWrites { observed_metadata_version: actor.seen_version });
+        let loss = reports_loss.then_some(rsc_core::Command::LostWrites {
+            observed_metadata_version: actor.seen_version,
+            longest_lease_ms: 0,
+        });
         let mut commands: Vec<_> = loss.into_iter().chain(jobs.iter().map(Job::command)).collect();
         if commands.is_empty() {
             commands.push(rsc_core::Command::Tick);

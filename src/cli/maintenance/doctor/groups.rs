@@ -322,7 +322,9 @@ async fn check_metadata(
         report.warning(
             "record.clock",
             key,
-            format!("is dated {behind} ms ahead of Redis time: no lease, hold or metadata correction ends until then"),
+            format!(
+                "is dated {behind} ms ahead of Redis time, which can delay lease expiry by up to two leases"
+            ),
             "compare the clocks of the Redis servers; see the `clock` check",
         );
     }

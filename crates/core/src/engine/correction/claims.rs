@@ -3,7 +3,6 @@
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet, Timestamp};
 
 use super::has_implausible_version;
-use crate::config::millis;
 use crate::engine::event::Transition;
 use crate::engine::ownership;
 use crate::engine::txn::GroupTxn;
@@ -14,15 +13,16 @@ use crate::model::member::Member;
 /// metadata indefinitely. No shard is granted during the grace period in any case.
 const MAX_EXTRA_HOLDS: usize = 4_096;
 
-/// Holds the claims of a divergent unknown, terminated or superseded sender for one lease.
+/// Holds the claims of a divergent unknown, terminated or superseded sender for the grace period.
+///
+/// The sender's lease predates the loss and is not renewed, so it ends within that period.
 pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let Some(correction) = &txn.group.metadata_correction else { return };
+    let until = txn.group.grace_period_end(correction, &txn.context.settings);
     let is_ahead = request.metadata_version > txn.stored_version && !has_implausible_version(txn, request);
-    if !txn.group.is_correcting() || !is_ahead || request.member_epoch == HeartbeatEpoch::JOIN {
-        return;
+    if is_ahead && until > txn.now && request.member_epoch != HeartbeatEpoch::JOIN {
+        set_holds(txn, request, &ownership::claimed_shards(request), until, false);
     }
-    let claims = ownership::claimed_shards(request);
-    let until = txn.now.plus(millis(txn.context.settings.member_lease_ttl_ms));
-    set_holds(txn, request, &claims, until, false);
 }
 
 /// Sets the sender's holds, at most once per correction. See [`Hold::follows_lease`].

@@ -8,6 +8,7 @@
 //! renewals may be among the lost writes.
 
 pub(crate) mod claims;
+mod limits;
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{
@@ -21,7 +22,6 @@ use super::{holds, membership, ownership};
 use crate::engine::correction::claims::{
     hold_member_claims, is_free_target, is_own_correction_hold, pin_hold_ends,
 };
-use crate::model::deadlines::grace_period_end;
 use crate::model::group::{Correction, CorrectionStarter, HoldCause};
 use crate::model::member::{Member, Termination};
 
@@ -63,6 +63,7 @@ pub(crate) fn start_for_request(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
         instance_id: request.instance_id.clone(),
         started_at: txn.now,
     });
+    limits::charge_start(txn);
     start(txn, request.metadata_version);
 }
 
@@ -73,7 +74,7 @@ fn may_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
         });
     !has_implausible_version(txn, request)
         && (!is_starter || mutant!(StartersForgotten))
-        && !exceeds_start_limit(txn, request)
+        && limits::allow_start(txn, request)
 }
 
 /// Returns whether one of `commands` will start or restart a correction.
@@ -92,28 +93,14 @@ pub(crate) fn will_start(txn: &GroupTxn<'_>, commands: &[Command]) -> bool {
     })
 }
 
-/// Limits how many corrections unknown members and new incarnations start per retention period.
-///
-/// Otherwise a client that changes its id with every request could extend the grace period and grow
-/// the metadata indefinitely. Accepted incarnations and the coordinator are not limited.
-fn exceeds_start_limit(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
-    const MAX_STARTS_BY_UNKNOWN_MEMBERS: usize = 8;
-    const MAX_STARTS_PER_MEMBER_ID: usize = 16;
-    let starters = txn.group.correction_starters.iter();
-    match txn.member(&request.member_id) {
-        None => {
-            let by_unknown = starters.filter(|starter| txn.member(&starter.member_id).is_none());
-            by_unknown.count() >= MAX_STARTS_BY_UNKNOWN_MEMBERS
-        }
-        Some(member) => {
-            let by_member = starters.filter(|starter| starter.member_id == request.member_id);
-            member.instance_id != request.instance_id && by_member.count() >= MAX_STARTS_PER_MEMBER_ID
-        }
-    }
+/// Starts or restarts a correction for a loss that the coordinator or an operator has established.
+pub(crate) fn start_for_known_loss(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
+    txn.group.correction_debt_until = None;
+    start(txn, observed);
 }
 
 /// Starts a correction, or resets the age, acknowledgements and hold setters of the active one.
-pub(crate) fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
+fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
     if mutant!(SecondLossIgnored) && txn.group.is_correcting() {
         return;
     }
@@ -244,26 +231,27 @@ fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
 
 /// Ends the correction once the grace period is over and every live member has synchronised.
 ///
-/// The correction's holds, and revocations started by the end of the grace period, must have ended
-/// too.
+/// Correction holds and revocations that started by the end of the grace period must have ended
+/// too. Later ones block only their own shards.
 pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
     let Some(correction) = &txn.group.metadata_correction else {
         return;
     };
-    let grace_period_end = grace_period_end(&txn.context.settings, correction);
+    let grace_period_end = txn.group.grace_period_end(correction, &txn.context.settings);
     if (grace_period_end > txn.now && !mutant!(NoGracePeriod)) || !txn.context.may_grant {
         return;
     }
     let all_synchronised = txn.group.live_members().all(|(_, member)| member.has_synchronised(correction));
-    let held = txn
-        .group
-        .holds
-        .iter()
-        .any(|hold| hold.cause == HoldCause::LostFuture && txn.group.is_hold_active(hold, txn.now));
+    let held = txn.group.holds.iter().any(|hold| {
+        hold.cause == HoldCause::LostFuture
+            && hold.since <= grace_period_end
+            && txn.group.is_hold_active(hold, txn.now)
+    });
     let all_synchronised = all_synchronised || mutant!(CorrectionEndsUnsynchronised);
     if !all_synchronised || held || has_pending_grace_period_revocation(txn, grace_period_end) {
         return;
     }
+    limits::resume_repayment(txn);
     txn.group.metadata_correction = None;
     txn.metadata_changed = true;
     txn.emit(Transition::CorrectionEnded {});

@@ -143,11 +143,11 @@ fn implausible_version_sets_no_holds() {
 fn coordinator_can_always_restart_correction() {
     let (mut fixture, _, _) = two_members();
     let before = numbers(&fixture);
-    fixture.run(&[Command::LostWrites { observed_metadata_version: before.0 + 9 }]);
+    fixture.run(&[Command::LostWrites { observed_metadata_version: before.0 + 9, longest_lease_ms: 0 }]);
     let first = correction(&fixture);
     assert_eq!((first.target_metadata_version, first.observed_metadata_version), (before.0, before.0 + 9));
     fixture.advance(4_000);
-    fixture.run(&[Command::LostWrites { observed_metadata_version: before.0 }]);
+    fixture.run(&[Command::LostWrites { observed_metadata_version: before.0, longest_lease_ms: 0 }]);
     let second = correction(&fixture);
     assert_eq!((second.requested_at, second.observed_metadata_version), (fixture.now, before.0 + 9));
     assert_eq!(numbers(&fixture), before);

@@ -542,7 +542,7 @@ fn starts_in_middle_of_batch() {
     let (mut fixture, mut p, mut m) = two_members();
     let commands = [
         heartbeat(p.request(&mut fixture, true)),
-        Command::LostWrites { observed_metadata_version: MetadataVersion(0) },
+        Command::LostWrites { observed_metadata_version: MetadataVersion(0), longest_lease_ms: 0 },
         heartbeat(m.request(&mut fixture, true)),
     ];
     let statuses: Vec<Status> = fixture

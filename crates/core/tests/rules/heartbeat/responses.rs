@@ -12,8 +12,10 @@ fn every_status() -> Vec<(HeartbeatRequest, HeartbeatResponse, Group)> {
         (Status::Ok, |fixture, p| p.request(fixture, true)),
         (Status::SyncMetadata, |fixture, p| p.request(fixture, true).version(MetadataVersion(9_999))),
         (Status::RevokePending, |fixture, p| {
-            fixture
-                .run(&[rsc_core::Command::LostWrites { observed_metadata_version: MetadataVersion(9_999) }]);
+            fixture.run(&[rsc_core::Command::LostWrites {
+                observed_metadata_version: MetadataVersion(9_999),
+                longest_lease_ms: 0,
+            }]);
             p.request(fixture, true)
         }),
         (Status::Retry, |fixture, p| {

@@ -76,7 +76,8 @@ fn rejected_during_correction() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
-    fixture.run(&[Command::LostWrites { observed_metadata_version: MetadataVersion(900) }]);
+    fixture
+        .run(&[Command::LostWrites { observed_metadata_version: MetadataVersion(900), longest_lease_ms: 0 }]);
     assert_eq!(evict(&mut fixture, "p"), Err(ErrorCode::MetadataSyncInProgress));
     assert_eq!(fixture.group().members["p"].state, MemberState::Active);
 }

@@ -410,6 +410,7 @@ impl World {
                 if !self.losses.is_empty() {
                     self.fixture.run(&[rsc_core::Command::LostWrites {
                         observed_metadata_version: MetadataVersion(0),
+                        longest_lease_ms: 0,
                     }]);
                 }
             }

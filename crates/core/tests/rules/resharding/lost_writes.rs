@@ -112,7 +112,7 @@ fn correction_in_one_group_pauses_migration() {
         run_with_traffic(&mut stream, &mut Driver::default(), lead);
         stream.lose_writes(1, 1);
         let observed_metadata_version = stream.groups[1].group().metadata_version + 1;
-        stream.groups[1].run(&[Command::LostWrites { observed_metadata_version }]);
+        stream.groups[1].run(&[Command::LostWrites { observed_metadata_version, longest_lease_ms: 0 }]);
         let mut rejections = 0;
         let ends_at = stream.now.plus(LEASE - 1);
         while stream.now < ends_at {

@@ -165,7 +165,7 @@ impl World {
                 if *noticed {
                     let fixture = &mut stream.groups[victim];
                     let observed_metadata_version = fixture.group().metadata_version + 1;
-                    fixture.run(&[Command::LostWrites { observed_metadata_version }]);
+                    fixture.run(&[Command::LostWrites { observed_metadata_version, longest_lease_ms: 0 }]);
                 }
             }
         }

@@ -45,7 +45,8 @@ fn prepare_is_all_or_nothing() {
     assert_eq!(stream.loaded()[1].active_resharding_id, Some(other.resharding_id));
 
     let mut stream = Stream::new(2, &GROUPS);
-    stream.groups[1].run(&[Command::LostWrites { observed_metadata_version: MetadataVersion(9) }]);
+    stream.groups[1]
+        .run(&[Command::LostWrites { observed_metadata_version: MetadataVersion(9), longest_lease_ms: 0 }]);
     let spec = stream.spec(4);
     assert_eq!(stream.prepare(&spec), Err(ErrorCode::MetadataSyncInProgress));
     assert!(stream.loaded().iter().all(|group| group.active_resharding_id.is_none()));

@@ -71,7 +71,7 @@ pub fn in_correction() -> (Fixture, Client, Client) {
 /// The coordinator finds that Redis is behind its last commit.
 pub fn detect_loss(fixture: &mut Fixture) {
     let observed_metadata_version = fixture.group().metadata_version + 3;
-    fixture.run(&[Command::LostWrites { observed_metadata_version }]);
+    fixture.run(&[Command::LostWrites { observed_metadata_version, longest_lease_ms: 0 }]);
 }
 
 pub fn correction(fixture: &Fixture) -> Correction {
