@@ -325,6 +325,11 @@ impl Actor for GroupActor {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Self::Context) {
+        if self.handle.generation > 0 {
+            // The crashed actor's timers are lost. The delay limits the rate of repeated crashes.
+            let settings = &self.services.settings;
+            self.scheduler.force_tick(Instant::now() + settings.tick_interval, settings);
+        }
         self.advance(ctx);
     }
 }
