@@ -277,13 +277,14 @@ fn execute(world: &mut impl ActorWorld, id: ActorId, StoreCall { number, call, d
         && !Rc::ptr_eq(&before, &after)
     {
         let (timing, decision) = (world.timing(), &decided.decision);
-        let mut violations = check_commit(&before.group, decision, decided.now, timing.lease);
+        let before = if before.was_damaged { &decided.base.group } else { &before.group };
+        let mut violations = check_commit(before, decision, decided.now, timing.lease);
         // Loading is slow, so only a sample of the lease renewals is checked.
         let is_renewal = decision.write.as_ref().is_some_and(|write| write.kind == WriteKind::LeaseOnly);
-        if !is_renewal || after.version.live_revision.0.is_multiple_of(8) {
+        if !after.was_damaged && (!is_renewal || after.version.live_revision.0.is_multiple_of(8)) {
             violations.extend(check_round_trip(decision, &after.fields, &timing.core));
         }
-        world.on_commit(id, &before.group, &decided);
+        world.on_commit(id, before, &decided);
         violations.into_iter().for_each(|message| world.report_violation(message));
     }
     if let Some(delay) = world.reply_delay() {

@@ -15,12 +15,14 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     let after = &decision.group;
     let mut violations: Vec<String> = after.validate().iter().map(ToString::to_string).collect();
     violations.extend(validate_transition(before, after, now).iter().map(ToString::to_string));
-    drain_deadline_is_fixed(before, after, &mut violations);
+    if after.clock_resets == before.clock_resets {
+        drain_deadline_is_fixed(before, after, &mut violations);
+    }
+    let now = engine_time(before, after, now);
     grace_period_suspends_expiry(before, after, now, lease, &mut violations);
     superseded_stays_fenced(before, decision, &mut violations);
     correction_ends_synchronised(before, decision, &mut violations);
-    claims_stay_on_hold(before, after, now.max(before.updated_at), &mut violations);
-    let now = now.max(before.updated_at);
+    claims_stay_on_hold(before, after, now, &mut violations);
     // Adopting a shard that the member already owns or reports does not count as a new grant.
     let is_new = |(shard, id): &(u32, String)| {
         let owned = before.members.get(id).is_some_and(|former| former.is_live() && former.owns(*shard));
@@ -36,6 +38,12 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
             .push("no-grant-in-grace-period: shard granted in the first lease of a correction".to_owned());
     }
     violations
+}
+
+/// Returns the time at which a decision applied deadlines, given Redis time (protocol: "Clocks").
+#[must_use]
+pub(crate) fn engine_time(before: &Group, after: &Group, now: Timestamp) -> Timestamp {
+    if after.clock_resets == before.clock_resets { now.max(before.updated_at) } else { now }
 }
 
 /// Checks that the stored fields load as the group that was decided.
@@ -55,7 +63,7 @@ pub(crate) fn check_round_trip(
 /// Checks that an actor's cache equals the stored group if their versions are equal.
 #[must_use]
 pub(crate) fn check_cache(cached: &Loaded, stored: &Snapshot) -> Option<String> {
-    (cached.store_version == stored.version && cached.group != stored.group)
+    (cached.store_version == stored.version && !stored.was_damaged && cached.group != stored.group)
         .then(|| "cache-matches-store: the cached group differs from the stored one".to_owned())
 }
 
@@ -102,7 +110,6 @@ fn grace_period_suspends_expiry(
     lease: i64,
     violations: &mut Vec<String>,
 ) {
-    let now = now.max(before.updated_at);
     if !in_grace_period(before.metadata_correction.as_ref(), now, lease) {
         return;
     }

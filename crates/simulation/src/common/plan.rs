@@ -49,7 +49,7 @@ pub enum FaultMix {
     Network,
     /// Processes crash, pause or start twice.
     Crash,
-    /// Redis loses writes or keys, and its clock jumps.
+    /// Redis loses writes, keys or fields, its clock jumps, and lease settings differ.
     Rollback,
     /// Network, crash and rollback faults.
     All,
@@ -90,8 +90,10 @@ pub struct Timing {
     pub core: Settings,
     /// Heartbeat interval.
     pub heartbeat: i64,
-    /// Member lease.
+    /// Member lease. Clients are configured with this value.
     pub lease: i64,
+    /// The lease of some coordinators. Equal to `lease` unless the run mixes lease settings.
+    pub longest_lease: i64,
     /// Rebalance timeout.
     pub rebalance: i64,
     /// Mutex TTL.
@@ -124,6 +126,7 @@ impl Timing {
             core,
             heartbeat,
             lease,
+            longest_lease: lease,
             rebalance,
             mutex_ttl: lease / 3,
             acquire_timeout: lease / 8,
@@ -141,12 +144,19 @@ impl Timing {
         self.core.partial_writes = PartialWrites { from_members, one_in: 1 };
     }
 
+    /// Lets some coordinators use a lease that is `factor` times as long.
+    pub(crate) fn mix_leases(&mut self, factor: i64) {
+        self.longest_lease = self.lease * factor;
+        self.core.stale_member_retention_ms *= factor.unsigned_abs();
+        self.fault_period += self.longest_lease;
+    }
+
     /// The time after the last fault within which a group must converge.
     ///
     /// A member that never finishes draining is fenced within two rebalance timeouts. The rest
     /// covers outstanding leases, holds and the final handoff.
     #[must_use]
     pub fn convergence_bound(&self) -> i64 {
-        2 * self.rebalance + 6 * self.lease
+        2 * self.rebalance.max(self.longest_lease) + 6 * self.longest_lease
     }
 }

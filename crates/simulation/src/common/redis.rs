@@ -4,8 +4,8 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use rsc_core::{
-    Command, Context, Group, Loaded, RawFields, Settings, StoreVersion, Write, changes_since, decide,
-    lifecycle,
+    Command, Context, Group, LEASE_FIELD_PREFIX, Loaded, RawFields, Settings, StoreVersion, Write,
+    changes_since, decide, lifecycle,
 };
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{Conflict, LockResult, MutexToken, RenewOutcome, WriteOutcome};
@@ -17,12 +17,14 @@ use super::plan::ScriptMutant;
 pub(crate) const EPOCH: i64 = 1_800_000_000_000;
 
 /// One stored state.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Snapshot {
     pub(crate) fields: RawFields,
     pub(crate) version: StoreVersion,
     /// The group that was committed, for comparison with what loads.
     pub(crate) group: Group,
+    /// A lease field was damaged in this or an earlier state, so loads and caches may differ.
+    pub(crate) was_damaged: bool,
 }
 
 #[derive(Debug, Default)]
@@ -151,8 +153,10 @@ impl Redis {
             before.as_ref().map(|before| (before.fields.clone(), before.version.clone())).unwrap_or_default();
         self.writes += 1;
         let version = write.apply(&mut fields, &version, &format!("write-{}", self.writes));
+        let was_damaged = before.as_ref().is_some_and(|before| before.was_damaged);
         self.history.extend(before);
-        self.stored = Some(Rc::new(Snapshot { fields, version: version.clone(), group: decided.clone() }));
+        self.stored =
+            Some(Rc::new(Snapshot { fields, version: version.clone(), group: decided.clone(), was_damaged }));
         version
     }
 
@@ -181,6 +185,17 @@ impl Redis {
             self.write(write, &decision.group);
         }
         self.history.clear();
+    }
+
+    /// Replaces or deletes a member's lease field, without changing the version.
+    pub(crate) fn damage_lease(&mut self, member: &str, value: Option<&str>) {
+        let Some(stored) = &mut self.stored else { return };
+        let mut damaged = Snapshot { was_damaged: true, ..Snapshot::clone(stored) };
+        let field = format!("{LEASE_FIELD_PREFIX}{member}");
+        if damaged.fields.remove(&field).is_some() {
+            damaged.fields.extend(value.map(|value| (field, value.into())));
+            *stored = Rc::new(damaged);
+        }
     }
 
     /// Undoes up to `writes` writes and drops the mutex. Returns the replaced state, if any.

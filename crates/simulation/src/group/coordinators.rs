@@ -56,11 +56,14 @@ impl World {
             return;
         }
         self.generations += 1;
-        self.log(|_| format!("coordinator {index} starts"));
+        let mut timing = self.timing.clone();
+        if self.rng.chance(0.5) {
+            timing.core.member_lease_ttl_ms = timing.longest_lease.unsigned_abs();
+        }
+        self.log(|_| format!("coordinator {index} starts, lease {}", timing.core.member_lease_ttl_ms));
         self.coordinators[index] = Coordinator { generation: self.generations, ..Coordinator::default() };
         let id = self.actor_id(index);
-        self.coordinators[index].actor =
-            Some(Actor::new(id, &self.key, &self.timing, self.now, &mut self.rng));
+        self.coordinators[index].actor = Some(Actor::new(id, &self.key, &timing, self.now, &mut self.rng));
         self.schedule_actor(self.now, id, ActorEvent::Poll);
     }
 
@@ -209,7 +212,7 @@ impl ActorWorld for World {
         let jumps = self.jumps.iter().filter(|jump| jump.at >= decided.txn_started_at);
         let started =
             self.redis.timestamp(decided.txn_started_at).plus(-jumps.map(|jump| jump.by).sum::<i64>());
-        if let Some(message) = invariants::uses_redis_time(decided.now, started, self.timing.lease) {
+        if let Some(message) = invariants::uses_redis_time(decided.now, started, self.timing.longest_lease) {
             self.report_violation(message);
         }
     }

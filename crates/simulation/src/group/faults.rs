@@ -26,6 +26,7 @@ enum Disruption {
     RollBack,
     OldBackupRestored,
     KeyLost,
+    LeaseDamaged,
     JumpForward,
     SmallJump,
     JumpBackward,
@@ -55,9 +56,10 @@ impl World {
             (when(faults.rollback(), 9), D::RollBack),
             (when(faults.rollback(), 1), D::OldBackupRestored),
             (when(faults.rollback(), 2), D::KeyLost),
+            (when(self.damages_leases, 12), D::LeaseDamaged),
             (when(faults.rollback(), 1), D::JumpForward),
             (when(faults.rollback(), 4), D::SmallJump),
-            (when(faults.rollback(), 1), D::JumpBackward),
+            (when(faults.rollback(), 2), D::JumpBackward),
             (when(faults.evictions(), 9), D::MemberEvicted),
         ];
         if let Some(disruption) = self.rng.weighted(&choices) {
@@ -118,6 +120,7 @@ impl World {
                 self.log(|_| format!("an operator evicts {id} through coordinator {coordinator}"));
                 self.submit(self.actor_id(coordinator), None, Command::Evict { member_id: id.to_owned() });
             }
+            D::LeaseDamaged => self.damage_lease(index),
             D::MemberLeaves => {
                 self.log(|_| format!("process {index} starts leaving"));
                 self.processes[index].is_leaving = true;
@@ -176,6 +179,20 @@ impl World {
             self.schedule(self.now, Event::StartProcess { member, kind });
         }
         !missing.is_empty()
+    }
+
+    fn damage_lease(&mut self, process: usize) {
+        let member = self.processes[process].member;
+        let value = [None, Some("not JSON"), Some("{}")][self.rng.below(3)];
+        self.log(|_| format!("REDIS DAMAGES the lease of {member}: {value:?}"));
+        self.redis.damage_lease(member, value);
+        // The member's next heartbeat would repair the field, and a warm cache hides the damage.
+        if self.rng.chance(0.5) {
+            self.inject_into_process(process, D::MemberPartitioned);
+        }
+        if self.rng.chance(0.3) {
+            self.crash_first_coordinator();
+        }
     }
 
     fn roll_back(&mut self) {
@@ -239,6 +256,7 @@ impl World {
             // A single jump of this size is indistinguishable from drift.
             D::SmallJump if self.rng.chance(0.5) => self.rng.between(1, tenth + 1),
             D::SmallJump => self.rng.between(tenth * 4 / 5, tenth + 1),
+            D::JumpBackward if self.rng.chance(0.5) => self.rng.between(1, 10_000 * self.timing.lease),
             _ => self.rng.between(tenth + 10, 6 * self.timing.lease),
         };
         let by = if matches!(how, D::JumpBackward) { -by } else { by };
@@ -259,15 +277,16 @@ impl World {
     /// Sums the matching forward jumps in the lease before `at`. Stored leases may expire this much
     /// early.
     pub(crate) fn recent_clock_gain(&self, at: i64, counts: impl Fn(&ClockJump) -> bool) -> i64 {
-        let recent = self.jumps.iter().filter(|jump| jump.at <= at && jump.at + self.timing.lease > at);
+        let recent =
+            self.jumps.iter().filter(|jump| jump.at <= at && jump.at + self.timing.longest_lease > at);
         recent.filter(|jump| counts(jump)).map(|jump| jump.by).sum()
     }
 
     /// Whether Redis time gained more than a tenth of a lease shortly before `at`, and an instance
     /// that first sampled it at `first_sample` missed some of that.
     pub(crate) fn missed_clock_jump(&self, first_sample: i64, at: i64) -> bool {
-        let lease = self.timing.lease;
-        self.recent_clock_gain(at, |_| true) > lease / 10
+        let lease = self.timing.longest_lease;
+        self.recent_clock_gain(at, |_| true) > self.timing.lease / 10
             && self.jumps.iter().any(|jump| first_sample >= jump.at && at < jump.at + lease)
     }
 

@@ -7,6 +7,7 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
 use crate::common::consumer::Process;
+use crate::common::invariants::engine_time;
 
 /// Checks the response to a single heartbeat against the states before and after it.
 #[must_use]
@@ -19,6 +20,7 @@ pub(crate) fn heartbeat(
     has_lost: bool,
 ) -> Vec<String> {
     let Reply::Heartbeat(response) = reply else { return Vec::new() };
+    let now = engine_time(before, after, now);
     let no_spurious_rejection =
         if has_lost { None } else { no_spurious_rejection(before, after, request, response) };
     no_spurious_rejection
@@ -27,8 +29,8 @@ pub(crate) fn heartbeat(
         .chain(sync_is_not_repeated(before, after, request, response))
         .chain(omitted_shard_is_released(before, after, request, response))
         .chain(other_incarnation_is_fenced(before, request, response))
-        .chain(stale_heartbeat_is_ignored(before, after, request, response, now.max(before.updated_at)))
-        .chain(correction_keeps_owned_shard(before, after, request, response, now.max(before.updated_at)))
+        .chain(stale_heartbeat_is_ignored(before, after, request, response, now))
+        .chain(correction_keeps_owned_shard(before, after, request, response, now))
         .collect()
 }
 

@@ -59,13 +59,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
 fn converge(world: &mut World, started: i64) -> i64 {
     // Delayed messages can arrive up to two leases after the faults stop.
     let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * world.timing.lease };
-    // After a backward clock jump, no deadline is due until Redis time catches up.
-    let behind = world
-        .redis
-        .stored
-        .as_ref()
-        .map_or(0, |stored| stored.group.updated_at.as_millis() - world.redis.time(world.now));
-    let bound = started + late + behind.max(0) + world.timing.convergence_bound();
+    let bound = started + late + world.timing.convergence_bound();
     let step = world.timing.heartbeat / 2;
     while world.violation.is_none() {
         let until = world.now + step;

@@ -93,7 +93,7 @@ impl World {
     /// Returns when the overlap must end, or `None` if it is not allowed at all.
     fn overlap_deadline(&self, shard: u32, one: usize, other: usize) -> Option<i64> {
         let (first, second) = (&self.processes[one], &self.processes[other]);
-        let lease = self.timing.lease;
+        let lease = self.timing.longest_lease;
         if first.member == second.member
             && !first.kind.has_instance()
             && !second.kind.has_instance()
@@ -189,7 +189,7 @@ impl World {
         }
         let now = overlaps(&self.processes, self.now);
         // Another loss during an overlap extends its deadline.
-        let lease = self.timing.lease;
+        let lease = self.timing.longest_lease;
         for overlap in &mut self.allowed_overlaps {
             let lost = self.losses.iter().filter(|loss| loss.at >= overlap.since && loss.at <= overlap.until);
             overlap.until = lost.map(|loss| loss.at + lease).fold(overlap.until, i64::max);

@@ -62,6 +62,8 @@ pub(crate) struct World {
     pub(crate) allowed_overlap_count: u64,
     /// Whether all heartbeats go to the first running coordinator.
     pub(crate) is_sticky: bool,
+    /// Off in most runs, because a damaged lease field disables the storage checks.
+    pub(crate) damages_leases: bool,
     pub(crate) faults_enabled: bool,
     /// The first invariant violation.
     pub(crate) violation: Option<String>,
@@ -83,6 +85,10 @@ impl World {
         }
         let mut timing = Timing::random(&mut rng);
         timing.configure_partial_writes(plan.seed);
+        if plan.faults.rollback() && rng.chance(0.25) {
+            timing.mix_leases(rng.between(2, 5));
+        }
+        let damages_leases = plan.faults.rollback() && rng.chance(0.25);
         #[expect(clippy::expect_used, reason = "constant names")]
         let key = GroupKey::new("orders", "billing").expect("the names are valid");
         let mut world = World {
@@ -102,6 +108,7 @@ impl World {
             allowed_overlaps: Vec::new(),
             allowed_overlap_count: 0,
             is_sticky: false,
+            damages_leases,
             faults_enabled: true,
             violation: None,
             trace: with_trace.then(Vec::new),
