@@ -16,8 +16,12 @@ pub(crate) fn update(txn: &mut GroupTxn<'_>, correction_pending: bool) {
         member.lease.member_lease_ttl_ms.max(u64::try_from(remaining).unwrap_or(0))
     };
     let Some(stored) = txn.group.longest_lease else {
-        let ttls = txn.group.live_members().map(|(_, member)| member.lease.member_lease_ttl_ms);
-        return store(txn, ttls.fold(own, u64::max));
+        // Metadata from another implementation is rewritten early only if its leases differ.
+        let ttls = || txn.group.live_members().map(|(_, member)| member.lease.member_lease_ttl_ms);
+        if !txn.is_idle() && ttls().any(|ttl| ttl != own) {
+            store(txn, ttls().fold(own, u64::max));
+        }
+        return;
     };
     // After a failure, longer leases may exist that the stored metadata does not show.
     let is_healthy = txn.context.may_expire && !txn.group.is_correcting() && !correction_pending;
@@ -34,6 +38,13 @@ pub(crate) fn update(txn: &mut GroupTxn<'_>, correction_pending: bool) {
 pub(crate) fn raise(txn: &mut GroupTxn<'_>, ttl_ms: u64) {
     if ttl_ms > txn.group.longest_lease_ms(&txn.context.settings) {
         store(txn, ttl_ms);
+    }
+}
+
+/// Adds the value to metadata that lacks it, if that metadata is being rewritten anyway.
+pub(crate) fn store_if_absent(txn: &mut GroupTxn<'_>) {
+    if txn.metadata_changed && txn.group.longest_lease.is_none() {
+        store(txn, txn.context.settings.member_lease_ttl_ms);
     }
 }
 

@@ -62,6 +62,7 @@ pub fn decide_with_long_polls(
     reconcile::reconcile(&mut txn);
     correction::finish_if_complete(&mut txn);
     let (replies, long_poll_responses) = build_replies(&mut txn, commands, outcomes, long_polls);
+    longest_lease::store_if_absent(&mut txn);
     commit::finish(txn, before, replies, long_poll_responses)
 }
 

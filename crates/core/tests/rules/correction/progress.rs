@@ -304,21 +304,29 @@ fn unresponsive_member_blocks_end_until_expired() {
 }
 
 #[test]
-fn correction_hold_blocks_end() {
+fn members_correction_hold_blocks_end() {
+    let (mut fixture, mut p, mut m) = lost_leave();
+    for _ in 0..=2 * LEASE / 3_000 {
+        p.heartbeat_draining(&mut fixture);
+        m.heartbeat(&mut fixture);
+        fixture.advance(3_000);
+    }
+    assert!(is_correcting(&fixture) && is_on_hold(&fixture, 3));
+    p.heartbeat(&mut fixture);
+    assert!(!is_correcting(&fixture));
+}
+
+#[test]
+fn late_claim_of_non_member_does_not_delay_end() {
     let (mut fixture, mut p, mut m) = in_correction();
-    heartbeat_for(&mut fixture, 6_000, &mut [&mut p, &mut m]);
     // The first request makes this client a starter, so its later claim causes no restart.
     let non_member = fixture.request("s").epoch(HeartbeatEpoch(9)).version(p.version + 5);
     fixture.send(non_member.clone());
-    let old_enough = correction(&fixture).requested_at.plus(LEASE);
-    heartbeat_until(&mut fixture, old_enough.plus(-1_000), &mut [&mut p, &mut m]);
+    let end = correction(&fixture).requested_at.plus(LEASE);
+    heartbeat_until(&mut fixture, end.plus(-1_000), &mut [&mut p, &mut m]);
     fixture.send(non_member.owned(&[3]));
-    let until = correction_holds(&fixture, 3)[0].until;
-    heartbeat_until(&mut fixture, until.plus(-1), &mut [&mut p, &mut m]);
-    assert!(fixture.now > old_enough);
-    fixture.tick();
-    assert!(is_correcting(&fixture));
-    fixture.now = until;
+    assert_eq!(correction_holds(&fixture, 3)[0].until, end);
+    fixture.now = end;
     fixture.tick();
     assert!(!is_correcting(&fixture));
 }

@@ -206,20 +206,11 @@ fn grants_nothing_until_correction_ends() {
     let (mut fixture, mut p) = lost_grant();
     p.owned = vec![0, 1];
     let granted = grants(&fixture);
-    let end = fixture.now.plus(LEASE);
     let mut q = Client::with_token("q", "q-1");
-    // A late hold keeps the correction open beyond its grace period.
     p.heartbeat(&mut fixture);
-    heartbeat_until(&mut fixture, end.plus(-1_000), &mut [&mut p, &mut q]);
-    let ahead = p.version + 9;
-    let starter = fixture.request("s").epoch(HeartbeatEpoch(4)).version(ahead);
-    fixture.send(starter.clone());
-    let end = fixture.now.plus(LEASE);
-    heartbeat_until(&mut fixture, end.plus(-1_000), &mut [&mut p, &mut q]);
-    fixture.send(starter.owned(&[3]));
-    let over = correction_holds(&fixture, 3)[0].until;
-    assert!(over > end);
-    while fixture.now < over {
+    q.heartbeat(&mut fixture);
+    let end = correction(&fixture).requested_at.plus(LEASE);
+    while fixture.now < end {
         let response = p.heartbeat(&mut fixture);
         assert_eq!((response.status, assigned(&response)), (Status::RevokePending, vec![0, 1]));
         let response = q.heartbeat(&mut fixture);

@@ -64,8 +64,8 @@ fn unused_longer_lease_is_forgotten_after_retention() {
 #[test]
 fn longer_lease_is_kept_while_in_use() {
     let (mut fixture, mut p) = one_settled(1);
-    for _ in 0..=RETENTION / LEASE {
-        fixture.advance(LEASE - 1);
+    for _ in 0..=RETENTION / 10_000 {
+        fixture.advance(10_000);
         with_long_lease(&mut fixture, |fixture| drop(p.heartbeat(fixture)));
         p.heartbeat(&mut fixture);
         assert!(fixture.is_lease_only());
