@@ -173,8 +173,8 @@ fn new_instance_corrects_members_ahead_of_redis() {
 fn peer_commits_do_not_suspend_expiry() {
     in_system(async {
         let server = RedisServer::start();
-        let (one, other) =
-            (start(with_lease(1_000), &server.store()), start(long_lease("b"), &server.store()));
+        let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(1_000) };
+        let (one, other) = (start(with_lease(1_000), &server.store()), start(peer, &server.store()));
         let (mut m1, mut m2) = two_members(&one).await;
         for _ in 0..10 {
             m1.heartbeat_ok(&other, &orders()).await;

@@ -57,13 +57,14 @@ fn expires_members_of_dead_peer() {
         let survivor = start(short_lease("b"), &server.store());
         eventually("the group is discovered", || has_actor(&survivor)).await;
         store.set_disconnected(true);
-        // Read through a third instance, so that the reads do not wake the survivor.
-        let observer = start(long_lease("c"), &server.store());
+        // Read from Redis, because a query would wake the survivor.
+        let metadata_key = rsc_protocol::keys::Keys::default().metadata(&orders());
         eventually("the member is expired", || async {
-            stored_group(&observer, &orders()).await.live_members().count() == 0
+            let fields = server.run(redis::cmd("HGETALL").arg(&metadata_key));
+            let loaded = rsc_core::load(&orders(), &fields, &rsc_core::Settings::default()).unwrap();
+            !loaded.group.members["m1"].is_live()
         })
         .await;
-        assert_eq!(stored_group(&observer, &orders()).await.members.len(), 1);
     });
 }
 
