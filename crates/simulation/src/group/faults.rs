@@ -255,7 +255,7 @@ impl World {
         let by = match how {
             // A single jump of this size is indistinguishable from drift.
             D::SmallJump if self.rng.chance(0.5) => self.rng.between(1, tenth + 1),
-            D::SmallJump => self.rng.between(tenth * 4 / 5, tenth + 1),
+            D::SmallJump => self.rng.between(tenth * 4 / 5, self.timing.longest_lease / 10 + 1),
             D::JumpBackward if self.rng.chance(0.5) => self.rng.between(1, 10_000 * self.timing.lease),
             _ => self.rng.between(tenth + 10, 6 * self.timing.lease),
         };

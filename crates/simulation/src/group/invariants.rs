@@ -25,7 +25,7 @@ pub(crate) fn heartbeat(
         if has_lost { None } else { no_spurious_rejection(before, after, request, response) };
     no_spurious_rejection
         .into_iter()
-        .chain(evidence_starts_correction(before, after, request, response))
+        .chain(evidence_starts_correction(before, after, request, response, now))
         .chain(sync_is_not_repeated(before, after, request, response))
         .chain(omitted_shard_is_released(before, after, request, response))
         .chain(other_incarnation_is_fenced(before, request, response))
@@ -88,19 +88,27 @@ fn is_evidence(before: &Group, request: &HeartbeatRequest, member: &Member) -> b
 }
 
 /// Evidence of lost writes starts or restarts a correction, unless this incarnation has already
-/// started one (protocol: "Metadata correction").
+/// started one or the group's debt is seven leases (protocol: "Metadata correction", "Progress").
 fn evidence_starts_correction(
     before: &Group,
     after: &Group,
     request: &HeartbeatRequest,
     response: &HeartbeatResponse,
+    now: Timestamp,
 ) -> Option<String> {
     let member = sender_if_newest(before, request)?;
     let is_starter = before
         .correction_starters
         .iter()
         .any(|starter| starter.member_id == request.member_id && starter.instance_id == request.instance_id);
-    let counts = !is_starter && response.status != Status::Retry && is_evidence(before, request, member);
+    let repaid_until = before.metadata_correction.as_ref().map_or(now, |correction| correction.requested_at);
+    let is_in_debt = before.correction_debt_until.zip(before.longest_lease).is_some_and(|(until, lease)| {
+        until >= repaid_until.plus(i64::try_from(7 * lease.ttl_ms).unwrap_or(i64::MAX))
+    });
+    let counts = !is_starter
+        && !is_in_debt
+        && response.status != Status::Retry
+        && is_evidence(before, request, member);
     let name = |group: &Group| group.metadata_correction.as_ref().map(|correction| correction.requested_at);
     let starts = name(after).is_some() && name(after) != name(before);
     (counts && !starts)
