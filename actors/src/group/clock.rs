@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use rsc_core::Group;
+use rsc_core::{Group, mutant};
 use rsc_protocol::Timestamp;
 
 use crate::metrics;
@@ -11,6 +11,8 @@ use crate::runtime::time::{duration_between, millis};
 
 /// Tolerated drift in parts per million: twice NTP's maximum slew rate.
 const MAX_DRIFT_PPM: i128 = 1_000;
+/// A smaller gain is compared only with this instance's lease, to avoid scanning the members.
+const MIN_GAIN_FOR_SHORTER_LEASES_US: i128 = 10_000;
 /// Samples within one bucket are merged to bound memory.
 const BUCKETS_PER_LEASE: u32 = 16;
 
@@ -80,11 +82,25 @@ impl ClockJumpDetector {
     /// Adds the Redis time returned by a round trip from `before` to `after`.
     ///
     /// Returns `true` if the clock jumped. The new time then becomes the baseline.
-    pub(crate) fn observe(&mut self, before: Instant, after: Instant, redis: Timestamp) -> bool {
+    ///
+    /// `leases_ms` are the members' leases. A peer may have issued shorter ones than this instance,
+    /// and their margin is smaller too.
+    pub(crate) fn observe(
+        &mut self,
+        before: Instant,
+        after: Instant,
+        redis: Timestamp,
+        mut leases_ms: impl Iterator<Item = u64>,
+    ) -> bool {
         let redis_us = redis.as_millis().saturating_mul(1_000);
         let lower_bound_us = redis_us.saturating_sub(self.since_origin(after));
         let upper_bound_us = redis_us.saturating_sub(self.since_origin(before));
-        let jumped = self.exceeds_tolerance(after, lower_bound_us);
+        let gain_us = self.gain_us(after, lower_bound_us);
+        let exceeds_margin = |lease: Duration| gain_us > micros(lease) / 10;
+        let jumped = exceeds_margin(self.lease)
+            || (gain_us > MIN_GAIN_FOR_SHORTER_LEASES_US
+                && !mutant!(ShorterLeaseIgnored)
+                && leases_ms.any(|ms| ms > 0 && exceeds_margin(Duration::from_millis(ms))));
         if jumped {
             self.samples.clear();
         }
@@ -97,18 +113,16 @@ impl ClockJumpDetector {
         i64::try_from(at.saturating_duration_since(self.origin).as_micros()).unwrap_or(i64::MAX)
     }
 
-    fn exceeds_tolerance(&self, now: Instant, lower_bound_us: i64) -> bool {
-        let micros = |length: Duration| i128::try_from(length.as_micros()).unwrap_or(i128::MAX);
-        // An actor with active members samples at least once per lease. Allow for drift only over
-        // longer gaps, where it can add up to look like a jump.
-        let allowed = |age: Duration| {
-            let drift = micros(age.saturating_sub(2 * self.lease));
-            micros(self.lease) / 10 + drift.saturating_mul(MAX_DRIFT_PPM) / 1_000_000
-        };
-        self.samples.iter().any(|sample| {
-            let gained = i128::from(lower_bound_us) - i128::from(sample.upper_bound_us);
-            gained > allowed(now.saturating_duration_since(sample.taken_at))
-        })
+    /// Returns the largest certain gain since any sample.
+    fn gain_us(&self, now: Instant, lower_bound_us: i64) -> i128 {
+        let gains = self.samples.iter().map(|sample| {
+            // An actor with active members samples at least once per lease. Allow for drift only
+            // over longer gaps, where it can add up to look like a jump.
+            let gap = now.saturating_duration_since(sample.taken_at).saturating_sub(2 * self.lease);
+            let drift = micros(gap).saturating_mul(MAX_DRIFT_PPM) / 1_000_000;
+            i128::from(lower_bound_us) - i128::from(sample.upper_bound_us) - drift
+        });
+        gains.max().unwrap_or(0)
     }
 
     fn add_sample(&mut self, now: Instant, upper_bound_us: i64) {
@@ -125,8 +139,14 @@ impl ClockJumpDetector {
     }
 }
 
+fn micros(length: Duration) -> i128 {
+    i128::try_from(length.as_micros()).unwrap_or(i128::MAX)
+}
+
 #[cfg(test)]
 mod tests {
+    use std::iter::empty;
+
     use super::*;
 
     const LEASE: Duration = Duration::from_secs(15);
@@ -134,12 +154,13 @@ mod tests {
     struct Fixture {
         start: Instant,
         clock: ClockJumpDetector,
+        leases_ms: Vec<u64>,
     }
 
     impl Fixture {
         fn new() -> Self {
             let start = Instant::now();
-            Fixture { start, clock: ClockJumpDetector::new(LEASE, start) }
+            Fixture { start, clock: ClockJumpDetector::new(LEASE, start), leases_ms: Vec::new() }
         }
 
         /// Simulates a round trip of `trip_ms` ending at `at_ms`, with Redis `ahead_ms` ahead.
@@ -147,7 +168,7 @@ mod tests {
             let at = |ms: u64| self.start + Duration::from_millis(ms);
             let middle = i64::try_from(at_ms - trip_ms / 2).unwrap();
             let redis = Timestamp::from_millis(1_700_000_000_000 + middle + ahead_ms);
-            self.clock.observe(at(at_ms - trip_ms), at(at_ms), redis)
+            self.clock.observe(at(at_ms - trip_ms), at(at_ms), redis, self.leases_ms.iter().copied())
         }
     }
 
@@ -169,6 +190,14 @@ mod tests {
         assert!(!fixture.observe(1_000, 2, 0));
         assert!(fixture.observe(2_000, 2, 1_510));
         assert!(!fixture.observe(3_000, 2, 1_510), "the baseline is reset after a jump");
+    }
+
+    #[test]
+    fn threshold_follows_the_shortest_member_lease() {
+        let mut fixture = Fixture { leases_ms: vec![15_000, 2_000, 60_000], ..Fixture::new() };
+        assert!(!fixture.observe(1_000, 2, 0));
+        assert!(!fixture.observe(2_000, 2, 190));
+        assert!(fixture.observe(3_000, 2, 210));
     }
 
     #[test]
@@ -226,10 +255,10 @@ mod tests {
         // Redis reads its clock at the start of the round trip.
         let late = fixture.start + Duration::from_millis(6_000);
         let redis = Timestamp::from_millis(1_700_000_000_000 + 1_001);
-        assert!(!fixture.clock.observe(fixture.start + Duration::from_millis(1_000), late, redis));
+        assert!(!fixture.clock.observe(fixture.start + Duration::from_millis(1_000), late, redis, empty()));
         // Redis reads its clock at the end of the round trip.
         let redis = Timestamp::from_millis(1_700_000_000_000 + 11_000);
-        assert!(!fixture.clock.observe(late, fixture.start + Duration::from_millis(11_000), redis));
+        assert!(!fixture.clock.observe(late, fixture.start + Duration::from_millis(11_000), redis, empty()));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::{StoreVersion, is_successor, mutant};
+use rsc_core::{Group, StoreVersion, is_successor, mutant};
 use rsc_protocol::Timestamp;
 
 use super::clock::ClockJumpDetector;
@@ -129,8 +129,11 @@ impl ExpiryGrace {
         before: Instant,
         after: Instant,
         redis: Timestamp,
+        group: Option<&Group>,
     ) -> Option<GraceCause> {
-        let jumped = self.clock.observe(before, after, redis) && !mutant!(TimeJumpUnnoticed);
+        let members = group.into_iter().flat_map(|group| group.members.values());
+        let leases_ms = members.map(|member| member.lease.member_lease_ttl_ms);
+        let jumped = self.clock.observe(before, after, redis, leases_ms) && !mutant!(TimeJumpUnnoticed);
         jumped.then(|| self.on_clock_jump(after))
     }
 

@@ -117,6 +117,8 @@ define_mutants! {
     OnlyOwnCommitsSeen,
     /// The actor does not detect Redis clock jumps.
     TimeJumpUnnoticed,
+    /// The actor compares clock jumps only with its own lease.
+    ShorterLeaseIgnored,
 }
 
 thread_local! {

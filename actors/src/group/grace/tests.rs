@@ -107,10 +107,10 @@ fn suspends_expiry_after_half_a_lease_without_progress() {
 fn clock_jump_suspends_expiry_and_grants() {
     let mut fixture = past_startup_grace();
     let redis = |ms: i64| Timestamp::from_millis(1_700_000_000_000 + ms);
-    assert_eq!(fixture.grace.on_redis_time(fixture.at(0), fixture.at(1), redis(0)), None);
-    assert_eq!(fixture.grace.on_redis_time(fixture.at(1_000), fixture.at(1_001), redis(1_000)), None);
+    assert_eq!(fixture.grace.on_redis_time(fixture.at(0), fixture.at(1), redis(0), None), None);
+    assert_eq!(fixture.grace.on_redis_time(fixture.at(1_000), fixture.at(1_001), redis(1_000), None), None);
     assert_eq!(
-        fixture.grace.on_redis_time(fixture.at(2_000), fixture.at(2_001), redis(3_600)),
+        fixture.grace.on_redis_time(fixture.at(2_000), fixture.at(2_001), redis(3_600), None),
         Some(GraceCause::ClockJumped)
     );
     fixture.assert_suspended_for_one_lease_from(2_001);

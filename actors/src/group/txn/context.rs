@@ -212,7 +212,7 @@ impl<'a> Txn<'a> {
         let causes = [
             grace.on_process_pause(pause),
             grace.on_store_reply(received),
-            grace.on_redis_time(sent, received, now),
+            grace.on_redis_time(sent, received, now, group),
             cache.version().and_then(|version| grace.on_loaded(received, version)),
             group.and_then(|group| grace.on_clock_resets(received, group.clock_resets)),
         ];

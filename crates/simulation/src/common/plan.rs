@@ -148,7 +148,7 @@ impl Timing {
     pub(crate) fn mix_leases(&mut self, factor: i64) {
         self.longest_lease = self.lease * factor;
         self.core.stale_member_retention_ms *= factor.unsigned_abs();
-        self.fault_period += self.longest_lease;
+        self.fault_period *= factor;
     }
 
     /// The time after the last fault within which a group must converge.

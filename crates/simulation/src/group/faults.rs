@@ -65,7 +65,7 @@ impl World {
         if let Some(disruption) = self.rng.weighted(&choices) {
             self.inject(disruption);
         }
-        let pause = self.rng.between(1, self.timing.lease);
+        let pause = self.rng.between(1, self.timing.longest_lease);
         self.schedule(self.now + pause, Event::Disrupt);
     }
 

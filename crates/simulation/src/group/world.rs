@@ -86,7 +86,7 @@ impl World {
         let mut timing = Timing::random(&mut rng);
         timing.configure_partial_writes(plan.seed);
         if plan.faults.rollback() && rng.chance(0.25) {
-            timing.mix_leases(rng.between(2, 5));
+            timing.mix_leases(rng.between(2, 4));
         }
         let damages_leases = plan.faults.rollback() && rng.chance(0.25);
         #[expect(clippy::expect_used, reason = "constant names")]
