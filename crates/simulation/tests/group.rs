@@ -90,7 +90,13 @@ fn same_seed_gives_same_trace() {
 /// Returns the mixes that are most likely to expose a mutant.
 fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
     match mutant {
-        Core(CoreMutant::FullLeaseAdvertised) => vec![(ClientMix::Mixed, FaultMix::All)],
+        Core(
+            CoreMutant::FullLeaseAdvertised
+            | CoreMutant::LongestLeaseIgnored
+            | CoreMutant::ShorterLeaseIgnored,
+        ) => {
+            vec![(ClientMix::Modern, FaultMix::Rollback)]
+        }
         Core(CoreMutant::EvictedNotHeld) => MIXES.map(|mix| (mix, FaultMix::Evictions)).to_vec(),
         Model(ModelMutant::LeaseFromReceipt) => vec![(ClientMix::Old, FaultMix::Network)],
         Core(CoreMutant::OldReportReleasesNewGrant) => {
@@ -103,15 +109,10 @@ fn fault_mix_for(mutant: Mutant) -> Vec<(ClientMix, FaultMix)> {
 /// Returns a run known to catch a rare mutant. It is tried first to save time.
 fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
     Some(match mutant {
-        Core(CoreMutant::FullLeaseAdvertised) => (ClientMix::Mixed, FaultMix::All, 386),
-        Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Mixed, FaultMix::Evictions, 13),
-        Core(CoreMutant::LeaveReportUnfiltered) => (ClientMix::Modern, FaultMix::Network, 13),
-        Core(CoreMutant::NoGracePeriodAfterLoss) => (ClientMix::Old, FaultMix::All, 12),
-        Core(CoreMutant::HoldOnlyRevokedShards) => (ClientMix::Modern, FaultMix::Crash, 9),
-        Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 56),
-        Core(CoreMutant::TimeJumpUnnoticed) => (ClientMix::Modern, FaultMix::Evictions, 6),
-        Core(CoreMutant::StartersForgotten) => (ClientMix::Mixed, FaultMix::Network, 4),
-        Model(ModelMutant::LeaseFromReceipt) => (ClientMix::Old, FaultMix::Network, 52),
+        Core(CoreMutant::FullLeaseAdvertised) => (ClientMix::Modern, FaultMix::Rollback, 264),
+        Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Modern, FaultMix::Network, 145),
+        Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 137),
+        Model(ModelMutant::LeaseFromReceipt) => (ClientMix::Mixed, FaultMix::Network, 185),
         _ => return None,
     })
 }

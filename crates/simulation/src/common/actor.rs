@@ -3,6 +3,7 @@
 //! The world polls the actor's transaction by hand. Each store call becomes a sequence of events,
 //! which can be delayed, lost, or interrupted by a crash or pause.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -190,7 +191,9 @@ fn advance(world: &mut impl ActorWorld, id: ActorId) {
         if actor.inner.start_txn() {
             actor.inner.host().exchange().txn_started_at = now;
         }
-        let finished = actor.inner.poll_txn();
+        let Ok(finished) = catch_unwind(AssertUnwindSafe(|| actor.inner.poll_txn())) else {
+            return world.report_violation("no-panic: a transaction panicked".to_owned());
+        };
         let wakeup = actor.inner.next_wakeup().map(|at| actor.inner.host().time_of(at));
         if let (true, Some(at)) = (std::mem::replace(&mut actor.wakeup, wakeup) != wakeup, wakeup) {
             world.schedule_actor(at, id, ActorEvent::Wake);

@@ -31,7 +31,7 @@ pub(crate) enum Call {
     Unlock { token: MutexToken },
 }
 
-/// What a transaction is waiting for.
+/// The operation that a transaction is waiting for.
 #[derive(Debug)]
 pub(crate) enum Wait {
     Call(Box<Call>),

@@ -2,6 +2,8 @@
 //!
 //! Each violation message starts with the name of the invariant.
 
+use std::collections::BTreeSet;
+
 use rsc_core::{
     Correction, Decision, Group, Hold, Loaded, RawFields, Termination, Transition, validate_transition,
 };
@@ -22,6 +24,7 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     grace_period_suspends_expiry(before, after, now, lease, &mut violations);
     superseded_stays_fenced(before, decision, &mut violations);
     correction_ends_synchronised(before, decision, &mut violations);
+    incarnation_starts_one_correction(after, &mut violations);
     claims_stay_on_hold(before, after, now, &mut violations);
     // Adopting a shard that the member already owns or reports does not count as a new grant.
     let is_new = |(shard, id): &(u32, String)| {
@@ -141,6 +144,16 @@ fn correction_ends_synchronised(before: &Group, decision: &Decision, violations:
         });
         if !joined_since && member.lease.synchronised_in_correction != Some(correction.requested_at) {
             violations.push(format!("correction-ends-synchronised: {id} has not synchronised"));
+        }
+    }
+}
+
+/// An incarnation starts no second correction until it has synchronised (protocol: "Progress").
+fn incarnation_starts_one_correction(group: &Group, violations: &mut Vec<String>) {
+    let mut seen = BTreeSet::new();
+    for starter in &group.correction_starters {
+        if !seen.insert((&starter.member_id, &starter.instance_id)) {
+            violations.push(format!("one-correction-per-incarnation: {} started another", starter.member_id));
         }
     }
 }

@@ -53,9 +53,9 @@ impl World {
             (when(faults.crash(), 3), D::SecondProcess),
             (when(faults.crash(), 3), D::CoordinatorCrashes),
             (when(faults.crash(), 3), D::CoordinatorPauses),
-            (when(faults.rollback(), 9), D::RollBack),
-            (when(faults.rollback(), 1), D::OldBackupRestored),
-            (when(faults.rollback(), 2), D::KeyLost),
+            (when(self.loses_writes, 9), D::RollBack),
+            (when(self.loses_writes, 1), D::OldBackupRestored),
+            (when(self.loses_writes, 2), D::KeyLost),
             (when(self.damages_leases, 12), D::LeaseDamaged),
             (when(faults.rollback(), 1), D::JumpForward),
             (when(faults.rollback(), 4), D::SmallJump),
@@ -265,9 +265,8 @@ impl World {
             self.jumps.push(ClockJump { at: self.now, by });
         }
         self.redis.clock_offset += by;
-        // Clock jumps often coincide with network faults.
-        if self.plan.faults.network()
-            && self.rng.chance(0.5)
+        // A jump endangers only a member that stops renewing its lease.
+        if self.rng.chance(0.5)
             && let Some(index) = self.random_process()
         {
             self.inject_into_process(index, D::MemberPartitioned);

@@ -32,10 +32,15 @@ impl World {
     }
 
     /// Models the load balancer: random, or sticky to the first running coordinator.
-    fn pick_coordinator(&mut self) -> usize {
+    ///
+    /// With mixed leases, each process prefers one coordinator. Otherwise nearly every member would
+    /// have the longest lease.
+    fn pick_coordinator(&mut self, process: usize) -> usize {
         let any = self.rng.below(self.coordinators.len());
         if !self.is_sticky {
-            return any;
+            let own = process % self.coordinators.len();
+            let mixes_leases = self.timing.longest_lease > self.timing.lease;
+            return if mixes_leases && self.coordinators[own].is_alive() { own } else { any };
         }
         self.coordinators.iter().position(Coordinator::is_alive).unwrap_or(any)
     }
@@ -49,7 +54,7 @@ impl World {
         }
         let heartbeat = Heartbeat { request: Arc::new(request), process, sent_at: self.now };
         for _ in 0..self.copies() {
-            let coordinator = self.pick_coordinator();
+            let coordinator = self.pick_coordinator(process);
             let arrives = self.now + self.network_delay();
             self.schedule(arrives, Event::Request { coordinator, heartbeat: heartbeat.clone() });
         }

@@ -62,6 +62,8 @@ pub(crate) struct World {
     pub(crate) allowed_overlap_count: u64,
     /// Whether all heartbeats go to the first running coordinator.
     pub(crate) is_sticky: bool,
+    /// Off in some runs, because the grace period after a loss hides the effects of clock jumps.
+    pub(crate) loses_writes: bool,
     /// Off in most runs, because a damaged lease field disables the storage checks.
     pub(crate) damages_leases: bool,
     pub(crate) faults_enabled: bool,
@@ -88,6 +90,7 @@ impl World {
         if plan.faults.rollback() && rng.chance(0.25) {
             timing.mix_leases(rng.between(2, 4));
         }
+        let loses_writes = plan.faults.rollback() && rng.chance(0.75);
         let damages_leases = plan.faults.rollback() && rng.chance(0.25);
         #[expect(clippy::expect_used, reason = "constant names")]
         let key = GroupKey::new("orders", "billing").expect("the names are valid");
@@ -108,6 +111,7 @@ impl World {
             allowed_overlaps: Vec::new(),
             allowed_overlap_count: 0,
             is_sticky: false,
+            loses_writes,
             damages_leases,
             faults_enabled: true,
             violation: None,

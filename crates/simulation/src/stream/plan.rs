@@ -116,7 +116,7 @@ pub(crate) struct Parameters {
     pub(crate) producer_timeout: i64,
     /// Maximum one-way delay to Redis without faults.
     pub(crate) latency: i64,
-    /// Whether all heartbeats go to the first running coordinator, which can then use the fast path.
+    /// Whether all heartbeats go to the first running coordinator, as the fast path requires.
     pub(crate) is_sticky: bool,
     /// Interval between driver passes.
     pub(crate) tick: i64,

@@ -101,6 +101,7 @@ pub(crate) fn start_for_known_loss(txn: &mut GroupTxn<'_>, observed: MetadataVer
 
 /// Starts a correction, or resets the age, acknowledgements and hold setters of the active one.
 fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
+    txn.metadata_changed = true;
     if mutant!(SecondLossIgnored) && txn.group.is_correcting() {
         return;
     }
@@ -121,7 +122,6 @@ fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
         acknowledged_members: Vec::new(),
         hold_setters: Vec::new(),
     });
-    txn.metadata_changed = true;
     txn.stats.corrections_started += 1;
     txn.stats.corrections_restarted += u64::from(again);
     txn.emit(Transition::CorrectionBegun { observed_metadata_version: observed.max(version), again });
