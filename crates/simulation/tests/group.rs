@@ -112,6 +112,7 @@ fn known_seed(mutant: Mutant) -> Option<(ClientMix, FaultMix, u64)> {
         Core(CoreMutant::FullLeaseAdvertised) => (ClientMix::Modern, FaultMix::Rollback, 264),
         Core(CoreMutant::DuplicateJoinSkipsRenewal) => (ClientMix::Modern, FaultMix::Network, 145),
         Core(CoreMutant::OldReportReleasesNewGrant) => (ClientMix::Mixed, FaultMix::Network, 137),
+        Core(CoreMutant::ShorterLeaseIgnored) => (ClientMix::Old, FaultMix::Rollback, 877),
         Core(CoreMutant::LeaveReportUnfiltered) => (ClientMix::Old, FaultMix::Network, 111),
         Model(ModelMutant::LeaseFromReceipt) => (ClientMix::Mixed, FaultMix::Network, 185),
         _ => return None,
