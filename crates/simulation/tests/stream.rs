@@ -87,6 +87,7 @@ fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
             FaultMix::Rollback
         }
         Model(StreamModelMutant::ProducerLeaseFromReceipt)
+        | Model(StreamModelMutant::RoutingFromMemory)
         | Model(StreamModelMutant::PublishedAfterLease)
         | Model(StreamModelMutant::NoPublishMargin)
         | Model(StreamModelMutant::LateDeletion) => FaultMix::Network,
