@@ -63,6 +63,7 @@ fn runs_exercise_resharding() {
         ("rollbacks", sum.rolled_back),
         ("keys deleted", sum.deletions),
         ("messages", sum.published),
+        ("fast path transactions", sum.txns.fast_path),
         ("losses", sum.losses),
     ] {
         assert!(count >= SEEDS / 4, "{label}: {count} in {sum:?}");
@@ -86,6 +87,7 @@ fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
             FaultMix::Rollback
         }
         Model(StreamModelMutant::ProducerLeaseFromReceipt)
+        | Model(StreamModelMutant::RoutingFromMemory)
         | Model(StreamModelMutant::PublishedAfterLease)
         | Model(StreamModelMutant::NoPublishMargin)
         | Model(StreamModelMutant::LateDeletion) => FaultMix::Network,

@@ -2,8 +2,14 @@
 //!
 //! Each violation message starts with the name of the invariant.
 
-use rsc_core::{Correction, Decision, Group, Hold, RawFields, Termination, Transition, validate_transition};
+use std::collections::BTreeSet;
+
+use rsc_core::{
+    Correction, Decision, Group, Hold, Loaded, RawFields, Termination, Transition, validate_transition,
+};
 use rsc_protocol::Timestamp;
+
+use super::redis::Snapshot;
 
 /// Checks the committed state and the transition from `before`.
 #[must_use]
@@ -11,12 +17,15 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     let after = &decision.group;
     let mut violations: Vec<String> = after.validate().iter().map(ToString::to_string).collect();
     violations.extend(validate_transition(before, after, now).iter().map(ToString::to_string));
-    drain_deadline_is_fixed(before, after, &mut violations);
+    if after.clock_resets == before.clock_resets {
+        drain_deadline_is_fixed(before, after, &mut violations);
+    }
+    let now = engine_time(before, after, now);
     grace_period_suspends_expiry(before, after, now, lease, &mut violations);
     superseded_stays_fenced(before, decision, &mut violations);
     correction_ends_synchronised(before, decision, &mut violations);
-    claims_stay_on_hold(before, after, now.max(before.updated_at), &mut violations);
-    let now = now.max(before.updated_at);
+    incarnation_starts_one_correction(after, &mut violations);
+    claims_stay_on_hold(before, after, now, &mut violations);
     // Adopting a shard that the member already owns or reports does not count as a new grant.
     let is_new = |(shard, id): &(u32, String)| {
         let owned = before.members.get(id).is_some_and(|former| former.is_live() && former.owns(*shard));
@@ -34,6 +43,12 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     violations
 }
 
+/// Returns the time at which a decision applied deadlines, given Redis time (protocol: "Clocks").
+#[must_use]
+pub(crate) fn engine_time(before: &Group, after: &Group, now: Timestamp) -> Timestamp {
+    if after.clock_resets == before.clock_resets { now.max(before.updated_at) } else { now }
+}
+
 /// Checks that the stored fields load as the group that was decided.
 #[must_use]
 pub(crate) fn check_round_trip(
@@ -46,6 +61,13 @@ pub(crate) fn check_round_trip(
         Ok(_) => Some("storage-round-trip: the loaded group differs from the committed one".to_owned()),
         Err(error) => Some(format!("storage-round-trip: failed to load the metadata: {error}")),
     }
+}
+
+/// Checks that an actor's cache equals the stored group if their versions are equal.
+#[must_use]
+pub(crate) fn check_cache(cached: &Loaded, stored: &Snapshot) -> Option<String> {
+    (cached.store_version == stored.version && !stored.was_damaged && cached.group != stored.group)
+        .then(|| "cache-matches-store: the cached group differs from the stored one".to_owned())
 }
 
 /// Returns the (shard, member) grants that are in `after` but not in `before`.
@@ -91,7 +113,6 @@ fn grace_period_suspends_expiry(
     lease: i64,
     violations: &mut Vec<String>,
 ) {
-    let now = now.max(before.updated_at);
     if !in_grace_period(before.metadata_correction.as_ref(), now, lease) {
         return;
     }
@@ -123,6 +144,16 @@ fn correction_ends_synchronised(before: &Group, decision: &Decision, violations:
         });
         if !joined_since && member.lease.synchronised_in_correction != Some(correction.requested_at) {
             violations.push(format!("correction-ends-synchronised: {id} has not synchronised"));
+        }
+    }
+}
+
+/// An incarnation starts no second correction until it has synchronised (protocol: "Progress").
+fn incarnation_starts_one_correction(group: &Group, violations: &mut Vec<String>) {
+    let mut seen = BTreeSet::new();
+    for starter in &group.correction_starters {
+        if !seen.insert((&starter.member_id, &starter.instance_id)) {
+            violations.push(format!("one-correction-per-incarnation: {} started another", starter.member_id));
         }
     }
 }

@@ -7,6 +7,7 @@ use rsc_protocol::admin::GroupState;
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status, Timestamp};
 
 use crate::common::consumer::Process;
+use crate::common::invariants::engine_time;
 
 /// Checks the response to a single heartbeat against the states before and after it.
 #[must_use]
@@ -19,16 +20,17 @@ pub(crate) fn heartbeat(
     has_lost: bool,
 ) -> Vec<String> {
     let Reply::Heartbeat(response) = reply else { return Vec::new() };
+    let now = engine_time(before, after, now);
     let no_spurious_rejection =
         if has_lost { None } else { no_spurious_rejection(before, after, request, response) };
     no_spurious_rejection
         .into_iter()
-        .chain(evidence_starts_correction(before, after, request, response))
+        .chain(evidence_starts_correction(before, after, request, response, now))
         .chain(sync_is_not_repeated(before, after, request, response))
         .chain(omitted_shard_is_released(before, after, request, response))
         .chain(other_incarnation_is_fenced(before, request, response))
-        .chain(stale_heartbeat_is_ignored(before, after, request, response, now.max(before.updated_at)))
-        .chain(correction_keeps_owned_shard(before, after, request, response, now.max(before.updated_at)))
+        .chain(stale_heartbeat_is_ignored(before, after, request, response, now))
+        .chain(correction_keeps_owned_shard(before, after, request, response, now))
         .collect()
 }
 
@@ -86,19 +88,27 @@ fn is_evidence(before: &Group, request: &HeartbeatRequest, member: &Member) -> b
 }
 
 /// Evidence of lost writes starts or restarts a correction, unless this incarnation has already
-/// started one (protocol: "Metadata correction").
+/// started one or the group's debt is seven leases (protocol: "Metadata correction", "Progress").
 fn evidence_starts_correction(
     before: &Group,
     after: &Group,
     request: &HeartbeatRequest,
     response: &HeartbeatResponse,
+    now: Timestamp,
 ) -> Option<String> {
     let member = sender_if_newest(before, request)?;
     let is_starter = before
         .correction_starters
         .iter()
         .any(|starter| starter.member_id == request.member_id && starter.instance_id == request.instance_id);
-    let counts = !is_starter && response.status != Status::Retry && is_evidence(before, request, member);
+    let repaid_until = before.metadata_correction.as_ref().map_or(now, |correction| correction.requested_at);
+    let is_in_debt = before.correction_debt_until.zip(before.longest_lease).is_some_and(|(until, lease)| {
+        until >= repaid_until.plus(i64::try_from(7 * lease.ttl_ms).unwrap_or(i64::MAX))
+    });
+    let counts = !is_starter
+        && !is_in_debt
+        && response.status != Status::Retry
+        && is_evidence(before, request, member);
     let name = |group: &Group| group.metadata_correction.as_ref().map(|correction| correction.requested_at);
     let starts = name(after).is_some() && name(after) != name(before);
     (counts && !starts)
@@ -235,11 +245,26 @@ pub(crate) fn no_expiry(decision: &Decision) -> Option<String> {
     })
 }
 
-/// Whether the group is stable, has no correction, and each shard is read only by its target
-/// member.
+/// A write's timestamps precede Redis time at the start of its transaction by at most a hundredth
+/// of a lease. Otherwise a stored lease could end before the member stops reading (ADR 0012).
+#[must_use]
+pub(crate) fn uses_redis_time(used: Timestamp, txn_started: Timestamp, lease: i64) -> Option<String> {
+    let behind = txn_started.since(used);
+    (behind > lease / 100).then(|| format!("uses-redis-time: a write is {behind} ms behind Redis time"))
+}
+
+/// Whether the group is stable, has no correction, no process is about to join or leave, and each
+/// shard is read only by its target member.
 #[must_use]
 pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bool {
     if group.state != GroupState::Stable || group.metadata_correction.is_some() {
+        return false;
+    }
+    // The group can be stable without a fenced process, which rejoins at its next heartbeat.
+    let is_settled = |process: &Process| {
+        !process.is_leaving && group.members.get(process.member).is_some_and(Member::is_live)
+    };
+    if !processes.iter().filter(|process| !process.is_stopped()).all(is_settled) {
         return false;
     }
     let mut readers: Vec<(u32, &str)> = Vec::new();
@@ -256,4 +281,61 @@ pub(crate) fn has_converged(group: &Group, processes: &[Process], at: i64) -> bo
         })
         .collect();
     readers == wanted && wanted.len() == group.read_set().len()
+}
+
+#[cfg(test)]
+mod tests {
+    use rsc_core::{Command, Context, Loaded, StoreVersion, decide, lifecycle};
+    use rsc_protocol::GroupKey;
+
+    use super::*;
+    use crate::common::consumer::{ClientKind, Effect};
+    use crate::common::legacy_client::ClientMutants;
+    use crate::common::plan::Timing;
+    use crate::common::rng::Rng;
+
+    #[test]
+    fn has_not_converged_while_a_fenced_process_runs() {
+        let timing = Timing::random(&mut Rng::new(0));
+        let (key, now) = (GroupKey::new("orders", "billing").unwrap(), Timestamp::default());
+        let mut group = lifecycle::create(&key, 2, now, "token", None, &timing.core).group;
+        let context = Context {
+            now,
+            settings: timing.core.clone(),
+            may_expire: true,
+            may_grant: true,
+            replicas_in_sync: true,
+            metadata_token: "token".to_owned(),
+            routing_ttl_age_ms: 0,
+            idle_until: None,
+        };
+        let mut apply = |command| {
+            let loaded = Loaded::from_snapshot(group.clone(), StoreVersion::default());
+            let decision = decide(&loaded, &[command], &context);
+            group = decision.group;
+            decision.replies
+        };
+        apply(Command::Provisioned);
+
+        // `b` joins and is evicted before it is granted anything, and before it hears of either.
+        let start = |id| Process::new(id, ClientKind::Full, 0, 0, 0, 0, &timing, ClientMutants::default());
+        let mut processes = [start("a"), start("b")];
+        for process in &mut processes {
+            let mut effects = process.on_timer(0);
+            while let Some(effect) = effects.pop() {
+                let Effect::Send(mut request) = effect else { continue };
+                request.wait_ms = None;
+                let path_member_id = process.member.to_owned();
+                let replies = apply(Command::Heartbeat { path_member_id, request: request.into() });
+                if let ("a", [Reply::Heartbeat(response)]) = (process.member, &replies[..]) {
+                    effects.extend(process.on_response(0, &response.response_to, Some(response)));
+                }
+            }
+        }
+        apply(Command::Evict { member_id: "b".to_owned() });
+
+        assert!(!has_converged(&group, &processes, 0));
+        processes[1].alive = false;
+        assert!(has_converged(&group, &processes, 0), "{group:#?}");
+    }
 }

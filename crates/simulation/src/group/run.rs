@@ -1,8 +1,9 @@
 //! Runs the group world: inject faults, wait for convergence, then check the steady state.
 
 use super::invariants::has_converged;
-use super::plan::Plan;
+use super::plan::{Mutant, Plan};
 use super::world::World;
+use crate::common::actor::{ActorWorld, TxnCounts};
 use crate::common::plan::FaultMix;
 
 /// The result of a run.
@@ -16,8 +17,8 @@ pub struct Outcome {
     pub simulated_ms: i64,
     /// Simulated time from the last fault to convergence.
     pub convergence_ms: i64,
-    /// Number of engine decisions.
-    pub decisions: u64,
+    /// Transaction counts.
+    pub txns: TxnCounts,
     /// Number of times Redis lost writes.
     pub losses: usize,
     /// Number of overlaps that the specification allows.
@@ -28,7 +29,9 @@ pub struct Outcome {
 #[must_use]
 pub fn run(plan: Plan, with_trace: bool) -> Outcome {
     let mut world = World::new(plan, with_trace);
-    rsc_core::mutants::activate(world.core_mutant());
+    if let Some(Mutant::Core(mutant)) = plan.mutant {
+        rsc_core::mutants::activate(Some(mutant));
+    }
     let faults_end = world.timing.fault_period;
     world.run_until(faults_end);
     let mut convergence_ms = 0;
@@ -46,7 +49,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
         trace: world.trace.unwrap_or_default(),
         simulated_ms: world.now,
         convergence_ms,
-        decisions: world.decisions,
+        txns: world.txns,
         losses: world.losses.len(),
         allowed_overlaps: world.allowed_overlap_count,
     }
@@ -56,13 +59,7 @@ pub fn run(plan: Plan, with_trace: bool) -> Outcome {
 fn converge(world: &mut World, started: i64) -> i64 {
     // Delayed messages can arrive up to two leases after the faults stop.
     let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * world.timing.lease };
-    // After a backward clock jump, no deadline is due until Redis time catches up.
-    let behind = world
-        .redis
-        .stored
-        .as_ref()
-        .map_or(0, |stored| stored.group.updated_at.as_millis() - world.redis.time(world.now));
-    let bound = started + late + behind.max(0) + world.timing.convergence_bound();
+    let bound = started + late + world.timing.convergence_bound();
     let step = world.timing.heartbeat / 2;
     while world.violation.is_none() {
         let until = world.now + step;
