@@ -20,7 +20,7 @@ x-coordinator: &coordinator
   environment:
     RSC_REDIS__URLS: redis://redis:6379
     RSC_SERVER__SHUTDOWN_DRAIN_DELAY: 2s
-    RSC_SECURITY__USERS: '[{ username = "ops", password = "change-me", roles = ["WRITE"] }]'
+    RSC_SECURITY__USERS: '[{ username = "ops", password = "change-me", roles = ["WRITE", "MESSAGES"] }]'
     # A shared secret makes tokens valid on both coordinators.
     RSC_SECURITY__TOKEN_SECRET: ${RSC_TOKEN_SECRET:-a secret of the demonstration, not yours}
     RSC_AUDIT__SINK: redis

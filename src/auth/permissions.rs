@@ -11,6 +11,8 @@ pub(crate) enum Permission {
     Member,
     /// Fetch producer routing.
     Routing,
+    /// Read message payloads.
+    Messages,
 }
 
 impl Permission {
@@ -20,6 +22,7 @@ impl Permission {
             Role::Write => matches!(self, Permission::Write | Permission::Read | Permission::Routing),
             Role::Read | Role::Monitor => matches!(self, Permission::Read | Permission::Routing),
             Role::Member => matches!(self, Permission::Member | Permission::Routing),
+            Role::Messages => self == Permission::Messages,
         }
     }
 
@@ -45,5 +48,7 @@ mod tests {
         assert_eq!(permissions(Role::Monitor), permissions(Role::Read));
         assert_eq!(permissions(Role::Member), [false, false, true, true]);
         assert_eq!(Permission::Write.roles(), ["ADMIN", "WRITE"]);
+        assert_eq!(permissions(Role::Messages), [false; 4]);
+        assert_eq!(Permission::Messages.roles(), ["ADMIN", "MESSAGES"]);
     }
 }

@@ -19,16 +19,19 @@ pub(crate) enum Role {
     Admin,
     /// Administrative changes and reads.
     Write,
-    /// Read-only access.
+    /// All reads except message payloads.
     Read,
     /// Same as `Read`; intended for monitoring systems.
     Monitor,
     /// Heartbeats and producer routing.
     Member,
+    /// Reading message payloads.
+    Messages,
 }
 
 impl Role {
-    pub(crate) const ALL: [Role; 5] = [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member];
+    pub(crate) const ALL: [Role; 6] =
+        [Role::Admin, Role::Write, Role::Read, Role::Monitor, Role::Member, Role::Messages];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -37,6 +40,7 @@ impl Role {
             Role::Read => "READ",
             Role::Monitor => "MONITOR",
             Role::Member => "MEMBER",
+            Role::Messages => "MESSAGES",
         }
     }
 }

@@ -54,6 +54,8 @@ pub(crate) enum Access {
     Scrape,
     /// `GET` and `HEAD` require read permission; other methods require write permission.
     Data,
+    /// Returns message payloads, which requires a permission of its own.
+    Messages,
     /// Requires the member permission if `security.authenticate-member-api` is set.
     Member,
     /// Like `Member`, but read permission is also sufficient.
@@ -67,6 +69,7 @@ impl Access {
             Access::Public => None,
             Access::Data if self.is_mutation(method) => Some(Permission::Write),
             Access::Data | Access::Scrape => Some(Permission::Read),
+            Access::Messages => Some(Permission::Messages),
             Access::Member => Some(Permission::Member),
             Access::Routing => Some(Permission::Routing),
         }

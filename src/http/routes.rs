@@ -70,7 +70,7 @@ pub(super) fn table() -> Vec<Route> {
         data("monitored_migration", &monitored("/migrations/{id}")).get(migrations::read),
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
         data("consumption", &monitored("/consumption")).get(stream_reads::consumption),
-        data("messages", &monitored("/shards/{i}/messages"))
+        Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)
             .query(&["from", "to", "limit", "order", "id"])
             .get(stream_reads::messages),
         data("history", &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
@@ -82,7 +82,9 @@ pub(super) fn table() -> Vec<Route> {
         flat("grafana_members", "members").get(grafana::members),
         flat("grafana_shards", "shards").get(grafana::shards),
         flat("grafana_assignments", "assignments").get(grafana::assignments),
-        flat("grafana_messages", "messages").query(grafana::MESSAGE_PARAMETERS).get(grafana::messages),
+        Route::new("grafana_messages", "/coord/v1/monitoring/grafana/messages", Access::Messages)
+            .query(grafana::MESSAGE_PARAMETERS)
+            .get(grafana::messages),
     ]
 }
 

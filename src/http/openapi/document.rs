@@ -354,7 +354,7 @@ fn operation_object(
         Access::Public => json!([]),
         // Authentication depends on the configuration.
         Access::Scrape | Access::Member | Access::Routing => json!([{}, {"bearer": []}, {"basic": []}]),
-        Access::Data => json!([{"bearer": []}, {"basic": []}]),
+        Access::Data | Access::Messages => json!([{"bearer": []}, {"basic": []}]),
     };
     object
 }

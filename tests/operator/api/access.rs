@@ -128,6 +128,24 @@ async fn enforces_roles() {
 }
 
 #[tokio::test]
+async fn payloads_require_messages_role() {
+    let config = users("").replace("roles = ['MEMBER']", "roles = ['MESSAGES']");
+    let daemon = Daemon::memory().secure(&config).start();
+    let api = daemon.api();
+    as_user(&api, Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
+    for path in ["streams/s/groups/s/shards/0/messages", "grafana/messages?stream=s&group=s&shard=0"] {
+        let path = format!("/coord/v1/monitoring/{path}");
+        for user in ["prom", "reader", "ops"] {
+            let response = as_user(&api, Method::GET, &path, user, None).await;
+            assert!(response.expect_error(ErrorCode::Forbidden).contains("ADMIN, MESSAGES"));
+        }
+        for user in ["root", "app"] {
+            as_user(&api, Method::GET, &path, user, None).await.success();
+        }
+    }
+}
+
+#[tokio::test]
 async fn member_api_and_metrics_are_public_by_default() {
     let daemon = Daemon::memory().secure(&users("")).start();
     let api = daemon.api();
