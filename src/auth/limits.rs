@@ -1,6 +1,7 @@
 //! A fixed-window rate limiter. A key's window starts with its first request.
 
 use std::hash::Hash;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -80,6 +81,14 @@ impl<Key: Hash + Eq + Send + Sync + 'static> RateLimiter<Key> {
 impl Window {
     fn exceeded(&self, limit: u32, is_first: bool) -> RateLimited {
         RateLimited { limit, retry_after: WINDOW.saturating_sub(self.since.elapsed()), is_first }
+    }
+}
+
+/// Masks an IPv6 address to its /64, because one client usually controls the whole prefix.
+pub(super) fn rate_limit_address(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
+        address @ IpAddr::V4(_) => address,
     }
 }
 

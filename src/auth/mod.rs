@@ -3,6 +3,7 @@
 //! This module knows nothing about routes. `http::middleware::access` maps routes to permissions.
 
 pub(crate) mod limits;
+mod logins;
 pub(crate) mod passwords;
 mod permissions;
 mod tokens;
@@ -20,12 +21,14 @@ use rand::distr::Alphanumeric;
 use ring::hmac;
 use subtle::ConstantTimeEq;
 
+pub(crate) use logins::{Connection, Source};
 pub(crate) use permissions::Permission;
 
-use self::limits::{RateLimited, RateLimiter};
+use self::limits::{RateLimited, RateLimiter, rate_limit_address};
+use self::logins::LoginLimiter;
 use self::passwords::{Password, PasswordChecker};
-use self::tokens::{TokenCodec, TokenError};
-use crate::config::{Role, SecurityConfig};
+use self::tokens::{Claims, TokenCodec, TokenError};
+use crate::config::{Network, Role, SecurityConfig};
 
 /// 24 alphanumeric characters give 142 bits of entropy.
 const GENERATED_PASSWORD_LENGTH: usize = 24;
@@ -105,11 +108,12 @@ pub(crate) struct Authenticator {
     tokens: TokenCodec,
     /// Avoids verifying the same signature for every heartbeat.
     verified_tokens: Cache<String, Caller>,
-    failed_logins: RateLimiter<IpAddr>,
+    failed_logins: LoginLimiter,
     mutations: RateLimiter<String>,
     denials: RateLimiter<String>,
     pub(crate) authenticate_member_api: bool,
     pub(crate) metrics_require_auth: bool,
+    pub(crate) trusted_proxies: Vec<Network>,
 }
 
 struct User {
@@ -117,6 +121,12 @@ struct User {
     roles: Vec<Role>,
     /// Password fingerprint embedded in tokens, so that changing the password revokes them.
     credential: String,
+}
+
+impl User {
+    fn caller(&self, name: &str, expires_at: Option<u64>) -> Caller {
+        Caller { user: Some(name.to_owned()), roles: self.roles.clone(), expires_at }
+    }
 }
 
 impl Authenticator {
@@ -161,11 +171,12 @@ impl Authenticator {
             passwords,
             tokens: TokenCodec::new(&secret, config.token_ttl).context("invalid security.token-secret")?,
             verified_tokens: Cache::new(TOKEN_CACHE_CAPACITY),
-            failed_logins: RateLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
+            failed_logins: LoginLimiter::per_minute(config.rate_limit.failed_logins_per_minute),
             mutations: RateLimiter::per_minute(config.rate_limit.mutations_per_minute),
             denials: RateLimiter::per_minute(AUDITED_DENIALS_PER_MINUTE),
             authenticate_member_api: config.authenticate_member_api && !insecure,
             metrics_require_auth: config.metrics_require_auth && !insecure,
+            trusted_proxies: config.trusted_proxies.clone(),
         };
         Ok((auth, generated))
     }
@@ -181,7 +192,7 @@ impl Authenticator {
     pub(crate) async fn authenticate(
         &self,
         authorization: &[u8],
-        address: Option<IpAddr>,
+        source: Source<'_>,
     ) -> Result<Caller, AuthError> {
         let text =
             std::str::from_utf8(authorization).ok().filter(|text| text.len() <= MAX_AUTHORIZATION_BYTES);
@@ -194,7 +205,7 @@ impl Authenticator {
             let Some((user, password)) = decoded.as_deref().and_then(|pair| pair.split_once(':')) else {
                 return Err(AuthError::MalformedHeader);
             };
-            return Box::pin(self.log_in(user, password, address)).await;
+            return Box::pin(self.log_in(user, password, source)).await;
         }
         Err(AuthError::MalformedHeader)
     }
@@ -205,18 +216,16 @@ impl Authenticator {
             return Ok(caller);
         }
         let claims = self.tokens.verify(token)?;
-        match self.users.as_ref().and_then(|users| users.get(&claims.sub)) {
-            Some(user) if bool::from(user.credential.as_bytes().ct_eq(claims.cred.as_bytes())) => {
-                let caller = Caller {
-                    user: Some(claims.sub),
-                    roles: user.roles.clone(),
-                    expires_at: Some(claims.exp),
-                };
-                self.verified_tokens.insert(token.to_owned(), caller.clone());
-                Ok(caller)
-            }
-            _ => Err(AuthError::TokenRevoked),
-        }
+        let user = self.token_user(&claims).ok_or(AuthError::TokenRevoked)?;
+        let caller = user.caller(&claims.sub, Some(claims.exp));
+        self.verified_tokens.insert(token.to_owned(), caller.clone());
+        Ok(caller)
+    }
+
+    /// Returns the user that a token was issued to, unless the token is revoked.
+    fn token_user(&self, claims: &Claims) -> Option<&User> {
+        let user = self.users.as_ref()?.get(&claims.sub)?;
+        bool::from(user.credential.as_bytes().ct_eq(claims.cred.as_bytes())).then_some(user)
     }
 
     /// Authenticates a username and password.
@@ -227,33 +236,35 @@ impl Authenticator {
         &self,
         user: &str,
         password: &str,
-        address: Option<IpAddr>,
+        source: Source<'_>,
     ) -> Result<Caller, AuthError> {
         let account = self.users.as_ref().and_then(|users| users.get(user));
-        let caller = || Caller {
-            user: Some(user.to_owned()),
-            roles: account.map(|account| account.roles.clone()).unwrap_or_default(),
-            expires_at: None,
-        };
-        let address = address.map(rate_limit_address);
-        // Check the limit before the cache. Otherwise a blocked address could keep guessing
-        // passwords that were verified recently.
-        let check_limit = || match &address {
-            Some(address) => self.failed_logins.check(address).map_err(AuthError::RateLimited),
-            None => Ok(()),
-        };
-        check_limit()?;
-        if account.is_some() && self.passwords.is_cached(user, password) {
-            return Ok(caller());
-        }
         let stored = account.map(|account| &account.password);
-        if self.passwords.verify(user, stored, password, check_limit).await? {
-            return Ok(caller());
-        }
-        if let Some(address) = address {
-            self.failed_logins.acquire(address).map_err(AuthError::RateLimited)?;
-        }
-        Err(AuthError::WrongCredentials)
+        // An expired token counts, because an outage may have delayed the refresh.
+        let claims = source.previous_token.and_then(|token| self.tokens.verify_signature(token).ok());
+        let has_token = claims.is_some_and(|claims| claims.sub == user && self.token_user(&claims).is_some());
+        let attempt = self.failed_logins.attempt(user, source, has_token);
+        // Check the limit before the cache. Otherwise a blocked address could keep guessing
+        // passwords that were verified before.
+        let check_limit = || attempt.check().map_err(AuthError::RateLimited);
+        check_limit()?;
+        let is_valid = match self.passwords.matches_cached(user, password) {
+            Some(true) => true,
+            Some(false) => {
+                // Count first: guesses that wait for a hash must not get free looks at the cache.
+                attempt.record_failure().map_err(AuthError::RateLimited)?;
+                // Hash anyway, so that timing does not reveal which users are active.
+                self.passwords.verify(user, stored, password, || Ok::<(), AuthError>(())).await?;
+                return Err(AuthError::WrongCredentials);
+            }
+            None => self.passwords.verify(user, stored, password, check_limit).await?,
+        };
+        let Some(account) = account.filter(|_| is_valid) else {
+            attempt.record_failure().map_err(AuthError::RateLimited)?;
+            return Err(AuthError::WrongCredentials);
+        };
+        attempt.record_success();
+        Ok(account.caller(user, None))
     }
 
     /// Counts a denied mutation against the caller's audit quota.
@@ -298,14 +309,6 @@ fn rate_limit_key(caller: &Caller, address: Option<IpAddr>) -> String {
     }
 }
 
-/// Masks an IPv6 address to its /64, because one client usually controls the whole prefix.
-fn rate_limit_address(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
-        address @ IpAddr::V4(_) => address,
-    }
-}
-
 /// The admin account that is generated when no user is configured.
 pub(crate) struct GeneratedCredentials {
     pub(crate) user: &'static str,
@@ -327,7 +330,13 @@ fn credential(key: &hmac::Key, user: &str, password: &str) -> String {
 mod tests {
     use super::*;
 
-    const LOCALHOST: Option<IpAddr> = Some(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST));
+    const LOCALHOST: Source<'_> = Source {
+        address: Some(IpAddr::V4(std::net::Ipv4Addr::LOCALHOST)),
+        connection: None,
+        route: "login",
+        path: "/login",
+        previous_token: None,
+    };
 
     fn from_toml(toml: &str) -> Authenticator {
         Authenticator::new(&toml::from_str(toml).unwrap(), false).unwrap().0
@@ -414,12 +423,73 @@ mod tests {
         for pair in ["anna:a:b", "missing:x"] {
             assert!(matches!(basic(&auth, pair).await, Err(AuthError::RateLimited(_))), "{pair}");
         }
-        let elsewhere = Some(IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 1)));
+        let elsewhere = Source { address: Some([10, 0, 0, 1].into()), ..LOCALHOST };
         assert!(auth.log_in("anna", "a:b", elsewhere).await.is_ok());
         // Tokens still work from the blocked address.
         let anna = auth.log_in("anna", "a:b", elsewhere).await.unwrap();
         let bearer = format!("Bearer {}", auth.issue(&anna).unwrap().token);
         assert!(auth.authenticate(bearer.as_bytes(), LOCALHOST).await.is_ok());
+    }
+
+    /// Sends wrong passwords until `source` is blocked, and returns how many were checked.
+    async fn guess(auth: &Authenticator, user: &str, source: Source<'_>) -> usize {
+        let mut checked = 0;
+        while auth.log_in(user, "x", source).await == Err(AuthError::WrongCredentials) {
+            checked += 1;
+            assert!(checked < 100, "guessing is not limited");
+        }
+        let right = auth.log_in("anna", "a:b", source).await;
+        assert!(user != "anna" || matches!(right, Err(AuthError::RateLimited(_))), "{right:?}");
+        checked
+    }
+
+    #[tokio::test]
+    async fn known_members_share_one_extra_allowance() {
+        let auth = with_users();
+        let member = |path| Source { route: "heartbeat", path, ..LOCALHOST };
+        for source in [member("/m1"), member("/m2"), LOCALHOST] {
+            auth.log_in("anna", "a:b", source).await.unwrap();
+        }
+        assert_eq!(guess(&auth, "otto", member("/m1")).await, 10);
+        assert_eq!(guess(&auth, "anna", LOCALHOST).await, 10);
+        assert_eq!(guess(&auth, "anna", member("/unknown")).await, 0);
+        auth.log_in("anna", "a:b", member("/m1")).await.unwrap();
+        assert_eq!(guess(&auth, "anna", member("/m1")).await, 10);
+        assert_eq!(guess(&auth, "anna", member("/m2")).await, 0);
+    }
+
+    #[tokio::test]
+    async fn connection_is_exempt_until_its_first_failure() {
+        let (auth, connection) = (with_users(), Connection::default());
+        let connected = Source { connection: Some(&connection), ..LOCALHOST };
+        auth.log_in("anna", "a:b", connected).await.unwrap();
+        assert_eq!(guess(&auth, "anna", LOCALHOST).await, 10);
+        assert_eq!(guess(&auth, "otto", connected).await, 0);
+        auth.log_in("anna", "a:b", connected).await.unwrap();
+        assert_eq!(guess(&auth, "anna", connected).await, 1);
+    }
+
+    #[tokio::test]
+    async fn only_own_token_exempts_a_refresh() {
+        let auth = with_users();
+        let token = auth.issue(&basic(&auth, "anna:a:b").await.unwrap()).unwrap().token;
+        let refresh = Source { previous_token: Some(&token), ..LOCALHOST };
+        assert_eq!(guess(&auth, "anna", LOCALHOST).await, 10);
+        assert_eq!(guess(&auth, "otto", refresh).await, 0);
+        assert_eq!(guess(&auth, "anna", Source { previous_token: Some("a.b.c"), ..LOCALHOST }).await, 0);
+        auth.log_in("anna", "a:b", refresh).await.unwrap();
+        assert_eq!(guess(&auth, "anna", refresh).await, 10);
+    }
+
+    #[tokio::test]
+    async fn guesses_count_while_waiting_for_a_hash() {
+        let hash = passwords::hash("right").unwrap();
+        let auth =
+            from_toml(&format!("users = [{{ username = 'a', password = '{hash}', roles = ['READ'] }}]"));
+        auth.log_in("a", "right", Source::default()).await.unwrap();
+        let guesses = ["wrong"; 10].into_iter().chain(["right"]);
+        let results = futures_util::future::join_all(guesses.map(|it| auth.log_in("a", it, LOCALHOST))).await;
+        assert!(matches!(results[10], Err(AuthError::RateLimited(_))), "{results:?}");
     }
 
     #[test]

@@ -1,13 +1,15 @@
 //! Verifies plaintext and Argon2 passwords without revealing through timing whether a user exists.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
-use moka::sync::Cache;
+use parking_lot::RwLock;
 use ring::hmac;
 use ring::rand::SystemRandom;
+use subtle::ConstantTimeEq;
 use tokio::sync::Semaphore;
 
 use crate::config::is_hash;
@@ -16,9 +18,6 @@ use crate::config::is_hash;
 const MAX_CONCURRENT_HASHES: usize = 2;
 /// Maximum wait for a hashing permit.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Verified passwords are cached, because Basic authentication sends one with every request.
-const CACHE_TTL: Duration = Duration::from_secs(300);
-const CACHE_CAPACITY: u64 = 10_000;
 
 /// One user's password.
 pub(crate) enum Password {
@@ -31,7 +30,9 @@ pub(crate) enum Password {
 /// Verifies passwords with bounded concurrency and caches successes.
 pub(crate) struct PasswordChecker {
     key: hmac::Key,
-    verified: Cache<[u8; 32], ()>,
+    /// An HMAC of each user's verified password, because Basic authentication sends it with every
+    /// request. Entries do not expire, so a full hashing queue cannot affect active users.
+    verified: RwLock<HashMap<String, [u8; 32]>>,
     permits: Semaphore,
     /// Hashed for unknown and plaintext users, to equalize timing.
     decoy: Option<String>,
@@ -59,7 +60,7 @@ impl PasswordChecker {
     ) -> Result<Self, ring::error::Unspecified> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
         let decoy = configured.filter(|password| is_hash(password)).map(str::to_owned).next();
-        let verified = Cache::builder().max_capacity(CACHE_CAPACITY).time_to_live(CACHE_TTL).build();
+        let verified = RwLock::default();
         Ok(PasswordChecker { key, verified, permits: Semaphore::new(MAX_CONCURRENT_HASHES), decoy })
     }
 
@@ -72,9 +73,10 @@ impl PasswordChecker {
         }
     }
 
-    /// Whether these credentials were verified recently.
-    pub(crate) fn is_cached(&self, user: &str, candidate: &str) -> bool {
-        self.verified.contains_key(&self.cache_key(user, candidate))
+    /// Compares `candidate` with the user's verified password. Returns `None` if there is none yet.
+    pub(crate) fn matches_cached(&self, user: &str, candidate: &str) -> Option<bool> {
+        let tag = self.tag(user, candidate);
+        self.verified.read().get(user).map(|verified| verified.ct_eq(&tag).into())
     }
 
     /// Checks `candidate` against `password`, which is `None` for an unknown user.
@@ -110,7 +112,7 @@ impl PasswordChecker {
                 let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.acquire()).await;
                 let Ok(Ok(_permit)) = permit else { return Err(Busy.into()) };
                 check_limit()?;
-                if password.is_some() && self.is_cached(user, candidate) {
+                if self.matches_cached(user, candidate) == Some(true) {
                     // A concurrent request verified the same credentials during the wait.
                     return Ok(true);
                 }
@@ -124,12 +126,12 @@ impl PasswordChecker {
             }
         };
         if is_valid {
-            self.verified.insert(self.cache_key(user, candidate), ());
+            self.verified.write().insert(user.to_owned(), self.tag(user, candidate));
         }
         Ok(is_valid)
     }
 
-    fn cache_key(&self, user: &str, candidate: &str) -> [u8; 32] {
+    fn tag(&self, user: &str, candidate: &str) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
         // The length prefix distinguishes ("a", "bc") from ("ab", "c").
         context.update(&u64::try_from(user.len()).unwrap_or(u64::MAX).to_be_bytes());
@@ -168,10 +170,9 @@ mod tests {
                 passwords.verify("missing", None, "pass wörd", || Ok::<(), Busy>(())).await,
                 Ok(false)
             );
-            assert!(passwords.is_cached("anna", "pass wörd"));
-            assert!(
-                !passwords.is_cached("ann", "apass wörd") && !passwords.is_cached("missing", "pass wörd")
-            );
+            assert_eq!(passwords.matches_cached("anna", "pass wörd"), Some(true));
+            assert_eq!(passwords.matches_cached("anna", "pass word"), Some(false));
+            assert_eq!(passwords.matches_cached("missing", "pass wörd"), None);
         }
     }
 
@@ -184,7 +185,7 @@ mod tests {
         // The password is wrong, so only the cache entry added during the wait can make it pass.
         let waiting = passwords.verify("anna", Some(&password), "known", || Ok::<(), Busy>(()));
         let meanwhile = async {
-            passwords.verified.insert(passwords.cache_key("anna", "known"), ());
+            passwords.verified.write().insert("anna".to_owned(), passwords.tag("anna", "known"));
             drop(permits);
         };
         let (is_valid, ()) = tokio::join!(waiting, meanwhile);

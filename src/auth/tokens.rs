@@ -49,10 +49,8 @@ impl TokenCodec {
         // Fails only if this provider is already installed.
         let _installed = PROVIDER.install_default();
         let mut validation = Validation::new(Algorithm::HS256);
-        // Allow no clock skew.
-        validation.leeway = 0;
-        // Expire at the start of second `exp`, not at its end.
-        validation.reject_tokens_expiring_in_less_than = 1;
+        // `verify` checks the expiry.
+        validation.validate_exp = false;
         validation.set_required_spec_claims(&["exp", "sub"]);
         Ok(TokenCodec {
             encoding: EncodingKey::from_secret(secret)?,
@@ -71,7 +69,7 @@ impl TokenCodec {
         user: &str,
         credential: &str,
     ) -> Result<(String, Claims), jsonwebtoken::errors::Error> {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = unix_seconds();
         let claims = Claims {
             sub: user.to_owned(),
             iat: now,
@@ -87,12 +85,22 @@ impl TokenCodec {
     /// # Errors
     /// Fails if the token is invalid or expired.
     pub(crate) fn verify(&self, token: &str) -> Result<Claims, TokenError> {
-        match jsonwebtoken::decode::<Claims>(token, &self.decoding, &self.validation) {
-            Ok(decoded) => Ok(decoded.claims),
-            Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature) => Err(TokenError::Expired),
-            Err(_) => Err(TokenError::Invalid),
-        }
+        let claims = self.verify_signature(token)?;
+        if unix_seconds() < claims.exp { Ok(claims) } else { Err(TokenError::Expired) }
     }
+
+    /// Like [`Self::verify`], but accepts an expired token.
+    ///
+    /// # Errors
+    /// Fails if the token is invalid.
+    pub(crate) fn verify_signature(&self, token: &str) -> Result<Claims, TokenError> {
+        let decoded = jsonwebtoken::decode::<Claims>(token, &self.decoding, &self.validation);
+        decoded.map(|decoded| decoded.claims).map_err(|_| TokenError::Invalid)
+    }
+}
+
+fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 static PROVIDER: CryptoProvider = CryptoProvider {
@@ -210,6 +218,7 @@ mod tests {
         }
         let expired = token_of(head, r#"{"sub":"a","iat":1,"exp":2,"cred":"c"}"#, SECRET);
         assert_eq!(tokens.verify(&expired), Err(TokenError::Expired));
+        assert!(tokens.verify_signature(&expired).is_ok());
     }
 
     #[test]

@@ -117,7 +117,7 @@ mod tests {
              streams.provisioning-enabled streams.default-shard-count streams.max-shard-count \
              producer.routing-cache-ttl producer.publish-margin security.users security.token-secret \
              security.token-ttl security.authenticate-member-api security.rate-limit.failed-logins-per-minute \
-             security.rate-limit.mutations-per-minute security.metrics-require-auth audit.sink \
+             security.rate-limit.mutations-per-minute security.metrics-require-auth security.trusted-proxies audit.sink \
              audit.redis-max-entries telemetry.log-format telemetry.log-filter telemetry.otlp-endpoint \
              telemetry.per-member-metrics";
         let mut expected: Vec<&str> = expected.split_whitespace().collect();

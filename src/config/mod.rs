@@ -22,7 +22,7 @@ pub(crate) use sections::{
     SecurityConfig, ServerConfig, ServerTlsConfig, StoreConfig, StoreType, StreamsConfig, TelemetryConfig,
 };
 pub(crate) use users::{Role, is_hash};
-pub(crate) use values::MASK;
+pub(crate) use values::{MASK, Network};
 
 /// The complete configuration, with one field per TOML table.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

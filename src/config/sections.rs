@@ -13,7 +13,7 @@ use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::users::Role;
-use super::values::{RedisUrl, Secret, byte_size, listen_address, roles};
+use super::values::{Network, RedisUrl, Secret, byte_size, listen_address, roles};
 
 /// `[server]`: HTTP listener and shutdown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -304,6 +304,8 @@ pub(crate) struct SecurityConfig {
     pub(crate) rate_limit: RateLimitConfig,
     /// Whether `/metrics` requires read permission.
     pub(crate) metrics_require_auth: bool,
+    /// Peers whose `X-Forwarded-For` header is believed.
+    pub(crate) trusted_proxies: Vec<Network>,
 }
 
 impl Default for SecurityConfig {
@@ -315,6 +317,7 @@ impl Default for SecurityConfig {
             authenticate_member_api: false,
             rate_limit: RateLimitConfig::default(),
             metrics_require_auth: false,
+            trusted_proxies: Vec::new(),
         }
     }
 }

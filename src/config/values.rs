@@ -1,8 +1,9 @@
 //! Value types with custom parsing: secrets, Redis URLs, addresses, roles and byte sizes.
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
+use ipnet::IpNet;
 use redis::IntoConnectionInfo;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -157,6 +158,32 @@ pub(crate) fn listen_address<'de, D: Deserializer<'de>>(deserializer: D) -> Resu
             "{text:?} is not an IP address with a port, such as 127.0.0.1:8080 or [::1]:8080"
         ))
     })
+}
+
+/// An IP address or a CIDR range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Network(IpNet);
+
+impl Network {
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains(&address)
+    }
+}
+
+impl Serialize for Network {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
+impl<'de> Deserialize<'de> for Network {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let address = text.parse::<IpAddr>().map(|address| IpNet::from(address.to_canonical()));
+        address.or_else(|_| text.parse()).map(Network).map_err(|_| {
+            D::Error::custom(format!("{text:?} is not an IP address or a CIDR range such as 10.0.0.0/8"))
+        })
+    }
 }
 
 /// Deserializes role names, ignoring case.

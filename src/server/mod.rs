@@ -21,7 +21,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use crate::auth::{Authenticator, GeneratedCredentials};
+use crate::auth::{Authenticator, Connection, GeneratedCredentials};
 use crate::config::{Config, ServerConfig};
 use crate::http::{self, AppState};
 use crate::services::audit::AuditLog;
@@ -186,6 +186,9 @@ fn listen(
         http::application(state.clone())
     };
     let server = HttpServer::new(application)
+        .on_connect(|_, data| {
+            data.insert(Connection::default());
+        })
         .workers(bootstrap::http_workers(config))
         .keep_alive(KeepAlive::Timeout(KEEP_ALIVE))
         .client_request_timeout(REQUEST_HEAD_TIMEOUT)

@@ -29,7 +29,7 @@ pub struct AuditEntry {
     /// The user's roles.
     #[serde(default)]
     pub roles: Vec<String>,
-    /// The peer address, which may be a proxy.
+    /// The client's address, or that of a proxy that is not in `security.trusted-proxies`.
     pub address: Option<String>,
     /// The request's `requestedBy` field.
     pub requested_by: Option<String>,

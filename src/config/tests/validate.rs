@@ -296,6 +296,7 @@ fn rejects_invalid_security_settings() {
         ("SECURITY__TOKEN_TTL", "999ms", "shorter than a second"),
         ("SECURITY__RATE_LIMIT__FAILED_LOGINS_PER_MINUTE", "1000001", "out of range"),
         ("SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE", "-1", "whole number"),
+        ("SECURITY__TRUSTED_PROXIES", "10.0.0.1,10.0.0.0/33", "\"10.0.0.0/33\" is not an IP address"),
         ("AUDIT__REDIS_MAX_ENTRIES", "0", "out of range"),
         ("AUDIT__SINK", "syslog", "sink"),
         ("SERVER__TLS__KEY_FILE", "x", "requires server.tls.certificate-file"),

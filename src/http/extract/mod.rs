@@ -4,4 +4,5 @@ pub(crate) mod body;
 pub(crate) mod json;
 pub(crate) mod names;
 pub(crate) mod query;
+pub(crate) mod source;
 pub(crate) mod strict;

@@ -1,14 +1,16 @@
 //! Login and session handlers.
 
+use actix_web::http::header::AUTHORIZATION;
 use actix_web::web::Data;
 use actix_web::{HttpMessage, HttpRequest, HttpResponse};
 use rsc_protocol::Timestamp;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
 
-use crate::auth::Caller;
+use crate::auth::{Caller, Source};
 use crate::config::Role;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
+use crate::http::extract::source::source;
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -22,8 +24,12 @@ pub(crate) async fn login(
     if !auth.is_enabled() {
         return Err(ApiError::invalid("authentication is disabled (--insecure); no token is needed"));
     }
-    let address = request.peer_addr().map(|address| address.ip().to_canonical());
-    let caller = auth.log_in(&body.username, &body.password, address).await?;
+    let authorization = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    let previous_token = authorization
+        .and_then(|value| value.split_once(' '))
+        .and_then(|(scheme, token)| scheme.eq_ignore_ascii_case("Bearer").then_some(token.trim()));
+    let source = Source { previous_token, ..source(&request, auth) };
+    let caller = auth.log_in(&body.username, &body.password, source).await?;
     let issued = auth.issue(&caller).ok_or_else(|| ApiError::internal("the token could not be signed"))?;
     let expires_at = i64::try_from(issued.expires_at.saturating_mul(1_000)).unwrap_or(i64::MAX);
     let response = LoginResponse {

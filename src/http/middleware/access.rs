@@ -6,8 +6,9 @@ use actix_web::dev::ServiceRequest;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use rsc_protocol::ErrorCode;
 
-use crate::auth::{Authenticator, Caller, Permission};
+use crate::auth::{Authenticator, Caller, Permission, Source};
 use crate::http::error::ApiError;
+use crate::http::extract::source::source;
 use crate::http::route_spec::Access;
 use crate::http::state::AppState;
 
@@ -21,11 +22,6 @@ fn is_enforced(access: Access, auth: &Authenticator) -> bool {
     }
 }
 
-/// Returns the peer's IP address. Forwarding headers are ignored because clients can forge them.
-pub(crate) fn peer_ip(request: &ServiceRequest) -> Option<IpAddr> {
-    request.peer_addr().map(|address| address.ip().to_canonical())
-}
-
 /// Applies a route's access policy and returns the caller.
 ///
 /// If the route needs no permission, credentials are ignored and the caller is anonymous.
@@ -34,7 +30,9 @@ pub(crate) async fn authorize(
     request: &ServiceRequest,
     state: &AppState,
 ) -> Result<Caller, Denied> {
-    let (auth, address) = (&state.auth, peer_ip(request));
+    let auth = &state.auth;
+    let source = source(request.request(), auth);
+    let address = source.address;
     let is_mutation = access.is_mutation(request.method());
     let deny = |caller: Caller, error: ApiError| {
         let audit_quota = if is_mutation { auth.record_denial(&caller, address) } else { Ok(()) };
@@ -46,7 +44,7 @@ pub(crate) async fn authorize(
     let caller = match access.permission(request.method()).filter(|_| is_enforced(access, auth)) {
         None => Caller::anonymous(),
         Some(permission) => {
-            let caller = match authenticate(request, auth, address).await {
+            let caller = match authenticate(request, auth, source).await {
                 Ok(caller) => caller,
                 Err(error) => return Err(deny(Caller::anonymous(), error)),
             };
@@ -109,7 +107,7 @@ fn is_loopback(authority: &str) -> bool {
 async fn authenticate(
     request: &ServiceRequest,
     auth: &Authenticator,
-    address: Option<IpAddr>,
+    source: Source<'_>,
 ) -> Result<Caller, ApiError> {
     let mut headers = request.headers().get_all(AUTHORIZATION);
     let Some(authorization) = headers.next() else {
@@ -120,7 +118,7 @@ async fn authenticate(
     if headers.next().is_some() {
         return Err(ApiError::unauthorized("the Authorization header was sent twice"));
     }
-    auth.authenticate(authorization.as_bytes(), address).await.map_err(ApiError::from)
+    auth.authenticate(authorization.as_bytes(), source).await.map_err(ApiError::from)
 }
 
 fn forbidden(caller: &Caller, permission: Permission) -> ApiError {

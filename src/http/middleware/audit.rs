@@ -12,10 +12,10 @@ use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::access::peer_ip;
 use super::request_id::RequestId;
 use crate::auth::Caller;
 use crate::http::error::{ApiError, ErrorInfo};
+use crate::http::extract::source::client_address;
 use crate::http::state::AppState;
 use crate::services::audit::AuditLog;
 
@@ -57,7 +57,8 @@ impl AuditGuard {
             path: truncate(request.uri().path()),
             user: caller.user,
             roles: caller.roles.iter().map(|role| role.name().to_owned()).collect(),
-            address: peer_ip(request).map(|address| address.to_string()),
+            address: client_address(request.request(), &state.auth.trusted_proxies)
+                .map(|address| address.to_string()),
             requested_by: None,
             reason: None,
             dry_run: false,

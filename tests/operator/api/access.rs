@@ -267,6 +267,54 @@ async fn rate_limits_failed_logins() {
 }
 
 #[tokio::test]
+async fn failed_logins_do_not_lock_out_authenticated_member() {
+    let daemon = Daemon::memory().secure(&users("authenticate-member-api = true")).start();
+    as_user(&daemon.api(), Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
+    let heartbeat = async |api: &Api, password: &str| {
+        let request = api.request(Method::POST, "/coord/v1/streams/s/groups/s/members/m/heartbeat");
+        api.send(request.basic_auth("app", Some(password)).json(&join_request("m"))).await.status
+    };
+    let log_in = async |user: &str, password: &str, token: &str| {
+        let (api, body) = (daemon.api(), json!({"username": user, "password": password}));
+        api.send(api.request(Method::POST, "/coord/v1/auth/login").bearer_auth(token).json(&body)).await
+    };
+    // Each `Api` has its own connection.
+    let connected = daemon.api();
+    assert_eq!(heartbeat(&connected, "pw-app").await, StatusCode::OK);
+    let token = log_in("app", "pw-app", "none").await.success()["accessToken"].clone();
+
+    for user in ["other", "app"].repeat(11) {
+        log_in(user, "guess", "none").await;
+    }
+    assert_eq!(log_in("app", "pw-app", "none").await.status, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(heartbeat(&daemon.api(), "pw-app").await, StatusCode::OK);
+
+    // Guesses that imitate the member are limited too, and do not affect its connection or token.
+    for _ in 0..10 {
+        assert_eq!(heartbeat(&daemon.api(), "guess").await, StatusCode::UNAUTHORIZED);
+    }
+    assert_eq!(heartbeat(&daemon.api(), "pw-app").await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(heartbeat(&connected, "pw-app").await, StatusCode::OK);
+    log_in("app", "pw-app", token.as_str().unwrap()).await.success();
+}
+
+#[tokio::test]
+async fn limits_and_audits_clients_behind_trusted_proxy() {
+    let config = users("trusted-proxies = ['127.0.0.0/8']\nrate-limit.failed-logins-per-minute = 1");
+    let daemon = Daemon::memory().secure(&config).start();
+    let api = daemon.api();
+    for (client, password, expected) in
+        [("1.1.1.1", "guess", 401), ("1.1.1.1", "pw-ops", 429), ("2.2.2.2", "pw-ops", 201)]
+    {
+        let request = api.request(Method::POST, "/coord/v1/streams/s").header("x-forwarded-for", client);
+        let response = api.send(request.basic_auth("ops", Some(password)).json(&create())).await;
+        assert_eq!(response.status, expected, "{client} {password}");
+    }
+    let audit = as_user(&api, Method::GET, "/coord/v1/monitoring/audit", "root", None).await.success();
+    assert_eq!(audit["entries"][0]["entry"]["address"], "2.2.2.2");
+}
+
+#[tokio::test]
 async fn rate_limits_mutations_per_user() {
     let limit = "rate-limit.mutations-per-minute = 2";
     let daemon = Daemon::memory().secure(&users(limit)).start();
