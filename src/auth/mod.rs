@@ -6,6 +6,7 @@ pub(crate) mod limits;
 mod logins;
 pub(crate) mod passwords;
 mod permissions;
+mod streams;
 mod tokens;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use subtle::ConstantTimeEq;
 
 pub(crate) use logins::{Connection, Source};
 pub(crate) use permissions::Permission;
+pub(crate) use streams::Streams;
 
 use self::limits::{RateLimited, RateLimiter, rate_limit_address};
 use self::logins::LoginLimiter;
@@ -40,18 +42,19 @@ const GENERATED_USER: &str = "admin";
 const MAX_AUTHORIZATION_BYTES: usize = 8 * 1024;
 
 /// The identity behind a request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Caller {
     /// `None` for an anonymous caller.
     pub(crate) user: Option<String>,
     pub(crate) roles: Vec<Role>,
+    pub(crate) streams: Streams,
     /// Token expiry in Unix seconds. `None` if no token was used.
     pub(crate) expires_at: Option<u64>,
 }
 
 impl Caller {
     pub(crate) fn anonymous() -> Self {
-        Caller { user: None, roles: Vec::new(), expires_at: None }
+        Caller { user: None, roles: Vec::new(), streams: Streams::default(), expires_at: None }
     }
 
     /// Whether the caller's token has expired.
@@ -119,13 +122,19 @@ pub(crate) struct Authenticator {
 struct User {
     password: Password,
     roles: Vec<Role>,
+    streams: Streams,
     /// Password fingerprint embedded in tokens, so that changing the password revokes them.
     credential: String,
 }
 
 impl User {
     fn caller(&self, name: &str, expires_at: Option<u64>) -> Caller {
-        Caller { user: Some(name.to_owned()), roles: self.roles.clone(), expires_at }
+        Caller {
+            user: Some(name.to_owned()),
+            roles: self.roles.clone(),
+            streams: self.streams.clone(),
+            expires_at,
+        }
     }
 }
 
@@ -147,15 +156,21 @@ impl Authenticator {
         let passwords = PasswordChecker::new(config.users.iter().map(|user| user.password.expose()))
             .map_err(rng_error)?;
         let key = hmac::Key::new(hmac::HMAC_SHA256, &secret);
-        let user = |name: &str, password: &str, roles: &[Role]| User {
+        let user = |name: &str, password: &str, roles: &[Role], streams: Option<&[String]>| User {
             password: passwords.prepare(password),
             roles: roles.to_vec(),
+            streams: Streams::new(streams),
             credential: credential(&key, name, password),
         };
         let mut users: BTreeMap<_, _> = config
             .users
             .iter()
-            .map(|it| (it.username.clone(), user(&it.username, it.password.expose(), &it.roles)))
+            .map(|it| {
+                (
+                    it.username.clone(),
+                    user(&it.username, it.password.expose(), &it.roles, it.streams.as_deref()),
+                )
+            })
             .collect();
         let generated = (users.is_empty() && !insecure).then(|| {
             let password: String = rand::rng()
@@ -163,7 +178,7 @@ impl Authenticator {
                 .take(GENERATED_PASSWORD_LENGTH)
                 .map(char::from)
                 .collect();
-            users.insert(GENERATED_USER.to_owned(), user(GENERATED_USER, &password, &[Role::Admin]));
+            users.insert(GENERATED_USER.to_owned(), user(GENERATED_USER, &password, &[Role::Admin], None));
             GeneratedCredentials { user: GENERATED_USER, password }
         });
         let auth = Authenticator {

@@ -333,6 +333,9 @@ pub(crate) struct UserConfig {
     /// At least one role.
     #[serde(deserialize_with = "roles")]
     pub(crate) roles: Vec<Role>,
+    /// Patterns of the streams that the roles apply to. `None` means all streams.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) streams: Option<Vec<String>>,
 }
 
 /// `[security.rate-limit]`: limits per caller.

@@ -10,10 +10,12 @@ use rsc_store::StoreError;
 
 use super::error::ApiError;
 use super::state::AppState;
+use crate::auth::Streams;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
+const REDACTED: &str = "Redis rejects some commands; the details require access to all streams";
 
 /// Checks that the store is reachable and the server is not shutting down.
 pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
@@ -27,11 +29,12 @@ pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
 }
 
 pub(crate) async fn is_degraded(state: &AppState) -> bool {
-    check_health(state).await.status == HealthStatus::Degraded
+    check_health(state, &Streams::default()).await.status == HealthStatus::Degraded
 }
 
-/// Checks the store, its permissions and all groups, and reports the most likely root cause.
-pub(crate) async fn check_health(state: &AppState) -> Health {
+/// Checks the store, its permissions and the groups of `streams`, and reports the most likely root
+/// cause.
+pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health {
     let coordinator = &state.coordinator;
     let (groups, ready) =
         tokio::join!(tokio::time::timeout(GROUPS_TIMEOUT, coordinator.groups()), check_ready(state));
@@ -54,31 +57,34 @@ pub(crate) async fn check_health(state: &AppState) -> Health {
     let explain =
         |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
 
-    let (group_count, unhealthy_groups, missing, group_problem) = match groups {
-        Ok(list) => {
-            let count = list.groups.len();
-            let unhealthy: Vec<_> =
-                list.groups.into_iter().filter(|group| !group.healthy).map(unhealthy).collect();
-            let problem = match (unhealthy.len(), list.missing.len()) {
-                (0, 0) => None,
-                (unhealthy, missing) => {
-                    Some(format!("unhealthy groups: {unhealthy}; groups with missing metadata: {missing}"))
-                }
-            };
-            (Some(count), unhealthy, list.missing, problem)
-        }
-        Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
-    };
+    let (group_count, unhealthy_groups, missing, group_problem) =
+        match groups.map(|list| streams.filter(list)) {
+            Ok(list) => {
+                let count = list.groups.len();
+                let unhealthy: Vec<_> =
+                    list.groups.into_iter().filter(|group| !group.healthy).map(unhealthy).collect();
+                let problem = match (unhealthy.len(), list.missing.len()) {
+                    (0, 0) => None,
+                    (unhealthy, missing) => Some(format!(
+                        "unhealthy groups: {unhealthy}; groups with missing metadata: {missing}"
+                    )),
+                };
+                (Some(count), unhealthy, list.missing, problem)
+            }
+            Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
+        };
     let unreplicated_groups = coordinator.unreplicated_groups();
 
+    // Redis errors can name the keys of any stream.
+    let redact = |message: String| if streams.is_limited() { REDACTED.to_owned() } else { message };
     // Causes come before symptoms. An access problem that could not be rechecked may be outdated.
     let problems = [
-        access.as_ref().filter(|access| access.is_current).map(|access| access.message.clone()),
-        coordinator.recent_write_error(),
+        access.as_ref().filter(|access| access.is_current).map(|access| redact(access.message.clone())),
+        coordinator.recent_write_error().map(redact),
         group_problem,
         replication_problem(unreplicated_groups),
         ready.err().map(|error| explain(error.message())),
-        access.map(|access| access.message),
+        access.map(|access| redact(access.message)),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
         _ if coordinator.is_terminating() => {

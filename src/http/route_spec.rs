@@ -20,6 +20,7 @@ pub(crate) struct RouteSpec {
     pub(crate) path: String,
     pub(crate) methods: Vec<Method>,
     pub(crate) access: Access,
+    pub(crate) scope: Scope,
     /// The accepted query parameters. `None` accepts any query string.
     pub(crate) query: Option<&'static [&'static str]>,
 }
@@ -41,6 +42,31 @@ impl RouteSpec {
             ("group", &Method::POST) => "create_group",
             ("group", &Method::DELETE) => "delete_group",
             (name, _) => name,
+        }
+    }
+}
+
+/// How a route treats a user who is limited to some streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The path names a stream, which the user must be allowed to access.
+    Stream,
+    /// The path names a group of such a stream.
+    Group,
+    /// The handler omits other streams, or reveals nothing about any stream.
+    Filtered,
+    /// The user is rejected. This is the default for a path that names no stream.
+    AllStreams,
+}
+
+impl Scope {
+    /// Derives the scope from a path template.
+    pub(crate) fn of_path(path: &str) -> Self {
+        let roots = ["/coord/v1/streams/{", "/coord/v1/monitoring/streams/{"];
+        match roots.iter().find_map(|root| path.strip_prefix(root)?.split_once('}')) {
+            Some((_, rest)) if rest.starts_with("/groups/{") => Scope::Group,
+            Some(_) => Scope::Stream,
+            None => Scope::AllStreams,
         }
     }
 }

@@ -12,7 +12,7 @@ use super::handlers::{
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
-use super::route_spec::{Access, HEARTBEAT, LOGIN, RouteSpec};
+use super::route_spec::{Access, HEARTBEAT, LOGIN, RouteSpec, Scope};
 
 const STREAM: &str = "/coord/v1/streams/{p}";
 const GROUP: &str = "/coord/v1/streams/{p}/groups/{g}";
@@ -35,8 +35,9 @@ pub(super) fn table() -> Vec<Route> {
     let public = |name, path: &str| Route::new(name, path, Access::Public);
     let data = |name, path: &str| Route::new(name, path, Access::Data);
     let monitoring = |name, rest: &str| data(name, &format!("/coord/v1/monitoring{rest}"));
-    let flat =
-        |name, rest: &str| monitoring(name, &format!("/grafana/{rest}")).query(grafana::GROUP_PARAMETERS);
+    let flat = |name, rest: &str| {
+        monitoring(name, &format!("/grafana/{rest}")).filtered().query(grafana::GROUP_PARAMETERS)
+    };
     vec![
         // Keep first: routes are matched in order, and nearly all requests are heartbeats.
         Route::new(HEARTBEAT, &group("/members/{m}/heartbeat"), Access::Member).post(heartbeat::heartbeat),
@@ -57,12 +58,12 @@ pub(super) fn table() -> Vec<Route> {
         Route::new("producer_routing", &group("/producer-routing"), Access::Routing)
             .get(producer_routing::read),
         data("evict_member", &group("/members/{m}")).delete(groups::evict),
-        monitoring("health", "/health").get(monitoring::health),
-        monitoring("session", "/session").get(login::session),
-        monitoring("compatibility", "/compatibility").get(monitoring::compatibility),
-        monitoring("audit", "/audit").query(&["limit", "before"]).get(audit::read),
-        monitoring("events", "/events").query(events::PARAMETERS).get(events::events),
-        monitoring("groups", "/groups").get(monitoring::groups),
+        monitoring("health", "/health").filtered().get(monitoring::health),
+        monitoring("session", "/session").filtered().get(login::session),
+        monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),
+        monitoring("audit", "/audit").filtered().query(&["limit", "before"]).get(audit::read),
+        monitoring("events", "/events").filtered().query(events::PARAMETERS).get(events::events),
+        monitoring("groups", "/groups").filtered().get(monitoring::groups),
         data("group_summary", MONITORED).get(monitoring::summary),
         data("members", &monitored("/members")).get(monitoring::members),
         data("assignments", &monitored("/assignments")).get(monitoring::assignments),
@@ -83,6 +84,7 @@ pub(super) fn table() -> Vec<Route> {
         flat("grafana_shards", "shards").get(grafana::shards),
         flat("grafana_assignments", "assignments").get(grafana::assignments),
         Route::new("grafana_messages", "/coord/v1/monitoring/grafana/messages", Access::Messages)
+            .filtered()
             .query(grafana::MESSAGE_PARAMETERS)
             .get(grafana::messages),
     ]
@@ -96,9 +98,17 @@ pub(super) struct Route {
 
 impl Route {
     fn new(name: &'static str, path: &str, access: Access) -> Self {
-        let spec = RouteSpec { name, path: path.to_owned(), methods: Vec::new(), access, query: Some(&[]) };
+        let scope = Scope::of_path(path);
+        let spec =
+            RouteSpec { name, path: path.to_owned(), methods: Vec::new(), access, scope, query: Some(&[]) };
         // Match empty segments too, so that a blank name is a 400 rather than a 404.
         Route { spec, resource: web::resource(path.replace('}', ":[^/]*}")) }
+    }
+
+    /// Admits users who are limited to some streams. The handler must apply the caller's `Streams`.
+    fn filtered(mut self) -> Self {
+        self.spec.scope = Scope::Filtered;
+        self
     }
 
     /// Accepts these query parameters. Any other is rejected.

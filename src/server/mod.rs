@@ -284,6 +284,11 @@ fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials
             "no user is configured (security.users); generated a password that is valid until restart"
         );
     }
+    let security = &config.security;
+    let has_limited_user = !config.insecure && security.users.iter().any(|user| user.streams.is_some());
+    if has_limited_user && !security.metrics_require_auth {
+        tracing::warn!("/metrics shows all streams to any caller; set security.metrics-require-auth");
+    }
     let is_loopback = config.server.listen.ip().to_canonical().is_loopback();
     if !is_loopback && config.server.tls.certificate_file.is_none() {
         tracing::warn!("credentials are sent unencrypted; configure server.tls or a TLS proxy");

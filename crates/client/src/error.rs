@@ -129,7 +129,7 @@ impl RequestError {
 fn hint(code: &str) -> &'static str {
     match code {
         "UNAUTHORIZED" => "; check the client's token or password",
-        "FORBIDDEN" => "; check the roles of the client's user",
+        "FORBIDDEN" => "; check the roles and streams of the client's user",
         "GROUP_METADATA_MISSING" | "GROUP_METADATA_CORRUPT" => "; ask an operator to run `rsc doctor`",
         _ => "",
     }

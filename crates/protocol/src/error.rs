@@ -73,7 +73,7 @@ error_codes! {
     /// `security.token-secret` everywhere. A server without configured users logs a generated
     /// password at startup.
     Unauthorized = ("UNAUTHORIZED", 401, Authenticate),
-    /// The user lacks the required role, or a browser sent a cross-origin mutation.
+    /// The user lacks the role or access to the stream, or a browser sent a cross-origin mutation.
     ///
     /// For a missing role, the message lists the user's roles and those that would be sufficient.
     Forbidden = ("FORBIDDEN", 403, Authenticate),

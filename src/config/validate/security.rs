@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use rsc_protocol::names::check_stream_prefix;
+
 use super::validator::{ValidationResult, Validator};
 use crate::config::users::{check_hash, is_hash};
 use crate::config::{AuditSink, StoreType};
@@ -84,6 +86,12 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
         }
         if user.roles.is_empty() {
             return reject("has no roles; add one or remove the user");
+        }
+        if user.streams.as_ref().is_some_and(Vec::is_empty) {
+            return reject("has an empty list of streams; add a pattern, or omit the list to allow all");
+        }
+        if let Some(problem) = user.streams.iter().flatten().find_map(|it| check_stream_prefix(it).err()) {
+            return reject(&format!("has a stream pattern that cannot match: {problem}"));
         }
     }
     Ok(())

@@ -60,6 +60,20 @@ impl_from_request!(MemberPath, member);
 impl_from_request!(MigrationPath, migration);
 impl_from_request!(ShardPath, shard);
 
+impl StreamPath {
+    /// Parses the stream prefix of a request path.
+    pub(crate) fn parse(path: &str) -> Result<Self, ApiError> {
+        stream(raw_parameters(path))
+    }
+}
+
+impl GroupPath {
+    /// Parses the group of a request path.
+    pub(crate) fn parse(path: &str) -> Result<Self, ApiError> {
+        group(raw_parameters(path))
+    }
+}
+
 fn stream(raw: [&str; 3]) -> Result<StreamPath, ApiError> {
     let name = decode("streamPrefix", raw[0])?;
     check_stream_prefix(&name)?;

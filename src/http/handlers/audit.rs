@@ -3,17 +3,46 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_protocol::ErrorCode;
+use rsc_protocol::audit::{AuditEntry, AuditResponse};
 
+use crate::auth::Streams;
 use crate::http::error::ApiError;
-use crate::http::extract::query::Query;
+use crate::http::extract::names::StreamPath;
+use crate::http::extract::query::{MAX_LIMIT, Query};
+use crate::http::middleware::audit::MAX_TEXT_CHARS;
+use crate::http::middleware::scope::{KEY_COLLISION, streams_of};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
 pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let page = state.audit.read(query.entry_id("before")?, query.limit()?).await;
-    let page = page.map_err(|error| {
+    let (before, limit, streams) = (query.entry_id("before")?, query.limit()?, streams_of(&request));
+    let page = state.audit.read(before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
+    let mut page = page.map_err(|error| {
         ApiError::new(ErrorCode::RedisUnavailable, format!("failed to read the audit log: {error}"))
     })?;
+    if streams.is_limited() {
+        filter(&mut page, &streams, limit);
+    }
     Ok(json_response(HttpResponse::Ok(), &page))
+}
+
+/// Keeps the first `limit` entries that are known to concern an allowed stream.
+fn filter(page: &mut AuditResponse, streams: &Streams, limit: usize) {
+    let is_allowed = |entry: &AuditEntry| {
+        // A truncated path may have lost the end of the stream's name.
+        entry.path.chars().count() < MAX_TEXT_CHARS
+            && entry.path.starts_with("/coord/v1/streams/")
+            && StreamPath::parse(&entry.path).is_ok_and(|path| streams.allows(&path.0))
+    };
+    page.entries.retain(|row| row.entry.as_ref().is_some_and(is_allowed));
+    if page.entries.len() > limit {
+        page.entries.truncate(limit);
+        page.next = page.entries.last().map(|row| row.id);
+    }
+    for entry in page.entries.iter_mut().filter_map(|row| row.entry.as_mut()) {
+        if entry.error_code == Some(ErrorCode::GroupKeyCollision) {
+            entry.message = Some(KEY_COLLISION.to_owned());
+        }
+    }
 }

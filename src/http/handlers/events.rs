@@ -14,9 +14,10 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use serde::Serialize;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::auth::Caller;
+use crate::auth::{Caller, Streams};
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter};
+use crate::http::middleware::scope::streams_of;
 use crate::http::state::AppState;
 use crate::services::events::{Event, Replay, Subscription};
 
@@ -40,13 +41,15 @@ struct EventData<'a> {
 }
 
 struct Filter {
+    allowed: Streams,
     stream: Option<String>,
     group: Option<String>,
 }
 
 impl Filter {
     fn matches(&self, key: &GroupKey) -> bool {
-        self.stream.as_deref().is_none_or(|name| name == key.stream_prefix())
+        self.allowed.allows(key.stream_prefix())
+            && self.stream.as_deref().is_none_or(|name| name == key.stream_prefix())
             && self.group.as_deref().is_none_or(|name| name == key.consumer_group())
     }
 }
@@ -67,7 +70,8 @@ pub(crate) async fn events(request: HttpRequest, state: Data<AppState>) -> Resul
                 invalid_parameter("Last-Event-ID", text, "an event ID such as 1700000000000-0")
             })?),
         };
-    let filter = Filter { stream: parameter("stream"), group: parameter("group") };
+    let filter =
+        Filter { allowed: streams_of(&request), stream: parameter("stream"), group: parameter("group") };
     if state.coordinator.is_terminating() {
         return Err(CoordinatorError::terminating().into());
     }

@@ -16,6 +16,7 @@ use utoipa::ToSchema;
 use crate::diagnostics::{lease_remaining, readable, shard_rows};
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
+use crate::http::middleware::scope::{check_group, streams_of};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -241,6 +242,7 @@ pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Res
             .ok_or_else(|| ApiError::invalid(format!("{name} is missing: send stream, group and shard")))
     };
     let key = GroupKey::new(required("stream")?, required("group")?)?;
+    check_group(&key, &streams_of(&request), &state).await?;
     let text = required("shard")?;
     let shard_index =
         parse_unsigned(text).ok_or_else(|| invalid_parameter("shard", text, "the index of a shard"))?;
@@ -263,7 +265,7 @@ pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Res
 async fn selected_groups(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupResponse>, ApiError> {
     let query = Query::of(request)?;
     let matches = |name: &str, value: &str| query.get(name).is_none_or(|filter| filter == value);
-    let mut groups = state.coordinator.groups().await?.groups;
+    let mut groups = streams_of(request).filter(state.coordinator.groups().await?).groups;
     groups.retain(|group| matches("stream", &group.stream_prefix) && matches("group", &group.consumer_group));
     Ok(groups)
 }

@@ -3,13 +3,17 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
+use rsc_actors::CoordinatorError;
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, EvictRequest};
+use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::json;
 
+use crate::auth::Streams;
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::{GroupPath, MemberPath, StreamPath};
 use crate::http::middleware::audit::record_change;
+use crate::http::middleware::scope::{KEY_COLLISION, check_new_group, streams_of};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -20,7 +24,13 @@ pub(crate) async fn create_stream(
     state: Data<AppState>,
     JsonBody(request): JsonBody<CreateStreamRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.create_stream(&stream_prefix, request).await?;
+    let streams = streams_of(&http);
+    let names = request.consumer_groups.as_deref().unwrap_or(std::slice::from_ref(&stream_prefix));
+    for group in names.iter().filter_map(|name| GroupKey::new(&stream_prefix, name).ok()) {
+        check_new_group(&group, &streams)?;
+    }
+    let created = state.coordinator.create_stream(&stream_prefix, request).await;
+    let response = created.map_err(|error| creation_error(error, &streams))?;
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
 }
@@ -32,9 +42,19 @@ pub(crate) async fn create(
     state: Data<AppState>,
     JsonBody(request): JsonBody<CreateGroupRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.create_group(&group, request).await?;
+    let streams = streams_of(&http);
+    check_new_group(&group, &streams)?;
+    let created = state.coordinator.create_group(&group, request).await;
+    let response = created.map_err(|error| creation_error(error, &streams))?;
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
+}
+
+fn creation_error(error: CoordinatorError, streams: &Streams) -> ApiError {
+    if error.code == ErrorCode::GroupKeyCollision && streams.is_limited() && error.in_doubt().is_none() {
+        return ApiError::new(error.code, KEY_COLLISION);
+    }
+    error.into()
 }
 
 /// `GET /streams/{p}/groups/{g}`.

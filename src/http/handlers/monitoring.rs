@@ -4,6 +4,7 @@ use actix_web::HttpResponse;
 use actix_web::web::Data;
 use rsc_protocol::instance::Compatibility;
 
+use crate::auth::Streams;
 use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
@@ -12,8 +13,8 @@ use crate::http::response::json_response;
 use crate::http::state::AppState;
 
 /// `GET /monitoring/health`. Always returns 200; use `/readyz` for readiness.
-pub(crate) async fn health(state: Data<AppState>) -> HttpResponse {
-    json_response(HttpResponse::Ok(), &check_health(&state).await)
+pub(crate) async fn health(streams: Streams, state: Data<AppState>) -> HttpResponse {
+    json_response(HttpResponse::Ok(), &check_health(&state, &streams).await)
 }
 
 /// `GET /monitoring/compatibility`.
@@ -33,8 +34,8 @@ pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
 }
 
 /// `GET /monitoring/groups`.
-pub(crate) async fn groups(state: Data<AppState>) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.groups().await?))
+pub(crate) async fn groups(streams: Streams, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &streams.filter(state.coordinator.groups().await?)))
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.

@@ -6,10 +6,11 @@ use actix_web::dev::ServiceRequest;
 use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
 use rsc_protocol::ErrorCode;
 
+use super::scope::check_route;
 use crate::auth::{Authenticator, Caller, Permission, Source};
 use crate::http::error::ApiError;
 use crate::http::extract::source::source;
-use crate::http::route_spec::Access;
+use crate::http::route_spec::{Access, RouteSpec};
 use crate::http::state::AppState;
 
 /// Whether the configuration requires authentication for routes with this policy.
@@ -26,11 +27,11 @@ fn is_enforced(access: Access, auth: &Authenticator) -> bool {
 ///
 /// If the route needs no permission, credentials are ignored and the caller is anonymous.
 pub(crate) async fn authorize(
-    access: Access,
+    route: &RouteSpec,
     request: &ServiceRequest,
     state: &AppState,
 ) -> Result<Caller, Denied> {
-    let auth = &state.auth;
+    let (access, auth) = (route.access, &state.auth);
     let source = source(request.request(), auth);
     let address = source.address;
     let is_mutation = access.is_mutation(request.method());
@@ -50,6 +51,13 @@ pub(crate) async fn authorize(
             };
             if !caller.has_permission(permission) {
                 let error = forbidden(&caller, permission);
+                return Err(deny(caller, error));
+            }
+            // Boxed to keep this future small.
+            if caller.streams.is_limited()
+                && let Err(error) =
+                    Box::pin(check_route(route, request.uri().path(), &caller.streams, state)).await
+            {
                 return Err(deny(caller, error));
             }
             caller

@@ -20,7 +20,7 @@ use crate::http::state::AppState;
 use crate::services::audit::AuditLog;
 
 /// Client-supplied text is truncated to this length.
-const MAX_TEXT_CHARS: usize = 1_024;
+pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
 
 const DRY_RUN_ACTIONS: &[&str] = &["scale_stream", "scale_group"];
 

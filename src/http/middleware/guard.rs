@@ -23,7 +23,7 @@ pub(crate) async fn guard(request: ServiceRequest, next: Next<BoxBody>) -> Resul
         let error = ApiError::method_not_allowed(&route.methods);
         return Ok(request.error_response(error));
     }
-    let authorized = authorize(route.access, &request, state).await;
+    let authorized = authorize(route, &request, state).await;
     if route.access.is_mutation(request.method()) {
         let action = route.operation_id(request.method());
         // Boxed to keep this future small: thousands of long polls may be parked in it.
@@ -50,7 +50,10 @@ async fn run_mutation(
     next: Next<BoxBody>,
 ) -> Result<ServiceResponse, Error> {
     let mut audit = match authorized {
-        Ok(caller) => AuditGuard::start(action, &request, caller)?,
+        Ok(caller) => {
+            request.extensions_mut().insert(caller.clone());
+            AuditGuard::start(action, &request, caller)?
+        }
         Err(Denied { caller, error, should_audit }) => {
             if should_audit {
                 AuditGuard::start(action, &request, caller)?.finish_with_error(&error).await;

@@ -5,4 +5,5 @@ pub(crate) mod audit;
 pub(crate) mod guard;
 pub(crate) mod observe;
 pub(crate) mod request_id;
+pub(crate) mod scope;
 pub(crate) mod security_headers;

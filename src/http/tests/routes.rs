@@ -15,7 +15,7 @@ use super::{application, state};
 use crate::http::error::ApiError;
 use crate::http::middleware::observe::observe;
 use crate::http::middleware::request_id::X_REQUEST_ID;
-use crate::http::route_spec::{LOGIN, RouteSpec, UNKNOWN};
+use crate::http::route_spec::{LOGIN, RouteSpec, Scope, UNKNOWN};
 use crate::http::routes::{self, Route};
 
 async fn panics_immediately() -> HttpResponse {
@@ -168,6 +168,13 @@ async fn rejects_unknown_query_parameters() {
             assert!(body.message.contains(&expected), "{method} {uri}: {body:?}");
         }
     }
+}
+
+#[test]
+fn derives_scope_from_path() {
+    assert_eq!(Scope::of_path("/coord/v1/streams/{streamPrefix}/new"), Scope::Stream);
+    assert_eq!(Scope::of_path("/coord/v1/monitoring/streams/{p}/groups/{g}/new"), Scope::Group);
+    assert_eq!(Scope::of_path("/coord/v1/monitoring/new/{p}"), Scope::AllStreams);
 }
 
 #[actix_web::test]

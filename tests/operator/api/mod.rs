@@ -17,6 +17,7 @@ pub(crate) mod redis_failures;
 pub(crate) mod redis_misconfiguration;
 pub(crate) mod routing;
 pub(crate) mod scale;
+pub(crate) mod stream_patterns;
 pub(crate) mod stream_reads;
 pub(crate) mod tls;
 pub(crate) mod traces;

@@ -166,6 +166,13 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
         }
     };
     let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
+    // The list omits a stream that the user may not access, whereas this request is rejected.
+    if let Some(name) = names.first()
+        && let Err(error) = client.get(&monitoring_path(stream, name, &[]), &[]).await
+        && error.exit != Exit::NotFound
+    {
+        return Err(error);
+    }
     // `a:b` and `c` have the same key as `a` and `b:c`.
     let key = |stream: &str, group: &str| format!("{stream}:{group}");
     let has_key_of = |existing: &&GroupResponse, name: &&str| {

@@ -1,0 +1,87 @@
+//! Limits a user to the streams that match its patterns (protocol: "HTTP API").
+
+use std::sync::Arc;
+
+use rsc_protocol::instance::GroupList;
+use rsc_protocol::keys::Keys;
+use rsc_protocol::{ErrorCode, GroupKey};
+use wildmatch::WildMatch;
+
+/// The streams that a caller may access. The default is all of them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Streams(Option<Arc<[WildMatch]>>);
+
+impl Streams {
+    pub(super) fn new(patterns: Option<&[String]>) -> Self {
+        Streams(patterns.map(|patterns| patterns.iter().map(|pattern| WildMatch::new(pattern)).collect()))
+    }
+
+    pub(crate) fn is_limited(&self) -> bool {
+        self.0.is_some()
+    }
+
+    pub(crate) fn allows(&self, stream_prefix: &str) -> bool {
+        self.0.as_ref().is_none_or(|patterns| patterns.iter().any(|pattern| pattern.matches(stream_prefix)))
+    }
+
+    /// Whether every group that would have the same Redis keys as `group` is allowed.
+    ///
+    /// Otherwise only readable metadata shows that the keys belong to an allowed stream.
+    pub(crate) fn owns_keys(&self, group: &GroupKey) -> bool {
+        !self.is_limited() || self.owns_hash_tag(&group.hash_tag())
+    }
+
+    fn owns_hash_tag(&self, tag: &str) -> bool {
+        tag.contains(':') && streams_of(tag).all(|stream| self.allows(stream))
+    }
+
+    /// Returns a forbidden stream whose keys the new `group` would occupy, if any.
+    ///
+    /// The keys of `a` + `b:c` are reserved for the longer stream `a:b`, so that stream names can
+    /// contain colons.
+    pub(crate) fn displaced_by(&self, group: &GroupKey) -> Option<String> {
+        let tag = group.hash_tag();
+        let is_longer = |stream: &&str| stream.len() > group.stream_prefix().len();
+        streams_of(&tag).filter(is_longer).find(|stream| !self.allows(stream)).map(str::to_owned)
+    }
+
+    /// Removes the groups and index entries that may belong to other streams.
+    pub(crate) fn filter(&self, mut list: GroupList) -> GroupList {
+        if !self.is_limited() {
+            return list;
+        }
+        list.groups.retain(|group| match group.error_code {
+            Some(ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt) => {
+                GroupKey::new(&group.stream_prefix, &group.consumer_group)
+                    .is_ok_and(|key| self.owns_keys(&key))
+            }
+            _ => self.allows(&group.stream_prefix),
+        });
+        list.missing.retain(|entry| {
+            let keys = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
+            keys.and_then(|keys| keys.metadata_hash_tag(entry)).is_some_and(|tag| self.owns_hash_tag(tag))
+        });
+        list
+    }
+}
+
+/// Returns every stream that a `streamPrefix:consumerGroup` hash tag can belong to.
+fn streams_of(tag: &str) -> impl Iterator<Item = &str> {
+    tag.match_indices(':').map(|(at, _)| &tag[..at])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn matches_whole_names() {
+        let streams = Streams::new(Some(&["orders", "shop:*", "eu-?", "[x]"].map(str::to_owned)));
+        for name in ["orders", "shop:", "shop:a/b:c", "eu-é", "[x]"] {
+            assert!(streams.allows(name), "{name}");
+        }
+        for name in ["Orders", "orders2", "my-orders", "orders:0", "shop", "eu-", "eu-12", "x", "*", ""] {
+            assert!(!streams.allows(name), "{name}");
+        }
+    }
+}
