@@ -10,6 +10,7 @@
 
 mod cli;
 mod consumer;
+mod credentials;
 mod delivery;
 mod examples;
 mod metrics;

@@ -4,6 +4,8 @@
 //! underlying error is a public field rather than `Error::source`, which would print it twice.
 
 use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::StatusCode;
@@ -34,6 +36,9 @@ pub enum StartError {
     /// The coordinator's CA certificates could not be loaded.
     #[error("coordinator_ca_file: {0}")]
     CoordinatorTls(TlsError),
+    /// The token file is unreadable or holds no token.
+    #[error("token_file: {0}")]
+    TokenFile(TokenError),
     /// The HTTP client could not be created.
     #[error("failed to create the HTTP client: {0}")]
     HttpClient(TransportError),
@@ -99,6 +104,19 @@ pub enum RequestError {
         /// The `Retry-After` header.
         retry_after: Option<Duration>,
     },
+    /// The coordinator rejected credentials that the client cannot renew.
+    #[error("coordinator {url} returned UNAUTHORIZED: {message}; {hint}")]
+    Unauthorized {
+        /// The coordinator's URL, without credentials.
+        url: String,
+        /// The response's `message`.
+        message: String,
+        /// Advice for the operator.
+        hint: &'static str,
+    },
+    /// The token file or provider gave no token.
+    #[error(transparent)]
+    Token(#[from] TokenError),
     /// The routing uses a hash function that this client does not implement.
     #[error("routing uses the unsupported shard hash {0:?}; upgrade the client")]
     UnsupportedHash(String),
@@ -111,14 +129,25 @@ impl RequestError {
     /// Returns whether the request will keep failing until an operator intervenes.
     #[must_use]
     pub fn is_permanent(&self) -> bool {
-        matches!(self, Self::Status { status, .. }
+        self.is_fatal()
+            || matches!(self, Self::Status { status, .. }
             if status.is_client_error() && *status != StatusCode::TOO_MANY_REQUESTS)
+    }
+
+    /// Returns whether the client has to be restarted with other credentials.
+    #[must_use]
+    pub fn is_fatal(&self) -> bool {
+        matches!(self, Self::Unauthorized { .. })
     }
 
     /// Returns the coordinator's error code, such as `GROUP_NOT_FOUND`.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
-        if let Self::Status { code, .. } = self { Some(code) } else { None }
+        match self {
+            Self::Status { code, .. } => Some(code),
+            Self::Unauthorized { .. } => Some("UNAUTHORIZED"),
+            _ => None,
+        }
     }
 
     pub(crate) fn retry_after(&self) -> Option<Duration> {
@@ -126,9 +155,29 @@ impl RequestError {
     }
 }
 
+/// A failure to get a token from a file or provider.
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum TokenError {
+    /// The token file could not be read.
+    #[error("failed to read {}: {cause}", path.display())]
+    File {
+        /// The file's path.
+        path: PathBuf,
+        /// The underlying error.
+        cause: Arc<io::Error>,
+    },
+    /// The provider returned an error, panicked or timed out.
+    #[error("the token provider failed: {0}")]
+    Provider(Arc<dyn std::error::Error + Send + Sync>),
+    /// The text is not a token.
+    #[error("the token must be non-empty printable ASCII without spaces")]
+    Malformed,
+}
+
 fn hint(code: &str) -> &'static str {
     match code {
-        "UNAUTHORIZED" => "; check the client's token or password",
+        "UNAUTHORIZED" => "; check the source of the client's token",
         "FORBIDDEN" => "; check the roles and streams of the client's user",
         "GROUP_METADATA_MISSING" | "GROUP_METADATA_CORRUPT" => "; ask an operator to run `rsc doctor`",
         _ => "",

@@ -20,6 +20,7 @@ struct Readme;
 
 mod clock;
 pub mod consumer;
+mod credentials;
 mod error;
 #[doc(hidden)]
 pub mod http;
@@ -28,7 +29,8 @@ pub mod producer;
 pub mod state;
 mod transport;
 
-pub use error::{RequestError, StartError};
+pub use credentials::Credentials;
+pub use error::{RequestError, StartError, TokenError};
 #[cfg(feature = "https")]
 pub use http::install_crypto_provider;
 #[doc(inline)]

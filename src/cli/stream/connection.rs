@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use rsc_client::{ConnectionSettings, RedisMode, SettingNameStyle, TlsSettings};
+use rsc_client::{ConnectionSettings, Credentials, RedisMode, SettingNameStyle, TlsSettings};
+
+use crate::cli::maintenance::UsageError;
 
 /// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]
@@ -30,6 +32,12 @@ pub(crate) struct CoordinatorArguments {
 pub(crate) struct ConnectionArguments {
     #[command(flatten)]
     pub(crate) coordinator: CoordinatorArguments,
+    /// Log in as this user, with the password in RSC_PASSWORD, and renew the token automatically
+    #[arg(long, value_name = "NAME", conflicts_with = "token_file")]
+    user: Option<String>,
+    /// File with a bearer token; it is read again every minute and when the token is rejected
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
     /// Redis URL, such as redis://user:password@host:6379/0; repeat for several nodes
     #[arg(long = "redis-url", value_name = "URL", default_value = "redis://127.0.0.1:6379")]
     redis_urls: Vec<String>,
@@ -89,6 +97,25 @@ impl ConnectionArguments {
             return Err(TlsFlagError::Redis);
         }
         self.coordinator.check()
+    }
+
+    /// Returns the credentials for the coordinator. The flags override `RSC_TOKEN`.
+    pub(crate) fn credentials(&self) -> Result<Credentials, UsageError> {
+        let token = self.coordinator.token.as_deref();
+        let has_token_flag = token.is_some() && token != std::env::var("RSC_TOKEN").ok().as_deref();
+        if has_token_flag && (self.user.is_some() || self.token_file.is_some()) {
+            return Err(UsageError::new("--token cannot be used with --user or --token-file".to_owned()));
+        }
+        Ok(match (&self.user, &self.token_file, token) {
+            (Some(user), ..) => {
+                let password = std::env::var("RSC_PASSWORD").ok().filter(|password| !password.is_empty());
+                let missing = || UsageError::new("--user needs a password: set RSC_PASSWORD".to_owned());
+                Credentials::login(user, password.ok_or_else(missing)?)
+            }
+            (None, Some(path), _) => Credentials::token_file(path),
+            (None, None, Some(token)) => Credentials::token(token),
+            (None, None, None) => Credentials::default(),
+        })
     }
 
     /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.

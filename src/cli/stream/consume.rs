@@ -187,7 +187,8 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         count_reached: Notify::new(),
     });
     let shared = Arc::clone(&handler);
-    let starting = callbacks(builder(arguments), &log).start(move |message: Message| {
+    let builder = builder(arguments).credentials(arguments.connection.credentials()?);
+    let starting = callbacks(builder, &log).start(move |message: Message| {
         let handler = Arc::clone(&shared);
         async move { handler.handle(&message).await }
     });
@@ -296,9 +297,6 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     }
     if let Some(path) = &connection.coordinator.coordinator_ca_file {
         builder = builder.coordinator_ca_file(path);
-    }
-    if let Some(token) = &connection.coordinator.token {
-        builder = builder.bearer_token(token);
     }
     if let Some(id) = &arguments.member_id {
         builder = builder.member_id(id);

@@ -45,6 +45,7 @@ pub(crate) fn start_error(error: StartError) -> anyhow::Error {
         }
         StartError::CoordinatorUrl(error) => format!("--coordinator: {error}"),
         StartError::CoordinatorTls(error) => format!("--coordinator-ca-file: {error}"),
+        StartError::TokenFile(error) => format!("--token-file: {error}"),
         other => return other.into(),
     };
     UsageError::new(message).into()

@@ -28,7 +28,8 @@ use crate::telemetry::logging::report_lost_lines;
 /// reported and never published twice. SIGTERM or SIGINT finishes the current batch and exits; a
 /// second signal exits immediately.
 ///
-/// Exit codes: 0 all messages published; 1 some failed or were skipped; 2 invalid arguments.
+/// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
+/// 2 invalid arguments.
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Examples:\n  rsc produce orders billing --count 1000 --rate 100/s --log published.jsonl\n  \
@@ -141,7 +142,7 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(interrupted_at_startup()),
     };
-    let started = builder(arguments).start();
+    let started = builder(arguments).credentials(arguments.connection.credentials()?).start();
     let producer = tokio::select! {
         started = started => started.map_err(start_error)?,
         () = signals.next() => return Ok(interrupted_at_startup()),
@@ -154,15 +155,15 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     let (started, mut sequence) = (Instant::now(), arguments.first_sequence);
     let mut limiter = RateLimiter { started, rate: arguments.rate, done: 0 };
     let mut shutdown = Shutdown { signals, log: Arc::clone(&log), is_requested: false };
-    let mut reached_end = false;
+    let (mut reached_end, mut fatal_error) = (false, None);
     while !shutdown.is_requested {
-        let max = tokio::select! {
-            max = limiter.due(arguments.batch) => max,
-            () = shutdown.requested() => break,
-        };
         let next = tokio::select! {
-            next = source.next(max) => next,
+            next = async { source.next(limiter.due(arguments.batch).await).await } => next,
             () = shutdown.requested() => break,
+            error = producer.fatal_error() => {
+                fatal_error = Some(error);
+                break;
+            }
         };
         let lines = match next {
             Next::Lines(lines) => lines,
@@ -222,6 +223,9 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         summary.push_str(&format!("\nlast error: {error}"));
     }
     print_line(&summary);
+    if let Some(error) = fatal_error {
+        return Err(error.into());
+    }
     if let Some(error) = log.error() {
         return Err(error.into());
     }
@@ -356,9 +360,6 @@ fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilde
     }
     if let Some(path) = &connection.coordinator.coordinator_ca_file {
         builder = builder.coordinator_ca_file(path);
-    }
-    if let Some(token) = &connection.coordinator.token {
-        builder = builder.bearer_token(token);
     }
     if let Some(messages) = arguments.max_len {
         builder = builder.trim(Trim::max_len(messages));

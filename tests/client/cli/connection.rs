@@ -25,9 +25,16 @@ fn start_tls(fixture: &Fixture) -> (Daemon, std::path::PathBuf) {
 
 /// Starts another coordinator that requires members to authenticate.
 fn start_secure(fixture: &Fixture) -> Daemon {
-    let users = "[security]\nauthenticate-member-api = true\n\
-            users = [{ username = 'root', password = 'pw-root', roles = ['ADMIN'] }]\n";
-    Daemon::redis(&fixture.redis).long_lease().secure(users).start()
+    let users = "[security]\nauthenticate-member-api = true\ntoken-ttl = '3s'\n\
+            users = [{ username = 'root', password = 'pw-root', roles = ['ADMIN'] },\n\
+            { username = 'eye', password = 'pw-eye', roles = ['READ'] }]\n";
+    Daemon::redis(&fixture.redis).long_lease().short_routing_ttl().secure(users).start()
+}
+
+async fn log_in(daemon: &Daemon) -> String {
+    let body = serde_json::json!({"username": "root", "password": "pw-root"});
+    let response = daemon.api().post("/coord/v1/auth/login", &body).await.success();
+    response["accessToken"].as_str().unwrap().to_owned()
 }
 
 /// Tries to publish one message. Returns the exit code and standard error.
@@ -99,7 +106,7 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
     let (code, stderr) = produce(&fixture, &daemon.url(), &["--token", "invalid"]).await;
     assert_eq!(code, Some(2), "{stderr}");
     assert!(
-        stderr.contains("UNAUTHORIZED") && stderr.contains("check the client's token or password"),
+        stderr.contains("UNAUTHORIZED") && stderr.contains("a fixed token cannot be renewed"),
         "{stderr}"
     );
     assert!(!stderr.contains("create the group"), "{stderr}");
@@ -115,8 +122,9 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
 async fn logs_rejected_heartbeats_once() {
     let fixture = Fixture::new(1).await;
     let daemon = start_secure(&fixture);
-    let command =
-        fixture.command_for("consume", "g", &daemon.url(), &["--token", "invalid", "--member-id", "c"]);
+    let mut command =
+        fixture.command_for("consume", "g", &daemon.url(), &["--user", "eye", "--member-id", "c"]);
+    command.env("RSC_PASSWORD", "pw-eye");
     let mut running = fixture.spawn_observed(command);
     wait_until("several heartbeats are rejected", async || {
         let log = daemon.log();
@@ -129,4 +137,54 @@ async fn logs_rejected_heartbeats_once() {
     let stderr = fixture.stderr();
     assert_eq!(stderr.matches("heartbeat rejected").count(), 1, "{stderr}");
     assert!(!stderr.contains("heartbeat failed"), "{stderr}");
+}
+
+#[tokio::test]
+async fn exits_when_fixed_token_expires() {
+    let fixture = Fixture::new(1).await;
+    let daemon = start_secure(&fixture);
+    let token = log_in(&daemon).await;
+    let start =
+        |subcommand| spawn(&mut fixture.command_for(subcommand, "g", &daemon.url(), &["--token", &token]));
+    let (consumer, mut producer) = (start("consume"), start("produce"));
+    // The producer waits for input.
+    let _input = producer.stdin();
+    for process in [consumer, producer] {
+        let (code, stderr) = finish(process).await;
+        assert_eq!(code, Some(1), "{stderr}");
+        let last = stderr.lines().last().unwrap();
+        assert!(last.starts_with("error: ") && last.contains("token expired; a fixed token"), "{stderr}");
+    }
+}
+
+#[tokio::test]
+async fn exits_on_missing_or_wrong_credentials() {
+    let fixture = Fixture::new(1).await;
+    let daemon = start_secure(&fixture);
+    for (arguments, password, consume_code, expected) in [
+        (&[][..], "", 1, "give the client a user name"),
+        (&["--user", "root"], "wrong", 1, "wrong user or password"),
+        (&["--user", "root"], "", 2, "set RSC_PASSWORD"),
+        (&["--user", "root", "--token", "t"], "pw-root", 2, "--token cannot be used with"),
+        (&["--token-file", "/nowhere"], "", 2, "--token-file: failed to read /nowhere"),
+    ] {
+        for (subcommand, expected_code) in [("consume", consume_code), ("produce", 2)] {
+            let mut command = fixture.command_for(subcommand, "g", &daemon.url(), arguments);
+            let (code, stderr) = run(command.env("RSC_PASSWORD", password)).await;
+            assert!(code == Some(expected_code) && stderr.contains(expected), "{code:?}: {stderr}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn logs_in_with_or_without_authentication_enabled() {
+    let fixture = Fixture::new(1).await;
+    let daemon = start_secure(&fixture);
+    for url in [daemon.url(), fixture.daemon.url()] {
+        for subcommand in ["produce", "consume"] {
+            let mut command = fixture.command_for(subcommand, "g", &url, &["--user", "root", "--count", "1"]);
+            let (code, stderr) = run(command.env("RSC_PASSWORD", "pw-root").env("RSC_TOKEN", "old")).await;
+            assert_eq!(code, Some(0), "{stderr}");
+        }
+    }
 }

@@ -16,8 +16,9 @@ use super::message::{BoxError, DecodeError, Message};
 use super::options::{AckMode, FailureMode, Options};
 use super::runtime::callbacks::{DeadLetterSink, Handler, RebalanceEvent};
 use crate::clock::Clock;
+use crate::credentials::Credentials;
 use crate::error::StartError;
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
+use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::redis::{Capabilities, Redis};
 
 const MAX_MEMBERS: u32 = 1_000;
@@ -76,17 +77,20 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Authenticates to the coordinator with a bearer token.
-    pub fn bearer_token(mut self, token: impl Into<String>) -> Self {
-        self.coordinator.credentials = Some(Credentials::Bearer(token.into()));
+    /// Sets the credentials for the coordinator, such as [`Credentials::login`]. Default: none.
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.coordinator.credentials = credentials;
         self
     }
 
-    /// Authenticates to the coordinator with a username and password.
-    pub fn basic_auth(mut self, username: impl Into<String>, password: impl Into<String>) -> Self {
-        let (username, password) = (username.into(), password.into());
-        self.coordinator.credentials = Some(Credentials::Basic { username, password });
-        self
+    /// Authenticates with [`Credentials::token`].
+    pub fn bearer_token(self, token: impl Into<String>) -> Self {
+        self.credentials(Credentials::token(token))
+    }
+
+    /// Authenticates with [`Credentials::basic`].
+    pub fn basic_auth(self, username: impl Into<String>, password: impl Into<String>) -> Self {
+        self.credentials(Credentials::basic(username, password))
     }
 
     /// Sets the PEM file of CAs trusted for `https://` coordinators. Default: the system roots.

@@ -25,6 +25,7 @@ use super::runtime::shared::Shared;
 use super::runtime::{heartbeat, worker};
 use super::shard::reader::Outcome;
 use super::shard::session::ShardSession;
+use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
 
@@ -67,15 +68,27 @@ pub struct StopReport {
 }
 
 /// The coordinator permanently rejected a member.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("the coordinator rejected member {member_id}: {}: {reason}", status.as_str())]
-pub struct MemberRejected {
-    /// The member's ID.
-    pub member_id: String,
-    /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
-    pub status: Status,
-    /// The reason given by the coordinator.
-    pub reason: String,
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+pub enum MemberRejected {
+    /// The heartbeat is invalid or its protocol version is unsupported.
+    #[error("the coordinator rejected member {member_id}: {}: {reason}", status.as_str())]
+    Protocol {
+        /// The member's ID.
+        member_id: String,
+        /// `INVALID_REQUEST` or `UNSUPPORTED_PROTOCOL`.
+        status: Status,
+        /// The reason given by the coordinator.
+        reason: String,
+    },
+    /// The credentials are missing or invalid, and cannot be renewed.
+    #[error("member {member_id} stopped: {cause}")]
+    Credentials {
+        /// The member's ID.
+        member_id: String,
+        /// The coordinator's response.
+        cause: RequestError,
+    },
 }
 
 impl Consumer {
@@ -167,15 +180,15 @@ impl Consumer {
     /// # Errors
     /// Returns early if the coordinator rejects a member. The other members keep running.
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
-        let mut members: FuturesUnordered<_> = self
-            .0
-            .members
-            .iter()
-            .map(|member| async move { (member.id().to_owned(), member.terminated().await) })
-            .collect();
-        while let Some((member_id, termination)) = members.next().await {
+        let mut members: FuturesUnordered<_> =
+            self.0.members.iter().map(|member| async move { (member, member.terminated().await) }).collect();
+        while let Some((member, termination)) = members.next().await {
+            let member_id = member.id().to_owned();
             if let Termination::Rejected { status, reason } = termination {
-                return Err(MemberRejected { member_id, status, reason });
+                return Err(MemberRejected::Protocol { member_id, status, reason });
+            }
+            if let Some(cause) = member.status.lock().fatal_error.clone() {
+                return Err(MemberRejected::Credentials { member_id, cause });
             }
         }
         Ok(())
@@ -227,7 +240,9 @@ impl Inner {
             }
         };
         let unconfirmed = tokio::select! {
-            _ = join_all(self.members.iter().map(|member| member.terminated())) => false,
+            _ = join_all(self.members.iter().map(|member| member.terminated())) => {
+                self.members.iter().any(|member| member.status.lock().fatal_error.is_some())
+            }
             () = deadline => true,
         };
         if unconfirmed {

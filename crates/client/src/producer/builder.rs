@@ -12,9 +12,10 @@ use super::command::{Trim, XaddOptions};
 use super::shared::Shared;
 use super::{Handle, Producer, refresh};
 use crate::clock::MAX_DURATION;
+use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::state::ProducerSettings;
-use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings, Credentials};
+use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::redis::Redis;
 
 /// The default `proto-max-bulk-len` of Redis.
@@ -74,17 +75,20 @@ impl ProducerBuilder {
         self
     }
 
-    /// Authenticates to the coordinator with a bearer token.
-    pub fn bearer_token(mut self, token: impl Into<String>) -> Self {
-        self.coordinator.credentials = Some(Credentials::Bearer(token.into()));
+    /// Sets the credentials for the coordinator, such as [`Credentials::login`]. Default: none.
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.coordinator.credentials = credentials;
         self
     }
 
-    /// Authenticates to the coordinator with a username and password.
-    pub fn basic_auth(mut self, username: impl Into<String>, password: impl Into<String>) -> Self {
-        let (username, password) = (username.into(), password.into());
-        self.coordinator.credentials = Some(Credentials::Basic { username, password });
-        self
+    /// Authenticates with [`Credentials::token`].
+    pub fn bearer_token(self, token: impl Into<String>) -> Self {
+        self.credentials(Credentials::token(token))
+    }
+
+    /// Authenticates with [`Credentials::basic`].
+    pub fn basic_auth(self, username: impl Into<String>, password: impl Into<String>) -> Self {
+        self.credentials(Credentials::basic(username, password))
     }
 
     /// Connects to a standalone Redis at `redis://[user:password@]host[:port][/database]`.

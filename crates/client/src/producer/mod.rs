@@ -48,6 +48,7 @@ pub use error::PublishError;
 pub use health::Health;
 pub use message::{Message, Published};
 
+use crate::error::RequestError;
 use shared::Shared;
 
 /// Publishes messages to the shards of one stream.
@@ -112,6 +113,13 @@ impl Producer {
     #[must_use]
     pub fn health(&self) -> Health {
         self.0.shared.health()
+    }
+
+    /// Waits until the coordinator rejects credentials that cannot be renewed.
+    ///
+    /// Publishing fails with [`PublishError::RoutingRejected`] once the cached routing expires.
+    pub async fn fatal_error(&self) -> RequestError {
+        self.0.shared.fatal_error().await
     }
 
     /// Rejects new messages on all clones, and waits for in-flight messages to finish.

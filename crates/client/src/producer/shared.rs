@@ -230,6 +230,10 @@ impl Shared {
         timeout_at(deadline, on_response).await.ok().flatten()
     }
 
+    pub(super) async fn fatal_error(&self) -> RequestError {
+        self.until(|state, _| state.refresh_error.clone().filter(RequestError::is_fatal)).await
+    }
+
     /// Rejects new messages and stops the refresh thread.
     pub(super) fn close(&self) {
         let mut state = self.state.lock();

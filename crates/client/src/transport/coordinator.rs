@@ -1,41 +1,42 @@
 //! The HTTP client for heartbeats and producer routing (protocol: "HTTP API").
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use reqwest::header::{ETAG, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode};
+use rsc_protocol::auth::LoginRequest;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use url::Url;
 
-use crate::error::{RequestError, StartError};
+use super::tokens::{self, Renewal, Token, TokenCache};
+use crate::credentials::{Credentials, Kind};
+use crate::error::{RequestError, StartError, TokenError};
 use crate::http;
-
-#[derive(Clone)]
-pub(crate) enum Credentials {
-    Bearer(String),
-    Basic { username: String, password: String },
-}
 
 #[derive(Clone, Default)]
 pub(crate) struct CoordinatorSettings {
     pub(crate) urls: Vec<String>,
-    pub(crate) credentials: Option<Credentials>,
+    pub(crate) credentials: Credentials,
     pub(crate) ca_file: Option<PathBuf>,
 }
 
 /// A client for one group. After a transport or server error, it switches to the next instance.
+#[derive(Clone)]
 pub(crate) struct CoordinatorClient {
     client: reqwest::Client,
     group: GroupKey,
     urls: Vec<Url>,
-    credentials: Option<Credentials>,
+    credentials: Credentials,
+    tokens: TokenCache,
     /// The index in `urls` of the instance in use.
-    current: AtomicUsize,
+    current: Arc<AtomicUsize>,
 }
 
 pub(crate) enum RoutingResponse {
@@ -51,6 +52,18 @@ struct ErrorBody {
     message: String,
 }
 
+/// The fields of a login response that the client needs.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct LoginBody {
+    access_token: String,
+    expires_in_seconds: u64,
+}
+
+const NO_CREDENTIALS: &str = "give the client a user name and password, or a token";
+const WRONG_PASSWORD: &str = "check the client's user name and password";
+const FIXED_TOKEN: &str = "a fixed token cannot be renewed, so use a user name and password, or a token file";
+
 impl CoordinatorClient {
     /// Validates the settings and creates a client without connecting.
     pub(crate) fn new(settings: &CoordinatorSettings, group: &GroupKey) -> Result<Self, StartError> {
@@ -60,11 +73,13 @@ impl CoordinatorClient {
                 return Err(StartError::invalid_setting(setting, "must not be `.` or `..`"));
             }
         }
-        if let Some(Credentials::Bearer(token)) = &settings.credentials
-            && (token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()))
-        {
-            let reason = "must be non-empty printable ASCII without spaces";
-            return Err(StartError::invalid_setting("bearer_token", reason));
+        match &settings.credentials.0 {
+            Kind::Bearer(token) if !tokens::is_well_formed(token) => {
+                let reason = "must be non-empty printable ASCII without spaces";
+                return Err(StartError::invalid_setting("bearer_token", reason));
+            }
+            Kind::File(path) => drop(tokens::read_file(path).map_err(StartError::TokenFile)?),
+            _ => {}
         }
         if settings.urls.is_empty() {
             return Err(StartError::invalid_setting("coordinator", "a coordinator URL is required"));
@@ -81,7 +96,8 @@ impl CoordinatorClient {
             group: group.clone(),
             urls,
             credentials,
-            current: AtomicUsize::new(0),
+            tokens: TokenCache::new(),
+            current: Arc::default(),
         })
     }
 
@@ -91,7 +107,7 @@ impl CoordinatorClient {
         timeout: Duration,
     ) -> Result<HeartbeatResponse, RequestError> {
         let (instance, url) = self.url(&["members", &request.member_id, "heartbeat"]);
-        let response = self.send(instance, self.client.post(url).json(request).timeout(timeout)).await?;
+        let response = self.send(instance, self.client.post(url).json(request), timeout).await?;
         self.parse(instance, response).await
     }
 
@@ -102,11 +118,11 @@ impl CoordinatorClient {
         timeout: Duration,
     ) -> Result<RoutingResponse, RequestError> {
         let (instance, url) = self.url(&["producer-routing"]);
-        let mut request = self.client.get(url).timeout(timeout);
+        let mut request = self.client.get(url);
         if let Some(etag) = etag {
             request = request.header(IF_NONE_MATCH, etag);
         }
-        let response = self.send(instance, request).await?;
+        let response = self.send(instance, request, timeout).await?;
         if response.status() == StatusCode::NOT_MODIFIED && etag.is_some() {
             return Ok(RoutingResponse::Unchanged);
         }
@@ -125,13 +141,102 @@ impl CoordinatorClient {
         (instance, url)
     }
 
-    async fn send(&self, instance: usize, request: RequestBuilder) -> Result<Response, RequestError> {
-        let request = match &self.credentials {
-            None => request,
-            Some(Credentials::Bearer(token)) => request.bearer_auth(token),
-            Some(Credentials::Basic { username, password }) => request.basic_auth(username, Some(password)),
+    /// Sends an authenticated request. After a 401, repeats it once if there is a newer token.
+    async fn send(
+        &self,
+        instance: usize,
+        request: RequestBuilder,
+        timeout: Duration,
+    ) -> Result<Response, RequestError> {
+        let send = async |request: RequestBuilder, token: Option<&str>| {
+            let sent = with_token(request, token).timeout(timeout).send().await;
+            sent.map_err(|error| self.on_transport_error(instance, error))
         };
-        request.send().await.map_err(|error| self.on_transport_error(instance, error))
+        let (response, hint) = match &self.credentials.0 {
+            Kind::Anonymous => (send(request, None).await?, NO_CREDENTIALS),
+            Kind::Bearer(token) => (send(request, Some(token)).await?, FIXED_TOKEN),
+            Kind::Basic(LoginRequest { username, password }) => {
+                (send(request.basic_auth(username, Some(password)), None).await?, WRONG_PASSWORD)
+            }
+            Kind::Login(_) | Kind::File(_) | Kind::Provider(_) => {
+                let renew = |previous| self.clone().renew(previous, timeout);
+                let (token, repeat) = (self.tokens.get(renew).await?, request.try_clone());
+                let response = send(request, token.as_deref()).await?;
+                if response.status() != StatusCode::UNAUTHORIZED {
+                    return Ok(response);
+                }
+                self.tokens.reject(token.as_deref());
+                let renewed = self.tokens.get(renew).await?;
+                return match repeat {
+                    Some(repeat) if renewed != token => send(repeat, renewed.as_deref()).await,
+                    _ => Ok(response),
+                };
+            }
+        };
+        self.check_credentials(instance, response, hint).await
+    }
+
+    /// Turns a 401 into a fatal error.
+    async fn check_credentials(
+        &self,
+        instance: usize,
+        response: Response,
+        hint: &'static str,
+    ) -> Result<Response, RequestError> {
+        if response.status() != StatusCode::UNAUTHORIZED {
+            return Ok(response);
+        }
+        let ErrorBody { message, .. } = response.json().await.unwrap_or_default();
+        Err(RequestError::Unauthorized { url: http::redact(&self.urls[instance]), message, hint })
+    }
+
+    /// Gets a new token from the source that the credentials name.
+    fn renew(self, previous: Option<String>, timeout: Duration) -> Renewal {
+        let renewal = async move {
+            match self.credentials.0.clone() {
+                Kind::Login(request) => self.log_in(&request, previous.as_deref(), timeout).await,
+                Kind::Provider(provider) => Ok(tokens::call_provider(provider).await?),
+                Kind::File(path) => {
+                    let read = tokio::task::spawn_blocking(move || tokens::read_file(&path)).await;
+                    Ok(read.unwrap_or_else(|error| Err(TokenError::Provider(Arc::new(error))))?)
+                }
+                Kind::Anonymous | Kind::Bearer(_) | Kind::Basic(_) => {
+                    Ok(Token { value: None, lifetime: None })
+                }
+            }
+        };
+        renewal.boxed()
+    }
+
+    /// Logs in. The `previous` token exempts the login from other callers' failures.
+    async fn log_in(
+        &self,
+        request: &LoginRequest,
+        previous: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Token, RequestError> {
+        let instance = self.current.load(Ordering::Relaxed);
+        let mut url = self.urls[instance].clone();
+        // reqwest would send credentials in the URL as a second `Authorization` header.
+        let _ = (url.set_username(""), url.set_password(None));
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(["coord", "v1", "auth", "login"]);
+        }
+        let sent = with_token(self.client.post(url), previous).json(request).timeout(timeout).send().await;
+        let response = sent.map_err(|error| self.on_transport_error(instance, error))?;
+        let response = self.check_credentials(instance, response, WRONG_PASSWORD).await?;
+        match self.parse(instance, response).await {
+            Ok(LoginBody { access_token, expires_in_seconds }) => {
+                // The coordinator rounds the time of issue down to a whole second.
+                let lifetime = Duration::from_secs(expires_in_seconds.saturating_sub(1));
+                Ok(Token { value: Some(access_token), lifetime: Some(lifetime) })
+            }
+            // The coordinator runs with `--insecure`.
+            Err(error) if error.code() == Some("INVALID_REQUEST") => {
+                Ok(Token { value: None, lifetime: None })
+            }
+            Err(error) => Err(error),
+        }
     }
 
     async fn parse<T: DeserializeOwned>(
@@ -171,6 +276,13 @@ impl CoordinatorClient {
     fn fail_over(&self, from: usize) {
         let next = (from + 1) % self.urls.len();
         let _ = self.current.compare_exchange(from, next, Ordering::Relaxed, Ordering::Relaxed);
+    }
+}
+
+fn with_token(request: RequestBuilder, token: Option<&str>) -> RequestBuilder {
+    match token {
+        Some(token) => request.bearer_auth(token),
+        None => request,
     }
 }
 

@@ -26,7 +26,7 @@ use crate::state::{Action, ConsumerState, Event, Identity, Settings, ShardState,
 
 /// Timers stop while the machine is suspended but the lease does not, so wake up regularly.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// The retry delay after an error that needs an operator, such as a bad token.
+/// The retry delay after an error that needs an operator, such as a missing role.
 const PERMANENT_ERROR_BACKOFF: Duration = Duration::from_secs(3);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A rejoin that is blocked for this many polls appears in the health report.
@@ -100,6 +100,7 @@ impl<'a> HeartbeatLoop<'a> {
                 Some(command) = commands.recv() => self.on_command(command),
                 Completed { request, sent_at, result } = &mut self.in_flight => match result {
                     Ok(response) => self.on_response(&request, sent_at, response),
+                    Err(error) if error.is_fatal() => return self.on_fatal_error(error),
                     Err(error) => self.on_error(request, error),
                 },
                 () = tokio::time::sleep(delay) => Event::Tick,
@@ -157,6 +158,17 @@ impl<'a> HeartbeatLoop<'a> {
             self.logged_error = Some(error);
         }
         Event::Failed { request_id: request.request_id, retry_after }
+    }
+
+    fn on_fatal_error(&self, error: RequestError) {
+        let member = self.member;
+        metrics::heartbeat_failed(&self.context.group, member.id());
+        tracing::error!(member = member.id(), %error, "credentials rejected; stopping member");
+        let mut status = member.status.lock();
+        (status.last_error, status.fatal_error) = (Some(error.to_string()), Some(error));
+        drop(status);
+        member.abort();
+        self.update_metrics();
     }
 
     fn log_reason(&mut self, request: &HeartbeatRequest, response: &HeartbeatResponse) {

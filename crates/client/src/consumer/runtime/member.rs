@@ -10,6 +10,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use super::shared::Shared;
 use crate::consumer::lease::MemberLease;
 use crate::consumer::shard::session::{Sessions, ShardSession};
+use crate::error::RequestError;
 use crate::state::Termination;
 
 /// A message to the member's heartbeat loop.
@@ -38,6 +39,8 @@ pub(crate) struct MemberStatus {
     /// The send time of the last successful heartbeat.
     pub(crate) last_success_at: Option<Duration>,
     pub(crate) last_error: Option<String>,
+    /// The error that terminated the member, if its credentials were rejected.
+    pub(crate) fatal_error: Option<RequestError>,
 }
 
 impl Member {
