@@ -20,7 +20,9 @@ x-coordinator: &coordinator
   environment:
     RSC_REDIS__URLS: redis://redis:6379
     RSC_SERVER__SHUTDOWN_DRAIN_DELAY: 2s
-    RSC_SECURITY__USERS: '[{ username = "ops", password = "change-me", roles = ["WRITE", "MESSAGES"] }]'
+    RSC_SECURITY__USERS: >-
+      [{ username = "ops", password = "change-me", roles = ["WRITE", "MESSAGES"] },
+      { username = "app", password = "change-me-too", roles = ["MEMBER"] }]
     # A shared secret makes tokens valid on both coordinators.
     RSC_SECURITY__TOKEN_SECRET: ${RSC_TOKEN_SECRET:-a secret of the demonstration, not yours}
     RSC_AUDIT__SINK: redis
@@ -33,6 +35,7 @@ x-client: &client
     coordinator-a: { condition: service_healthy }
   environment: &client-environment
     RSC_COORDINATOR: http://proxy:8080
+    RSC_PASSWORD: change-me-too
   healthcheck: { disable: true }
 
 services:
@@ -64,7 +67,7 @@ services:
 
   consumer:
     <<: *client
-    command: [consume, orders, billing, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
+    command: [consume, orders, billing, --user, app, --redis-url, "redis://redis:6379", --handler-delay, 20ms]
     deploy: { replicas: 3 }
     # Longer than --drain-timeout.
     stop_grace_period: 45s
@@ -72,7 +75,7 @@ services:
   # Exits and restarts until the stream exists.
   producer:
     <<: *client
-    command: [produce, orders, billing, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]
+    command: [produce, orders, billing, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]
 
   prometheus:
     image: ${PROMETHEUS_IMAGE:-docker.io/prom/prometheus:v3.5.0}

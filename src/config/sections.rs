@@ -314,7 +314,7 @@ impl Default for SecurityConfig {
             users: Vec::new(),
             token_secret: None,
             token_ttl: Duration::from_secs(7 * 24 * 3600),
-            authenticate_member_api: false,
+            authenticate_member_api: true,
             rate_limit: RateLimitConfig::default(),
             metrics_require_auth: false,
             trusted_proxies: Vec::new(),

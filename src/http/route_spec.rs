@@ -82,7 +82,7 @@ pub(crate) enum Access {
     Data,
     /// Returns message payloads, which requires a permission of its own.
     Messages,
-    /// Requires the member permission if `security.authenticate-member-api` is set.
+    /// Requires the member permission, unless `security.authenticate-member-api` is false.
     Member,
     /// Like `Member`, but read permission is also sufficient.
     Routing,

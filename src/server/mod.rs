@@ -285,6 +285,9 @@ fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials
         );
     }
     let security = &config.security;
+    if !config.insecure && !security.authenticate_member_api {
+        tracing::warn!("security.authenticate-member-api is false; any caller can displace a consumer");
+    }
     let has_limited_user = !config.insecure && security.users.iter().any(|user| user.streams.is_some());
     if has_limited_user && !security.metrics_require_auth {
         tracing::warn!("/metrics shows all streams to any caller; set security.metrics-require-auth");

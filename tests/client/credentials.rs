@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::support::{EventLog, consumer_builder_at, recording_handler, wait_for_heartbeats};
 
-const USERS: &str = "[security]\nauthenticate-member-api = true\n\
+const USERS: &str = "[security]\n\
                      users = [{ username = 'app', password = 'pw', roles = ['MEMBER'] }]\n";
 
 /// A coordinator behind a proxy, with the stream `orders` and its group `g`.

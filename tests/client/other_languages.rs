@@ -13,6 +13,7 @@ use crate::support::{add_messages, wait_until_acked};
 
 struct Fixture {
     redis: RedisServer,
+    /// Serves the consumers, which have to authenticate.
     daemon: Daemon,
     directory: tempfile::TempDir,
 }
@@ -29,6 +30,7 @@ impl Fixture {
         let child = Command::new("python3")
             .args(["-c", program, "orders", "g", member])
             .env("RSC_COORDINATOR", self.daemon.url())
+            .envs([("RSC_USER", "app"), ("RSC_PASSWORD", "pw")])
             .env("REDIS", format!("127.0.0.1:{}", self.redis.port()))
             .stdin(Stdio::null())
             .stdout(File::create(self.log(member)).unwrap())
@@ -48,8 +50,10 @@ impl Fixture {
 #[tokio::test]
 async fn python_consumer_claims_rebalances_and_leaves() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
-    let stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
+    let admin = Daemon::redis(&redis).long_lease().start();
+    let stream = Stream::create(&admin.api(), "orders", 4, &["g"]).await;
+    let users = "security.users = [{ username = 'app', password = 'pw', roles = ['MEMBER'] }]";
+    let daemon = Daemon::redis(&redis).long_lease().secure(users).start();
     let fixture = Fixture { redis, daemon, directory: tempfile::tempdir().unwrap() };
     add_messages(&fixture.redis, 4, 0..40).await;
     // Leave one message pending, as a crashed consumer would.
@@ -60,7 +64,7 @@ async fn python_consumer_claims_rebalances_and_leaves() {
     wait_until("the first has handled all", async || fixture.handled(&["a"]).len() == 40).await;
     let mut second = fixture.consume("b");
     wait_until("each owns two shards", async || {
-        let group = fixture.daemon.api().group(stream.group()).await;
+        let group = admin.api().group(stream.group()).await;
         group.state == GroupState::Stable && group.current_assignment_summary.values().eq(&[2, 2])
     })
     .await;

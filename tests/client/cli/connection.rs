@@ -25,7 +25,7 @@ fn start_tls(fixture: &Fixture) -> (Daemon, std::path::PathBuf) {
 
 /// Starts another coordinator that requires members to authenticate.
 fn start_secure(fixture: &Fixture) -> Daemon {
-    let users = "[security]\nauthenticate-member-api = true\ntoken-ttl = '3s'\n\
+    let users = "[security]\ntoken-ttl = '3s'\n\
             users = [{ username = 'root', password = 'pw-root', roles = ['ADMIN'] },\n\
             { username = 'eye', password = 'pw-eye', roles = ['READ'] }]\n";
     Daemon::redis(&fixture.redis).long_lease().short_routing_ttl().secure(users).start()

@@ -48,9 +48,7 @@ fn create() -> Value {
 
 #[tokio::test]
 async fn enforces_roles() {
-    let daemon = Daemon::memory()
-        .secure(&users("authenticate-member-api = true\nmetrics-require-auth = true"))
-        .start();
+    let daemon = Daemon::memory().secure(&users("metrics-require-auth = true")).start();
     let api = daemon.api();
     let group = rsc_protocol::GroupKey::new("orders", "g").unwrap();
     let (path, monitored) = (group_path(&group), monitoring_path(&group));
@@ -146,8 +144,20 @@ async fn payloads_require_messages_role() {
 }
 
 #[tokio::test]
-async fn member_api_and_metrics_are_public_by_default() {
-    let daemon = Daemon::memory().secure(&users("")).start();
+async fn member_api_requires_authentication_by_default() {
+    let daemon = Daemon::memory().secure("").start();
+    let (api, path) = (daemon.api(), "/coord/v1/streams/s/groups/g");
+    let heartbeat = api.post(&format!("{path}/members/m/heartbeat"), &json!(join_request("m"))).await;
+    heartbeat.expect_error(ErrorCode::Unauthorized);
+    api.get(&format!("{path}/producer-routing")).await.expect_error(ErrorCode::Unauthorized);
+    assert!(!daemon.log().contains("authenticate-member-api"), "{}", daemon.log());
+}
+
+#[tokio::test]
+async fn opting_out_opens_member_api_with_warning() {
+    let daemon = Daemon::memory().secure(&users("authenticate-member-api = false")).start();
+    let is_warning = |line: &str| line.contains("WARN") && line.contains("authenticate-member-api is false");
+    assert!(daemon.log().lines().any(is_warning), "{}", daemon.log());
     let api = daemon.api();
     let group = rsc_protocol::GroupKey::new("orders", "g").unwrap();
     let path = group_path(&group);
@@ -268,7 +278,7 @@ async fn rate_limits_failed_logins() {
 
 #[tokio::test]
 async fn failed_logins_do_not_lock_out_authenticated_member() {
-    let daemon = Daemon::memory().secure(&users("authenticate-member-api = true")).start();
+    let daemon = Daemon::memory().secure(&users("")).start();
     as_user(&daemon.api(), Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
     let heartbeat = async |api: &Api, password: &str| {
         let request = api.request(Method::POST, "/coord/v1/streams/s/groups/s/members/m/heartbeat");

@@ -124,7 +124,7 @@ impl Contract {
 
 #[tokio::test]
 async fn documented_routes_exist_with_documented_security() {
-    let users = "[security]\nauthenticate-member-api = true\nmetrics-require-auth = true\n\
+    let users = "[security]\nmetrics-require-auth = true\n\
                  users = [{ username = 'a', password = 'b', roles = ['READ'] }]\n";
     let daemon = Daemon::memory().secure(users).start();
     let api = daemon.api();

@@ -106,6 +106,10 @@ async fn pod_configuration_serves_probes_and_logins() {
     let session = api.request(reqwest::Method::GET, "/coord/v1/monitoring/session");
     let session = api.send(session.basic_auth("ops", Some("change-me"))).await.success();
     assert_eq!(session["roles"], serde_json::json!(["WRITE"]), "{session}");
+    // The application's user is accepted, and only then told that the group does not exist.
+    let routing = || api.request(reqwest::Method::GET, "/coord/v1/streams/orders/groups/g/producer-routing");
+    assert_eq!(api.send(routing()).await.status, 401);
+    assert_eq!(api.send(routing().basic_auth("app", Some("change-me-too"))).await.status, 404);
 }
 
 #[test]
