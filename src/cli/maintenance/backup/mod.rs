@@ -16,9 +16,10 @@ use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamReads};
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
 use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
-use super::{GroupFilter, RedisContext, one_line};
+use super::{GroupFilter, RedisContext};
 use crate::cli::args::StoreArguments;
-use crate::config::LoadedConfig;
+use crate::cli::stdio;
+use crate::config::{LoadedConfig, one_line};
 
 /// History entries fetched per request.
 const HISTORY_PAGE: usize = 500;
@@ -138,7 +139,7 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
         .with_context(|| format!("cannot rename the backup to {display}"))?;
     // Sync the directory to make the rename durable.
     std::fs::File::open(directory).and_then(|directory| directory.sync_all())?;
-    crate::print(&format!("{} written to {display}\n", pluralize(groups, "group")))?;
+    stdio::print(&format!("{} written to {display}\n", pluralize(groups, "group")))?;
     Ok(warnings)
 }
 
