@@ -13,7 +13,7 @@ use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::users::Role;
-use super::values::{RedisUrl, Secret, byte_size, listen_address, roles};
+use super::values::{Network, RedisUrl, Secret, byte_size, listen_address, roles};
 
 /// `[server]`: HTTP listener and shutdown.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -304,6 +304,8 @@ pub(crate) struct SecurityConfig {
     pub(crate) rate_limit: RateLimitConfig,
     /// Whether `/metrics` requires read permission.
     pub(crate) metrics_require_auth: bool,
+    /// Peers whose `X-Forwarded-For` header is believed.
+    pub(crate) trusted_proxies: Vec<Network>,
 }
 
 impl Default for SecurityConfig {
@@ -312,9 +314,10 @@ impl Default for SecurityConfig {
             users: Vec::new(),
             token_secret: None,
             token_ttl: Duration::from_secs(7 * 24 * 3600),
-            authenticate_member_api: false,
+            authenticate_member_api: true,
             rate_limit: RateLimitConfig::default(),
             metrics_require_auth: false,
+            trusted_proxies: Vec::new(),
         }
     }
 }
@@ -330,6 +333,9 @@ pub(crate) struct UserConfig {
     /// At least one role.
     #[serde(deserialize_with = "roles")]
     pub(crate) roles: Vec<Role>,
+    /// Patterns of the streams that the roles apply to. `None` means all streams.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) streams: Option<Vec<String>>,
 }
 
 /// `[security.rate-limit]`: limits per caller.

@@ -20,6 +20,7 @@ pub(crate) struct RouteSpec {
     pub(crate) path: String,
     pub(crate) methods: Vec<Method>,
     pub(crate) access: Access,
+    pub(crate) scope: Scope,
     /// The accepted query parameters. `None` accepts any query string.
     pub(crate) query: Option<&'static [&'static str]>,
 }
@@ -45,6 +46,31 @@ impl RouteSpec {
     }
 }
 
+/// How a route treats a user who is limited to some streams.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The path names a stream, which the user must be allowed to access.
+    Stream,
+    /// The path names a group of such a stream.
+    Group,
+    /// The handler omits other streams, or reveals nothing about any stream.
+    Filtered,
+    /// The user is rejected. This is the default for a path that names no stream.
+    AllStreams,
+}
+
+impl Scope {
+    /// Derives the scope from a path template.
+    pub(crate) fn of_path(path: &str) -> Self {
+        let roots = ["/coord/v1/streams/{", "/coord/v1/monitoring/streams/{"];
+        match roots.iter().find_map(|root| path.strip_prefix(root)?.split_once('}')) {
+            Some((_, rest)) if rest.starts_with("/groups/{") => Scope::Group,
+            Some(_) => Scope::Stream,
+            None => Scope::AllStreams,
+        }
+    }
+}
+
 /// The access policy of a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -54,7 +80,9 @@ pub(crate) enum Access {
     Scrape,
     /// `GET` and `HEAD` require read permission; other methods require write permission.
     Data,
-    /// Requires the member permission if `security.authenticate-member-api` is set.
+    /// Returns message payloads, which requires a permission of its own.
+    Messages,
+    /// Requires the member permission, unless `security.authenticate-member-api` is false.
     Member,
     /// Like `Member`, but read permission is also sufficient.
     Routing,
@@ -67,6 +95,7 @@ impl Access {
             Access::Public => None,
             Access::Data if self.is_mutation(method) => Some(Permission::Write),
             Access::Data | Access::Scrape => Some(Permission::Read),
+            Access::Messages => Some(Permission::Messages),
             Access::Member => Some(Permission::Member),
             Access::Routing => Some(Permission::Routing),
         }

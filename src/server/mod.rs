@@ -21,7 +21,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use crate::auth::{Authenticator, GeneratedCredentials};
+use crate::auth::{Authenticator, Connection, GeneratedCredentials};
 use crate::config::{Config, ServerConfig};
 use crate::http::{self, AppState};
 use crate::services::audit::AuditLog;
@@ -186,6 +186,9 @@ fn listen(
         http::application(state.clone())
     };
     let server = HttpServer::new(application)
+        .on_connect(|_, data| {
+            data.insert(Connection::default());
+        })
         .workers(bootstrap::http_workers(config))
         .keep_alive(KeepAlive::Timeout(KEEP_ALIVE))
         .client_request_timeout(REQUEST_HEAD_TIMEOUT)
@@ -280,6 +283,14 @@ fn log_security_notices(config: &Config, generated: Option<&GeneratedCredentials
             password,
             "no user is configured (security.users); generated a password that is valid until restart"
         );
+    }
+    let security = &config.security;
+    if !config.insecure && !security.authenticate_member_api {
+        tracing::warn!("security.authenticate-member-api is false; any caller can displace a consumer");
+    }
+    let has_limited_user = !config.insecure && security.users.iter().any(|user| user.streams.is_some());
+    if has_limited_user && !security.metrics_require_auth {
+        tracing::warn!("/metrics shows all streams to any caller; set security.metrics-require-auth");
     }
     let is_loopback = config.server.listen.ip().to_canonical().is_loopback();
     if !is_loopback && config.server.tls.certificate_file.is_none() {

@@ -278,6 +278,8 @@ fn rejects_invalid_users() {
         (vec![user("anna", "hunter2", "")], "no role"),
         (vec![user("anna", "hunter2", "\"GOD\"")], "\"GOD\" is not a role"),
         (vec![user("anna", "$argon2id$hunter2", "\"READ\"")], "argon2"),
+        (vec![good.replace('}', ",streams=[]}")], "empty list of streams"),
+        (vec![good.replace('}', ",streams=['{a,b}']}")], "pattern that cannot match"),
         (vec![good.clone(), good.clone()], "twice"),
     ] {
         let message = load_error(&[("RSC_SECURITY__USERS", &format!("[{}]", users.join(",")))]);
@@ -296,6 +298,7 @@ fn rejects_invalid_security_settings() {
         ("SECURITY__TOKEN_TTL", "999ms", "shorter than a second"),
         ("SECURITY__RATE_LIMIT__FAILED_LOGINS_PER_MINUTE", "1000001", "out of range"),
         ("SECURITY__RATE_LIMIT__MUTATIONS_PER_MINUTE", "-1", "whole number"),
+        ("SECURITY__TRUSTED_PROXIES", "10.0.0.1,10.0.0.0/33", "\"10.0.0.0/33\" is not an IP address"),
         ("AUDIT__REDIS_MAX_ENTRIES", "0", "out of range"),
         ("AUDIT__SINK", "syslog", "sink"),
         ("SERVER__TLS__KEY_FILE", "x", "requires server.tls.certificate-file"),
