@@ -49,7 +49,7 @@ pub(crate) async fn check_health(state: &AppState) -> Health {
         tokio::time::timeout(STORE_ERROR_TIMEOUT, coordinator.store_error()).await.unwrap_or_default();
     // Probe permissions only if Redis responds.
     let can_probe = ready.is_ok() || matches!(store_error, Some(StoreError::Rejected(_)));
-    let access = if can_probe { coordinator.check_access(&known, groups.is_err()).await } else { None };
+    let mut access = if can_probe { coordinator.check_access(&known, groups.is_err()).await } else { None };
     // The store's own error is more specific than the failed requests that it causes.
     let explain =
         |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
@@ -71,6 +71,9 @@ pub(crate) async fn check_health(state: &AppState) -> Health {
     };
     let unreplicated_groups = coordinator.unreplicated_groups();
 
+    // A full Redis does not block existing groups, so it must not hide a problem that does.
+    let out_of_memory = access.take_if(|access| access.is_out_of_memory).map(|access| access.message);
+
     // Causes come before symptoms. An access problem that could not be rechecked may be outdated.
     let problems = [
         access.as_ref().filter(|access| access.is_current).map(|access| access.message.clone()),
@@ -79,6 +82,7 @@ pub(crate) async fn check_health(state: &AppState) -> Health {
         replication_problem(unreplicated_groups),
         ready.err().map(|error| explain(error.message())),
         access.map(|access| access.message),
+        out_of_memory.clone(),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
         _ if coordinator.is_terminating() => {
@@ -97,6 +101,7 @@ pub(crate) async fn check_health(state: &AppState) -> Health {
             kind: coordinator.store_kind().to_owned(),
             reachable,
             no_writes: coordinator.global_write_error(),
+            out_of_memory,
         },
         group_count,
         unhealthy_groups,

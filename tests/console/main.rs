@@ -199,12 +199,12 @@ async fn lists_unhealthy_groups_first() {
 }
 
 #[tokio::test]
-async fn reports_redis_out_of_memory() {
+async fn reports_rejected_writes() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
-    run("out_of_memory", &daemon.url(), async |request| {
-        let limit = if request == "full" { "1" } else { "0" };
-        redis.command::<()>(&["CONFIG", "SET", "maxmemory", limit]).await;
+    run("rejected_writes", &daemon.url(), async |request| {
+        let replicas = if request == "reject" { "1" } else { "0" };
+        redis.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", replicas]).await;
     })
     .await;
 }

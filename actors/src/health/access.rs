@@ -43,6 +43,8 @@ pub struct AccessProblem {
     pub message: String,
     /// `false` if the latest check failed, so this result is from an earlier one and may be stale.
     pub is_current: bool,
+    /// The only problem is that Redis has reached `maxmemory`. Existing groups still work.
+    pub is_out_of_memory: bool,
 }
 
 #[derive(Debug, Default)]
@@ -114,7 +116,12 @@ impl AccessChecker {
             .collect();
         let check = self.store.check_access(&sample, self.provisioning_enabled);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
-            Ok(Ok(AccessCheck { missing_permissions: missing, write_error, all_masters_affected })) => {
+            Ok(Ok(AccessCheck {
+                missing_permissions: missing,
+                write_error,
+                all_masters_affected,
+                out_of_memory,
+            })) => {
                 let write_error = write_error.map(|error| error.to_string());
                 let is_denied = |stream: &String| {
                     missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
@@ -134,7 +141,15 @@ impl AccessChecker {
                     count => format!("; and {} more like this", count - 1),
                 };
                 let message = missing.first().map(|first| format!("{first}{others}")).or(write_error);
-                last_check.problem = message.map(|message| AccessProblem { message, is_current: true });
+                let is_out_of_memory = message.is_none();
+                let full = out_of_memory.map(|error| {
+                    format!("redis is full and rejects new messages, groups and shards: {error}")
+                });
+                last_check.problem = message.or(full).map(|message| AccessProblem {
+                    message,
+                    is_current: true,
+                    is_out_of_memory,
+                });
             }
             Ok(Err(error)) => tracing::debug!(%error, "Redis access check failed"),
             Err(_) => tracing::debug!("Redis access check timed out"),

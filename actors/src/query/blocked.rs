@@ -52,3 +52,13 @@ pub(crate) async fn ensure_writable(services: &Services, groups: &[Group]) -> Re
     }
     Ok(())
 }
+
+/// Fails if Redis is full, so that a migration whose shards cannot be created does not start.
+pub(crate) async fn ensure_free_memory(services: &Services) -> Result<()> {
+    match services.health.access.check(&BTreeSet::new(), true).await {
+        Some(problem) if problem.is_current && problem.is_out_of_memory => {
+            Err(CoordinatorError::new(ErrorCode::RedisUnavailable, problem.message))
+        }
+        _ => Ok(()),
+    }
+}

@@ -54,6 +54,9 @@ pub(crate) async fn scale(
         let services = &this.services;
         let groups = index::load_stream_groups(services, &prefix).await?;
         check_groups(&prefix, &groups, only_group.as_ref())?;
+        if groups.iter().any(|group| target > group.shard_count) {
+            blocked::ensure_free_memory(services).await?;
+        }
         if request.dry_run {
             blocked::ensure_writable(services, &groups).await?;
             return dry_run::plan(&this, &prefix, &groups, target, &request).await.map(ScaleOutcome::Planned);

@@ -59,6 +59,9 @@ pub struct StoreHealth {
     /// Why the store rejects all writes, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_writes: Option<String>,
+    /// Set while Redis is at `maxmemory`. Consumers keep working, but nothing can be added.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub out_of_memory: Option<String>,
 }
 
 /// A group that rejects heartbeats.

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use rsc_client::consumer::{BoxError, Message};
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
 use crate::support::{
-    EventLog, add_message, add_messages, consumer_builder, ms, pending_entries, recording_handler, setup_with,
+    EventLog, add_message, add_messages, consumer_builder, ms, pending_entries, recording_handler,
+    setup_with, wait_until_acked,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,4 +110,49 @@ async fn starts_before_redis() {
     wait_until("the consumer falls back to XACK", async || pending_entries(&redis, 0).await.is_empty()).await;
     assert_eq!(redis.call_count("xack"), 1);
     consumer.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn drains_backlog_while_redis_is_full() {
+    let (redis, mut first, _stream, log) = setup_with(2, |daemon| daemon.lease(20_000, 20_000)).await;
+    add_messages(&redis, 2, 0..200).await;
+    // A crashed consumer has left messages pending.
+    redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "COUNT", "10", "STREAMS", "orders:0", ">"]);
+    first.terminate();
+    first.wait_for_exit();
+    redis.exec(&["SCRIPT", "FLUSH"]);
+    redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+
+    let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
+    let start = async |id: &str| {
+        let log = log.clone();
+        consumer_builder(&daemon, &redis, &log, id)
+            .redeliver_after(ms(200))
+            .dead_letter_stream(1, "orders-dead")
+            .start(move |message: Message| {
+                log.record_delivery(&message);
+                let fails = message.text("number").is_ok_and(|number| number == "7");
+                std::future::ready(if fails { Err(BoxError::from("never")) } else { Ok(()) })
+            })
+            .await
+            .unwrap()
+    };
+    let a = start("a").await;
+    wait_until("only the dead letter is pending", async || {
+        log.numbers().into_iter().collect::<BTreeSet<_>>().len() == 200
+            && pending_entries(&redis, 0).await.is_empty()
+            && pending_entries(&redis, 1).await.len() == 1
+    })
+    .await;
+    let b = start("b").await;
+    wait_until("a shard is handed off", async || b.owned_shards().len() == 1).await;
+    a.stop().await;
+    wait_until("the other shard is handed off", async || b.owned_shards().len() == 2).await;
+    assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
+
+    assert!(!redis.exists("orders-dead"));
+    redis.exec(&["CONFIG", "SET", "maxmemory", "0"]);
+    wait_until_acked(&redis, 2).await;
+    assert!(redis.exists("orders-dead"));
+    b.stop().await;
 }

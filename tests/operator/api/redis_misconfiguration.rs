@@ -201,15 +201,15 @@ async fn degrades_and_recovers_from_runtime_errors() {
     command(&redis, &["ACL", "SETUSER", "u", "+hset"]).await;
     assert_eq!(api.heartbeat(&group, &join_request("n")).await.status, rsc_protocol::Status::Ok);
 
-    // Redis runs out of memory.
-    command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
+    // Redis rejects all writes.
+    command(&redis, &["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
     let response = api.try_heartbeat(&group, &join_request("o")).await;
     response.expect_error(ErrorCode::RedisUnavailable);
-    daemon.wait_for_log("maxmemory").await;
+    daemon.wait_for_log("NOREPLICAS").await;
     // The earlier authentication failure stays cached for 100 ms.
-    wait_until("health reports maxmemory", async || {
+    wait_until("health reports the error", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
-        health["status"] == "DEGRADED" && health["reason"].as_str().unwrap().contains("maxmemory")
+        health["status"] == "DEGRADED" && health["reason"].as_str().unwrap().contains("NOREPLICAS")
     })
     .await;
     // The instance stays ready, because Redis is reachable and reads work.
@@ -219,7 +219,7 @@ async fn degrades_and_recovers_from_runtime_errors() {
     // Heartbeats cannot be persisted, so member ages must not advance.
     let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
     assert_eq!(members["readAt"], members["updatedAt"], "{members}");
-    command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
+    command(&redis, &["CONFIG", "SET", "min-replicas-to-write", "0"]).await;
     assert_eq!(api.heartbeat(&group, &join_request("o")).await.status, rsc_protocol::Status::Ok);
     wait_until("health recovers", async || {
         api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"
@@ -227,13 +227,13 @@ async fn degrades_and_recovers_from_runtime_errors() {
     .await;
 
     // Health detects the error and the recovery without any client writes.
-    command(&redis, &["CONFIG", "SET", "maxmemory", "1"]).await;
-    wait_until("health reports OOM", async || {
+    command(&redis, &["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
+    wait_until("health reports the error", async || {
         let health = api.get("/coord/v1/monitoring/health").await.success();
-        health["reason"].as_str().is_some_and(|reason| reason.contains("OOM") && reason.contains("raise it"))
+        health["reason"].as_str().is_some_and(|reason| reason.contains("reconnect enough replicas"))
     })
     .await;
-    command(&redis, &["CONFIG", "SET", "maxmemory", "0"]).await;
+    command(&redis, &["CONFIG", "SET", "min-replicas-to-write", "0"]).await;
     let forgotten = Instant::now();
     wait_until("health recovers", async || {
         api.get("/coord/v1/monitoring/health").await.success()["status"] == "UP"

@@ -85,15 +85,15 @@ async fn fail_heartbeats_for_one_lease(api: &Api, group: &GroupKey) {
 }
 
 #[tokio::test]
-async fn reports_redis_out_of_memory() {
+async fn reports_rejected_writes() {
     let redis = RedisServer::start();
     let (daemon, group) = stable_group(&redis).await;
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
-    redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    redis.command::<Value>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
     fail_heartbeats_for_one_lease(&api, &group).await;
     let health = api.get(HEALTH).await.success();
     let reason = health["reason"].as_str().unwrap();
-    assert!(reason.contains("maxmemory") && reason.contains("raise it"), "{health}");
+    assert!(reason.contains("NOREPLICAS") && reason.contains("reconnect enough replicas"), "{health}");
     assert_eq!(health["store"]["noWrites"], reason, "{health}");
     expect_cause_reported(&cli, reason).await;
     let changes: [&[&str]; 6] = [
@@ -108,21 +108,21 @@ async fn reports_redis_out_of_memory() {
     let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
     assert!(members["blocked"].as_str().unwrap().contains(reason), "{members}");
 
-    redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "0"]).await;
+    redis.command::<Value>(&["CONFIG", "SET", "min-replicas-to-write", "0"]).await;
     wait_until("the group recovers", async || {
-        !stdout_of(&cli, &["explain", "orders", "g"]).await.contains("maxmemory")
+        !stdout_of(&cli, &["explain", "orders", "g"]).await.contains("NOREPLICAS")
     })
     .await;
     cli.run(&["create", "new", "--dry-run"]).await.expect_success();
 }
 
 #[tokio::test]
-async fn dry_run_detects_full_redis_without_prior_write() {
+async fn dry_run_detects_rejected_writes_without_prior_write() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
     let id = stream.scale(5).await;
-    redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    redis.command::<Value>(&["CONFIG", "SET", "min-replicas-to-write", "1"]).await;
     let changes: [&[&str]; 4] = [
         &["scale", "orders", "5", "--reason", "r"],
         &["rollback", "orders", "g", &id, "--reason", "r"],
@@ -134,10 +134,40 @@ async fn dry_run_detects_full_redis_without_prior_write() {
         // The write probe is cached for one second.
         wait_until(&format!("{change:?} is rejected"), async || {
             let planned = cli.run(&[change, &["--dry-run"]].concat()).await;
-            planned.code == 5 && planned.stderr.contains("maxmemory")
+            planned.code == 5 && planned.stderr.contains("NOREPLICAS")
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn full_redis_rejects_only_changes_that_add_data() {
+    let redis = RedisServer::start();
+    let (daemon, group) = stable_group(&redis).await;
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "1"]).await;
+    wait_until("health is degraded", async || api.get(HEALTH).await.success()["status"] == "DEGRADED").await;
+    let health = api.get(HEALTH).await.success();
+    assert!(health["reason"].as_str().unwrap().contains("maxmemory"), "{health}");
+    assert_eq!(health["store"]["outOfMemory"], health["reason"]);
+    assert!(health["store"]["noWrites"].is_null(), "{health}");
+    let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
+    assert!(members["blocked"].is_null(), "{members}");
+
+    let additions: [&[&str]; 3] =
+        [&["scale", "orders", "5", "--reason", "r"], &["create", "new"], &["create", "orders", "other"]];
+    expect_rejected(&cli, &additions, "maxmemory").await;
+    assert_eq!(api.group(&group).await.active_migration, None);
+    for change in [
+        &["scale", "orders", "2", "--reason", "r"][..],
+        &["delete", "orders", "g", "--force", "--reason", "r"],
+    ] {
+        cli.run(&[change, &["--dry-run"]].concat()).await.expect_success();
+        cli.run(&[change, &["--yes"]].concat()).await.expect_success();
+    }
+
+    redis.command::<Value>(&["CONFIG", "SET", "maxmemory", "0"]).await;
+    wait_until("health recovers", async || api.get(HEALTH).await.success()["status"] == "UP").await;
 }
 
 #[tokio::test]

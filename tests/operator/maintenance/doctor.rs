@@ -203,7 +203,8 @@ async fn reports_eviction_policy_and_memory_pressure() {
     set("maxmemory", "1mb").await;
     let report = default_tool(&redis).doctor().await;
     report.expect("memory", "warning", "of 1048576 bytes");
-    report.expect("writes", "error", "OOM");
+    report.expect("writes", "error", "is full");
+    assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
 }
 
 #[tokio::test]

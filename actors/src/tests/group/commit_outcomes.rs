@@ -159,12 +159,9 @@ fn rejected_write_is_retryable() {
     in_system(async {
         let server = RedisServer::start();
         let (_, coordinator, mut m1) = with_one_member(&server).await;
-        let full = |bytes: &str| {
-            let _: () = server.run(redis::cmd("CONFIG").arg("SET").arg("maxmemory").arg(bytes));
-        };
-        full("1");
+        server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
         assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
-        full("0");
+        server.exec(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
         m1.heartbeat_ok(&coordinator, &orders()).await;
     });
 }

@@ -155,8 +155,7 @@ impl XaddOptions {
 /// Converts a Redis error reply. The message was not written.
 pub(super) fn rejected(stream_key: &str, server_error: ServerError) -> PublishError {
     let stream_key = stream_key.to_owned();
-    // Redis 6.2 prefixes errors raised inside a script, which hides the code.
-    if server_error.code == "OOM" || server_error.message.contains("OOM command not allowed") {
+    if server_error.is_out_of_memory() {
         return PublishError::OutOfMemory { stream_key, cause: server_error.into() };
     }
     PublishError::Rejected { stream_key, cause: server_error.into() }

@@ -26,9 +26,7 @@ impl ServerError {
     /// Parses the text of an error reply, including one that a script caught with `pcall`.
     #[must_use]
     pub fn parse(message: String, name_style: SettingNameStyle) -> Self {
-        // Redis 6.2 and 7.0 prefix errors inside scripts, as in `@user_script: 8: -OOM ...`.
-        let is_code = |word: &&str| word.len() > 2 && word.bytes().all(|byte| byte.is_ascii_uppercase());
-        let code = message.split([' ', '-']).take(4).find(is_code).unwrap_or("ERR").to_owned();
+        let code = error_code(&message).to_owned();
         ServerError { code, message, diagnosis: None, key: None, server: None, name_style }
     }
 
@@ -38,9 +36,11 @@ impl ServerError {
     }
 
     pub(crate) fn from_redis(error: &RedisError, name_style: SettingNameStyle) -> Self {
-        let code = error.code().unwrap_or("ERR").to_owned();
-        let message = error.detail().map_or_else(|| error.to_string(), |detail| format!("{code} {detail}"));
-        ServerError { code, message, diagnosis: None, key: None, server: None, name_style }
+        let code = error.code().unwrap_or("ERR");
+        match error.detail() {
+            Some(detail) => Self::parse(format!("{code} {detail}"), name_style),
+            None => ServerError { code: code.to_owned(), ..Self::parse(error.to_string(), name_style) },
+        }
     }
 
     /// Attaches the command's key, which Redis does not include in its message.
@@ -77,13 +77,18 @@ impl ServerError {
     /// Returns whether the server currently rejects writes from all users.
     #[must_use]
     pub fn blocks_all_writes(&self) -> bool {
-        ["OOM", "READONLY", "MISCONF", "NOREPLICAS", "CLUSTERDOWN", "MASTERDOWN", "BUSY"]
+        ["READONLY", "MISCONF", "NOREPLICAS", "CLUSTERDOWN", "MASTERDOWN", "BUSY"]
             .contains(&self.code.as_str())
     }
 
+    /// Returns whether the server has reached `maxmemory` and rejects commands that add data.
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
+        self.code == "OOM"
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
-        // Redis 6.2 wraps the errors of a script's commands in a generic error.
-        self.code == "READONLY" || self.message.contains("-READONLY")
+        self.code == "READONLY"
     }
 
     pub(crate) fn is_max_clients(&self) -> bool {
@@ -110,6 +115,20 @@ impl ServerError {
             _ => return None,
         })
     }
+}
+
+/// Returns the code of an error reply, or `ERR` if it has none.
+///
+/// Redis 6.2 prefixes the error of a script's command with its position, as in
+/// `ERR Error running script (call to f_1f): @user_script:8: @user_script: 8: -OOM ...`.
+fn error_code(message: &str) -> &str {
+    let is_prefixed = message.starts_with("ERR Error running script") || message.starts_with("@user_script:");
+    let inner = match message.rsplit_once("@user_script:").filter(|_| is_prefixed) {
+        Some((_, rest)) => rest.split_once(": ").map_or(rest, |(_line, inner)| inner),
+        None => message,
+    };
+    let is_code = |word: &&str| word.len() > 2 && word.bytes().all(|byte| byte.is_ascii_uppercase());
+    inner.trim_start_matches('-').split(' ').next().filter(is_code).unwrap_or("ERR")
 }
 
 impl fmt::Display for ServerError {
@@ -188,8 +207,6 @@ mod tests {
             ("ERR ACL failure in script: User anna has no permissions to run the 'set' command", denied),
             ("ERR unknown command 'EVALSHA', with args beginning with: '00'", unknown),
             ("ERR Unknown Redis command called from script script: 1f, on @user_script:8.", unknown),
-            ("OOM command not allowed when used memory > 'maxmemory'.", no_writes),
-            ("@user_script: 8: -OOM command not allowed when used memory > 'maxmemory'.", no_writes),
             ("NOREPLICAS Not enough good replicas to write.", no_writes),
             ("-READONLY You can't write against a read only replica.", no_writes),
         ] {
@@ -197,6 +214,21 @@ mod tests {
             let actual =
                 (error.is_permission_denied(), error.is_unknown_command(), error.blocks_all_writes());
             assert_eq!(actual, expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn finds_code_behind_script_position() {
+        let failed = "ERR Error running script (call to f_1f): @user_script:8:";
+        for (message, code) in [
+            ("OOM command not allowed. script: 1f, on @user_script:1.", "OOM"),
+            ("@user_script: 8: -OOM command not allowed", "OOM"),
+            (&format!("{failed} @user_script: 8: -READONLY You can't write"), "READONLY"),
+            (&format!("{failed} NOGROUP No such key 'a: b'"), "NOGROUP"),
+            (&format!("{failed} @user_script: 8: Unknown Redis command"), "ERR"),
+            ("ERR DB index is out of range", "ERR"),
+        ] {
+            assert_eq!(error_code(message), code, "{message}");
         }
     }
 

@@ -213,6 +213,8 @@ pub struct AccessCheck {
     pub write_error: Option<StoreError>,
     /// Whether every master rejects writes. Otherwise groups on the other masters still work.
     pub all_masters_affected: bool,
+    /// The reply of a master that has reached `maxmemory`. Existing groups still work.
+    pub out_of_memory: Option<rsc_redis::ServerError>,
 }
 
 /// Required commands that the Redis user may not run. The message includes the ACL rules to add.

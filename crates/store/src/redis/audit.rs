@@ -17,8 +17,9 @@ use crate::metrics;
 impl AuditTrail for RedisStore {
     async fn append_audit(&self, entry: &str, max_len: u32) -> Result<(), StoreError> {
         let key = self.keys.audit();
-        let mut command = redis::cmd("XADD");
-        command.arg(&key).arg("MAXLEN").arg("~").arg(max_len).arg("*").arg("entry").arg(entry);
+        let max_len = max_len.to_string();
+        let arguments = ["XADD", "MAXLEN", "~", &max_len, "*", "entry", entry];
+        let command = redis::cmd(arguments[0]).arg(&key).arg(&arguments[1..]).to_owned();
         let started = Clock::now();
         let deadline = Instant::now() + self.command_timeout;
         let replies = self
@@ -27,6 +28,7 @@ impl AuditTrail for RedisStore {
             .await;
         metrics::record_latency("append_audit", started.elapsed());
         match replies.map_err(CommandError::into_error)?.pop() {
+            Some(Err(error)) if error.is_out_of_memory() => self.write_when_full(&key, &arguments).await,
             Some(Err(server_error)) => Err(server_error.with_key(&key).into_error()),
             _ => Ok(()),
         }

@@ -4,8 +4,8 @@
 //! because scripts cannot fail after their first write. It is [`WriteOutcome::Unknown`] if the
 //! connection broke after sending, or the reply was late or malformed.
 //!
-//! The store retries a command only after `NOSCRIPT`. The retry uses `EVAL`, so a concurrent
-//! `SCRIPT FLUSH` cannot make it fail again.
+//! The store retries a command only after `NOSCRIPT` or `OOM`. After `NOSCRIPT` it uses `EVAL`, so a
+//! concurrent `SCRIPT FLUSH` cannot make it fail again.
 
 mod admin;
 mod audit;
@@ -149,6 +149,14 @@ impl RedisStore {
         let reply = request.instrument(metrics::span(name, key)).await;
         metrics::record_latency(name, started.elapsed());
         reply.map_err(|failure| failure.with_key(key).into_error())
+    }
+
+    /// Repeats a command that Redis rejected with `OOM`. Only for keys whose size is bounded.
+    ///
+    /// `command` is the command's name and the arguments that follow `key`.
+    async fn write_when_full(&self, key: &str, command: &[&str]) -> Result<(), StoreError> {
+        let reply = self.run(&SCRIPTS.write_when_full, &[key], command).await;
+        reply.map(|_| ()).map_err(CommandError::into_error)
     }
 
     /// Classifies the result of a write script.
@@ -399,7 +407,14 @@ impl GroupIndex for RedisStore {
     }
 
     async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError> {
-        self.index_command("SADD", "index_add", group).await.map(|_| ())
+        match self.index_command("SADD", "index_add", group).await {
+            Err(StoreError::Rejected(error)) if error.is_out_of_memory() => {
+                let key = self.keys.groups();
+                let reply = self.write_when_full(&key, &["SADD", &self.keys.metadata(group)]).await;
+                reply.map_err(|error| index_error(error, &key))
+            }
+            reply => reply.map(|_| ()),
+        }
     }
 
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {

@@ -38,11 +38,24 @@ pub(super) async fn provision(
             .multi_key_pipeline(ConnectionRole::Default, &commands, deadline)
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
-        for ((key, _), reply) in commands.into_iter().zip(replies) {
-            let Err(server_error) = reply else { continue };
-            if server_error.code != "BUSYGROUP" {
-                return Err(provision_error(client, key, server_error, deadline).await);
+        let failures: Vec<(String, ServerError)> = commands
+            .into_iter()
+            .zip(replies)
+            .filter_map(|((key, _), reply)| Some((key, reply.err().filter(|it| it.code != "BUSYGROUP")?)))
+            .collect();
+        // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
+        let exists = |key: &str| {
+            redis::cmd("XPENDING").arg(key).arg(consumer_group).arg("-").arg("+").arg(1).to_owned()
+        };
+        if !failures.is_empty() && failures.iter().all(|(_, error)| error.is_out_of_memory()) {
+            let checks: Vec<_> = failures.iter().map(|(key, _)| (key.clone(), exists(key))).collect();
+            let replies = client.multi_key_pipeline(ConnectionRole::Default, &checks, deadline).await;
+            if replies.is_ok_and(|replies| replies.iter().all(Result::is_ok)) {
+                continue;
             }
+        }
+        if let Some((key, server_error)) = failures.into_iter().next() {
+            return Err(provision_error(client, key, server_error, deadline).await);
         }
     }
     Ok(())

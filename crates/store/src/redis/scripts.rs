@@ -34,12 +34,13 @@ pub(super) struct Scripts {
     pub(super) delete_shard: Script,
     pub(super) shard_time: Script,
     pub(super) view: Script,
+    pub(super) write_when_full: Script,
     pub(super) acl_probe: Script,
     pub(super) acl_check: Script,
 }
 
 impl Scripts {
-    pub(super) fn all(&self) -> [&Script; 15] {
+    pub(super) fn all(&self) -> [&Script; 16] {
         [
             &self.lock_and_load,
             &self.commit,
@@ -54,6 +55,7 @@ impl Scripts {
             &self.delete_shard,
             &self.shard_time,
             &self.view,
+            &self.write_when_full,
             &self.acl_probe,
             &self.acl_check,
         ]
@@ -81,6 +83,7 @@ pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     delete_shard: script!("delete_shard", ["common", "drain", "delete_shard"]),
     shard_time: script!("shard_time", ["common", "shard_time"]),
     view: script!("view", ["common", "drain", "view"]),
+    write_when_full: script!("write_when_full", ["common", "write_when_full"]),
     acl_probe: script!("acl_probe", ["common", "acl_probe"]),
     acl_check: script!("acl_check", ["common", "acl_check"]),
 });

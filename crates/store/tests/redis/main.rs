@@ -13,6 +13,7 @@ mod contract;
 mod drain_check;
 mod fast_path;
 mod metrics;
+mod out_of_memory;
 mod permissions;
 mod preflight;
 mod scripts;

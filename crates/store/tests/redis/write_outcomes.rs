@@ -3,11 +3,9 @@
 
 use std::time::Duration;
 
-use crate::support::stores::{
-    METADATA, MUTEX, TOMBSTONE, largest_write, store, store_with_timeout, stored_fields,
-};
+use crate::support::stores::{METADATA, MUTEX, largest_write, store, store_with_timeout, stored_fields};
 use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
-use rsc_core::{StoreVersion, Tombstone};
+use rsc_core::StoreVersion;
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
 use rsc_store::{
     Conflict, HealthCheck, LockResult, MetadataStore, MutexToken, RedisStore, StoreError, WriteOutcome,
@@ -41,12 +39,6 @@ async fn assert_commit_rejected(code: &str, break_command: &[&str], repair_comma
 }
 
 #[tokio::test]
-async fn out_of_memory_rejects_commit() {
-    assert_commit_rejected("OOM", &["CONFIG", "SET", "maxmemory", "1"], &["CONFIG", "SET", "maxmemory", "0"])
-        .await;
-}
-
-#[tokio::test]
 async fn replica_rejects_commit() {
     assert_commit_rejected("READONLY", &["REPLICAOF", "127.0.0.1", "1"], &["REPLICAOF", "NO", "ONE"]).await;
 }
@@ -73,25 +65,6 @@ async fn missing_replicas_reject_commit() {
     let setting = "min-replicas-to-write";
     assert_commit_rejected("NOREPLICAS", &["CONFIG", "SET", setting, "1"], &["CONFIG", "SET", setting, "0"])
         .await;
-}
-
-#[tokio::test]
-async fn out_of_memory_blocks_locking_but_allows_deletion() {
-    let server = RedisServer::start();
-    let store = store(server.url());
-    let group = group("orders");
-    let version = create_group(&store, &group).await;
-    let (holder, _) = lock_and_load(&store, &group, None).await;
-    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
-    let error =
-        store.lock_and_load(&crate::support::group("parcels"), &token(), None, None).await.unwrap_err();
-    assert!(matches!(&error, StoreError::Rejected(text) if text.to_string().contains("OOM")), "{error:?}");
-    let other = crate::support::group("other");
-    assert_rejected(&store.create(&other, &token(), None, &largest_write(1)).await, "OOM");
-    assert!(!server.exists("redis-stream:coord:{other:billing}:mutex"));
-    expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
-    assert!(!server.exists(METADATA));
-    assert!(server.exists(TOMBSTONE));
 }
 
 #[tokio::test]

@@ -195,6 +195,10 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
     if let Some(rejection) = creation_conflict(&existing, creation, &names) {
         return Ok(rejection);
     }
+    let health: Health = client.fetch(&["monitoring", "health"]).await?;
+    if let Some(message) = health.store.out_of_memory {
+        return Ok(Plan::rejected(ErrorCode::RedisUnavailable, &message));
+    }
     let count = existing.first().map(|group| u64::from(group.shard_count)).or(requested_count);
     let count = pluralize(count.unwrap_or(limits.default_shard_count.into()), "shard");
     Ok(Plan::Accepted(match creation.group {

@@ -150,10 +150,20 @@ fn report_failures(
             "writes",
             address,
             format!("the server rejects writes, so heartbeats fail: {}", error.message),
-            "see the `role`, `memory`, `persistence` and `replicas` checks",
+            "see the `role`, `persistence` and `replicas` checks",
         );
         report.unknown("acl", subject, "permissions cannot be checked while writes are rejected");
         return;
+    }
+    let (full, failures): (Vec<_>, Vec<_>) =
+        failures.iter().cloned().partition(|(_, error)| error.is_out_of_memory());
+    if let Some((_, error)) = full.first() {
+        report.error(
+            "writes",
+            address,
+            format!("the server is full and rejects new messages, groups and shards: {}", error.message),
+            "let consumers catch up and trim the streams, or raise maxmemory",
+        );
     }
     // Unsupported commands cannot be granted. The `commands` check reports them.
     let (unsupported, denied): (Vec<_>, Vec<_>) =

@@ -42,7 +42,7 @@ fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     }
     if limit > 0 && used >= limit / 10 * 9 {
         let message = format!(
-            "{used} of {limit} bytes of maxmemory are used: heartbeats fail when the limit is reached"
+            "{used} of {limit} bytes of maxmemory are used: publishing fails when the limit is reached"
         );
         report.warning("memory", address, message, "raise maxmemory, or trim streams");
     }

@@ -16,6 +16,10 @@ end
 local key = KEYS[1]
 -- Redis only checks for conditions such as OOM on a script's first write.
 local created = try('SET', key, '', 'PX', '1000')
+if not created and string.find(failures[2] or '', 'OOM ', 1, true) then
+  allow_oom(key)
+  created = try('SET', key, '', 'PX', '1000')
+end
 if created then
   -- On a string these pass the ACL check and then fail with WRONGTYPE, so they write nothing.
   try('HSET', key, 'field', 'value')

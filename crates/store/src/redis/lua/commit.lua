@@ -17,6 +17,7 @@ if conflict then
 end
 
 local last_set = FIRST_FIELD + tonumber(ARGV[6]) - 1
+allow_oom(KEYS[1])
 call_in_chunks(redis.call, 'HSET', KEYS[1], FIRST_FIELD, last_set)
 -- These may fail safely: loading ignores leftover fields, and the next lock reports the TTL.
 call_in_chunks(redis.pcall, 'HDEL', KEYS[1], last_set + 1, #ARGV)

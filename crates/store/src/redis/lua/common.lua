@@ -12,6 +12,13 @@ local function is_error(reply)
   return type(reply) == 'table' and reply.err ~= nil
 end
 
+-- Lets the rest of the script write while Redis is at maxmemory, so that consumers can drain the
+-- backlog. Redis skips its memory check once a script has run a write command, and this one changes
+-- nothing, whatever the key's type. The `allow-oom` flag would not work on Redis 6.2.
+local function allow_oom(key)
+  redis.pcall('HDEL', key, '')
+end
+
 -- Returns the token that holds the mutex, or false. Also returns the key's type if it is not a
 -- string.
 local function mutex_holder(mutex)

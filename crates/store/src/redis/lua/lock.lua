@@ -8,5 +8,6 @@ end
 if holder and holder ~= ARGV[1] then
   return busy(KEYS[1], holder, ARGV[2])
 end
+allow_oom(KEYS[1])
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
 return { 'locked' }

@@ -83,5 +83,6 @@ else
   end
 end
 
+allow_oom(KEYS[1])
 redis.call('SET', KEYS[2], ARGV[1], 'PX', ARGV[3])
 return reply

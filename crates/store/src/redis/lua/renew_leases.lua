@@ -22,6 +22,10 @@ local now = time[1] * 1000 + math.floor(time[2] / 1000)
 if now < tonumber(ARGV[4]) or now > tonumber(ARGV[5]) then
   return false
 end
+-- See allow_oom in common.lua.
+if #ARGV >= FIRST_FIELD then
+  redis.pcall('HDEL', KEYS[1], '')
+end
 for from = FIRST_FIELD, #ARGV, CHUNK_SIZE do
   call('HSET', KEYS[1], unpack(ARGV, from, math.min(from + CHUNK_SIZE - 1, #ARGV)))
 end

@@ -55,10 +55,15 @@ impl AclProbe {
         })
     }
 
-    /// Returns the error of the first write, unless it is about permissions.
+    /// Returns the error of the first write, unless it is about permissions or memory.
     pub(crate) fn write_error(&self) -> Option<StoreError> {
         let (_, error) = self.failures.iter().find(|(command, _)| command == "SET")?;
-        (!error.is_permission_denied()).then(|| error.clone().into_error())
+        (!error.is_permission_denied() && !error.is_out_of_memory()).then(|| error.clone().into_error())
+    }
+
+    /// Returns the `OOM` error of a server that has reached `maxmemory`.
+    pub(crate) fn out_of_memory(&self) -> Option<&ServerError> {
+        self.failures.iter().map(|(_, error)| error).find(|error| error.is_out_of_memory())
     }
 }
 

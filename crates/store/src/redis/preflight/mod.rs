@@ -47,6 +47,9 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
         if let Some(error) = probe.write_error() {
             return Err(error);
         }
+        if let Some(error) = probe.out_of_memory() {
+            tracing::warn!(%error, "Redis is full; it rejects new messages, groups and shards");
+        }
         check_wait_permission(store, &key, deadline).await?;
     }
     if let Some(missing) = store.missing_metadata_permissions(&[]).await?.into_iter().next() {
@@ -66,6 +69,7 @@ pub(super) async fn check_access(
         missing_permissions: Vec::new(),
         write_error: store.missing_commands().await?,
         all_masters_affected: true,
+        out_of_memory: None,
     };
     if check.write_error.is_some() {
         return Ok(check);
@@ -75,6 +79,7 @@ pub(super) async fn check_access(
         let write_error = probe.write_error();
         check.all_masters_affected &= write_error.is_some();
         check.write_error = check.write_error.or(write_error);
+        check.out_of_memory = check.out_of_memory.or_else(|| probe.out_of_memory().cloned());
         if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
             check.missing_permissions.push(missing);
             break;

@@ -1,4 +1,4 @@
-// When Redis is out of memory, the page reports that instead of missing heartbeats.
+// When Redis rejects writes, the page reports that instead of missing heartbeats.
 
 import assert from "node:assert/strict";
 import { call, createStream, Member, settle } from "../lib/member.mjs";
@@ -9,9 +9,9 @@ export default async function ({ page, url, ask, until }) {
   await settle(url, [member]);
   await page.goto(`${url}/console#/group/orders/billing`);
   await page.locator(".cells .cell").first().waitFor();
-  await ask("full");
+  await ask("reject");
   await member.beat().then(() => assert.fail("the heartbeat should fail"), () => null);
-  await until("the cause is shown", async () => /maxmemory.*raise it or remove data/.test(await page.locator(".group-page .error").innerText()));
+  await until("the cause is shown", async () => /NOREPLICAS.*reconnect enough replicas/.test(await page.locator(".group-page .error").innerText()));
   const { reason } = await call(url, "GET", "monitoring/health");
   assert.ok((await page.locator(".group-page .error").innerText()).includes(reason), "matches the health endpoint");
   assert.match(await page.locator(".group-head").innerText(), /REDIS_UNAVAILABLE/);
@@ -26,6 +26,6 @@ export default async function ({ page, url, ask, until }) {
   // A fresh page load shows the same state.
   await page.reload();
   await expectPersistedState();
-  await ask("empty");
+  await ask("accept");
   await until("the group recovers", async () => (await page.locator(".group-head").innerText()).includes("STABLE") && (await page.locator(".group-page .error").count()) === 0);
 }

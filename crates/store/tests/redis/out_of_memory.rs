@@ -1,0 +1,78 @@
+//! At `maxmemory`, existing groups keep working, and nothing new can be created.
+
+use rsc_core::{ShardSet, Tombstone};
+use rsc_store::{
+    AuditTrail, GroupIndex, HealthCheck, MetadataStore, ProvisionError, RedisStore, RenewOutcome, StoreError,
+    StreamAdmin, StreamReads, WriteOutcome,
+};
+use rsc_testkit::RedisServer;
+
+use crate::support::stores::{METADATA, TOMBSTONE, largest_write, store};
+use crate::support::{create_group, expect_applied, group, lease_write, lock_and_load, token};
+
+/// Fills the server and returns a store that has not connected or loaded its scripts yet.
+fn fill(server: &RedisServer) -> RedisStore {
+    server.exec(&["SCRIPT", "FLUSH"]);
+    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    store(server.url())
+}
+
+fn is_out_of_memory(error: &StoreError) -> bool {
+    error.server_error().is_some_and(|error| error.is_out_of_memory())
+}
+
+#[tokio::test]
+async fn existing_group_accepts_every_write() {
+    let (server, group) = (RedisServer::start(), group("orders"));
+    let version = create_group(&store(server.url()), &group).await;
+    let store = fill(&server);
+    store.preflight().await.unwrap();
+
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    assert!(store.extend_lock(&group, &holder).await.unwrap());
+    // The commit has to send its script with `EVAL`.
+    server.exec(&["SCRIPT", "FLUSH"]);
+    let version = expect_applied(store.commit(&group, &holder, &version, &largest_write(2)).await);
+    assert_eq!(store.history(&group, None, 5).await.unwrap().entries.len(), 1);
+
+    let (now, write) = (store.ping().await.unwrap(), lease_write(&[("m1", "{}")]));
+    let renewed = store.try_renew_leases(&group, &version, Some(&write), now..=now.plus(60_000)).await;
+    let RenewOutcome::Applied { version, .. } = renewed else { panic!("{renewed:?}") };
+
+    store.index_add(&group).await.unwrap();
+    assert!(store.index_contains(&group).await.unwrap());
+    store.append_audit("{}", 10).await.unwrap();
+    assert_eq!(store.audit(None, 5).await.unwrap().entries.len(), 1);
+    assert_eq!(store.lock_stream("orders", &token()).await.unwrap(), None);
+
+    let (holder, _) = lock_and_load(&store, &group, None).await;
+    expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
+    assert!(!server.exists(METADATA) && server.exists(TOMBSTONE));
+}
+
+#[tokio::test]
+async fn rejects_only_new_groups_and_shards() {
+    let server = RedisServer::start();
+    store(server.url()).provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap();
+    let store = fill(&server);
+    store.provision("orders", "billing", &ShardSet::from(0..2)).await.unwrap();
+    for (name, shards) in [("billing", 0..3), ("mail", 0..2)] {
+        let error = store.provision("orders", name, &ShardSet::from(shards)).await.unwrap_err();
+        assert!(matches!(&error, ProvisionError::Store(error) if is_out_of_memory(error)), "{error:?}");
+    }
+    let created = store.create(&group("orders"), &token(), None, &largest_write(1)).await;
+    assert!(matches!(&created, WriteOutcome::NotApplied(error) if is_out_of_memory(error)), "{created:?}");
+    assert_eq!(server.query::<u64>(&["DBSIZE"]), 2);
+}
+
+#[tokio::test]
+async fn access_check_reports_memory_and_still_checks_permissions() {
+    let server = RedisServer::start();
+    let store = fill(&server);
+    let check = store.check_access(&[], true).await.unwrap();
+    assert!(check.out_of_memory.is_some() && check.write_error.is_none(), "{check:?}");
+    assert_eq!(check.missing_permissions, []);
+    server.exec(&["ACL", "SETUSER", "default", "-hset"]);
+    let check = store.check_access(&[], true).await.unwrap();
+    assert_eq!(check.missing_permissions[0].commands, ["HSET"]);
+}
