@@ -13,6 +13,7 @@ mod consumer;
 mod delivery;
 mod examples;
 mod metrics;
+mod optional_commands;
 mod other_languages;
 mod producer;
 mod server_versions;

@@ -271,17 +271,7 @@ async fn documented_permissions_are_sufficient() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permission_errors_link_to_client_guides() {
     for fixture in Fixture::each().await {
-        let (redis, log) = (&fixture.redis, &fixture.log);
-        let url = fixture.user("~* +@all -xinfo -xadd").await;
-        let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
-            .redis(&url)
-            .start(recording_handler(log))
-            .await
-            .unwrap();
-        wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
-        let health = consumer.health().await.to_string();
-        assert!(health.contains("NOPERM") && health.contains("docs/guides/consuming.md"), "{health}");
-        consumer.stop().await;
+        let url = fixture.user("~* +@all -xadd").await;
         let builder =
             Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
         let producer = builder.start().await.unwrap();
@@ -289,6 +279,7 @@ async fn permission_errors_link_to_client_guides() {
         assert!(!error.may_be_published() && !error.is_retryable());
         let error = error.to_string();
         assert!(error.contains("NOPERM") && error.contains("docs/guides/producing.md"), "{error}");
+        assert!(error.contains("docs/guides/consuming.md"), "{error}");
         assert!(!error.contains("operations/redis.md"), "{error}");
     }
 }

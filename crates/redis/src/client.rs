@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::connection::pool::{ConnectionRole, Node};
 use crate::connection::reconnect::{Deadlines, Reply, pad_replies};
-use crate::error::{CommandError, RedisClientError};
+use crate::error::{CommandError, RedisClientError, ServerError};
 use crate::topology::cluster::Cluster;
 
 /// Sends commands to the server that owns their key.
@@ -91,6 +91,17 @@ impl RedisClient {
         }
     }
 
+    /// Returns those of `commands` that the server owning `key` lacks, without `COMMAND INFO`.
+    pub async fn unknown_commands<'c>(
+        &self,
+        key: &str,
+        commands: &[&'c str],
+        deadline: Instant,
+    ) -> Result<Vec<&'c str>, CommandError> {
+        let probe = CommandProbe::new(commands);
+        Ok(probe.unknown(&self.pipeline(ConnectionRole::Default, key, &probe.calls, deadline).await?))
+    }
+
     /// Picks one of `keys` for each known master.
     pub fn one_key_per_master(&self, keys: impl Iterator<Item = String>) -> Vec<String> {
         match self {
@@ -167,6 +178,32 @@ impl RedisClient {
             RedisClient::Single(node) => node.connection(ConnectionRole::Default, "").connect(deadline).await,
             RedisClient::Cluster(cluster) => cluster.connect(deadline).await,
         }
+    }
+}
+
+/// Finds unsupported commands by sending each one without arguments.
+///
+/// Redis checks the name and the number of arguments before the user's permissions, so this needs
+/// none. Every command must either require arguments or be harmless.
+#[derive(Debug)]
+pub struct CommandProbe<'c> {
+    names: Vec<&'c str>,
+    /// The pipeline to send.
+    pub calls: Vec<Cmd>,
+}
+
+impl<'c> CommandProbe<'c> {
+    /// Creates a probe for the commands with these names.
+    #[must_use]
+    pub fn new(names: &[&'c str]) -> Self {
+        CommandProbe { names: names.to_vec(), calls: names.iter().map(|name| redis::cmd(name)).collect() }
+    }
+
+    /// Returns the names that the server does not know, given its replies.
+    #[must_use]
+    pub fn unknown(&self, replies: &[Reply]) -> Vec<&'c str> {
+        let is_unknown = |reply: &Reply| reply.as_ref().is_err_and(ServerError::is_unknown_command);
+        self.names.iter().zip(replies).filter(|(_, reply)| is_unknown(reply)).map(|(name, _)| *name).collect()
     }
 }
 

@@ -15,7 +15,7 @@ mod error;
 mod topology;
 mod values;
 
-pub use client::RedisClient;
+pub use client::{CommandProbe, RedisClient};
 pub use config::address::{Address, Endpoint, NodeMappings};
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config};

@@ -164,24 +164,14 @@ async fn rejected_writes_are_not_reported_as_acl_errors() {
 
 #[tokio::test]
 async fn reports_missing_commands() {
-    let redis = RedisServer::start_with(&[
-        "--rename-command",
-        "XPENDING",
-        "",
-        "--rename-command",
-        "UNLINK",
-        "other",
-        "--rename-command",
-        "XAUTOCLAIM",
-        "",
-    ]);
+    let redis = RedisServer::start_without(&["XPENDING", "XGROUP", "XCLAIM"]);
     let report = Tool::on(&redis).doctor().await;
-    report.expect("commands", "error", ": XPENDING, UNLINK");
-    report.expect("commands.consumers", "warning", ": XAUTOCLAIM");
+    report.expect("commands", "error", ": XGROUP, XPENDING");
+    report.expect("commands.consumers", "warning", ": XCLAIM");
     // A missing command is not an ACL problem.
     assert_eq!(report.level("acl"), Some("ok"), "{report:#?}");
     for name in ["EVALSHA", "EVAL"] {
-        let redis = RedisServer::start_with(&["--rename-command", name, ""]);
+        let redis = RedisServer::start_without(&[name, "COMMAND"]);
         let report = Tool::on(&redis).doctor().await;
         report.expect("commands", "error", &format!(": {name}"));
         let hints = report.findings.iter().filter_map(|finding| finding.hint.as_ref());
@@ -267,9 +257,7 @@ async fn denied_server_queries_are_unknown() {
     let anna = user(&redis, &format!("~redis-stream:coord:* ~orders:* {PERMISSIONS}")).await;
     let report = anna.doctor().await;
     assert_eq!(report.problems(), [""; 0], "the documented permissions suffice: {report:#?}");
-    for id in
-        ["mode", "role", "version", "commands", "eviction", "persistence", "replicas", "server-timeouts"]
-    {
+    for id in ["mode", "role", "version", "eviction", "persistence", "replicas", "server-timeouts"] {
         report.expect(id, "unknown", "NOPERM");
         assert_eq!(report.level(id), Some("unknown"));
     }
@@ -318,7 +306,7 @@ async fn reports_missing_permissions() {
     };
     for (keys, revoked, named) in [
         (all, "+hset +xadd +xinfo|stream", ": HSET, XADD"),
-        (all, "+evalsha +script|load", ": EVALSHA, SCRIPT|LOAD"),
+        (all, "+evalsha +script|load", ": EVALSHA"),
         (all, "+set", ": SET; grant these to check the remaining"),
         (all, "+eval", ": EVAL; grant these to check the remaining"),
         (all, "+del +pexpire", ": PEXPIRE, DEL"),

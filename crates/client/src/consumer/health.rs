@@ -113,6 +113,7 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let context = &session.context;
     let (lag, last_error) = match lag(session).await {
         Ok(lag) => (lag, None),
+        Err(error) if error.is_command_unavailable() => (None, None),
         Err(error) => (None, Some(error)),
     };
     let (now, progress) = (context.clock.now(), session.progress());
@@ -143,10 +144,14 @@ async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
         context.redis.pipeline(session.key(), &[groups, last]).await.map_err(CommandError::into_error)?;
     let mut replies = replies.into_iter().map(|reply| reply.map_err(RedisClientError::Rejected));
     let (Some(groups), Some(last)) = (replies.next(), replies.next()) else { return Ok(None) };
-    parse_lag(groups?, last?, context.group.consumer_group())
+    parse_lag(groups?, last, context.group.consumer_group())
 }
 
-fn parse_lag(groups: Value, last: Value, group: &str) -> Result<Option<u64>, RedisClientError> {
+fn parse_lag(
+    groups: Value,
+    last: Result<Value, RedisClientError>,
+    group: &str,
+) -> Result<Option<u64>, RedisClientError> {
     for row in entries::sequence(groups)? {
         let (mut name, mut delivered, mut lag) = (String::new(), String::new(), None);
         for (field, value) in entries::pairs(row)? {
@@ -163,7 +168,7 @@ fn parse_lag(groups: Value, last: Value, group: &str) -> Result<Option<u64>, Red
         if lag.is_some() {
             return Ok(lag);
         }
-        let last = entries::parse_entries(last)?.into_iter().next();
+        let last = entries::parse_entries(last?)?.into_iter().next();
         return Ok(Some(u64::from(
             last.is_some_and(|last| MessageId::parse(&last.id) > MessageId::parse(&delivered)),
         )));

@@ -107,8 +107,6 @@ impl Redis {
 
     /// Returns the commands that all masters support. Probes only `key` if the masters are unknown.
     pub(crate) async fn capabilities(&self, key: &str) -> Result<Capabilities, CommandError> {
-        let mut command = ::redis::cmd("COMMAND");
-        command.arg("INFO").arg("XACKDEL").arg("XNACK");
         let mut capabilities = Capabilities { xackdel: true, xnack: true };
         let probes = (0..MAX_PROBES).map(|number| format!("probe:{number}"));
         let mut keys = self.client.one_key_per_master(probes);
@@ -116,16 +114,9 @@ impl Redis {
             keys.push(key.to_owned());
         }
         for key in keys {
-            let commands = match self.command(&key, &command).await?.into_sequence() {
-                Ok(commands) if commands.len() == 2 => commands,
-                _ => {
-                    let reason = "expected two entries from COMMAND INFO".to_owned();
-                    return Err(CommandError::Unknown(RedisClientError::Unexpected(reason)));
-                }
-            };
-            let has = |at: usize| !matches!(&commands[at], Value::Nil);
-            capabilities.xackdel &= has(0);
-            capabilities.xnack &= has(1);
+            let unknown = self.client.unknown_commands(&key, &["XACKDEL", "XNACK"], self.deadline()).await?;
+            capabilities.xackdel &= !unknown.contains(&"XACKDEL");
+            capabilities.xnack &= !unknown.contains(&"XNACK");
         }
         Ok(capabilities)
     }

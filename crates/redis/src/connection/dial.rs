@@ -250,11 +250,12 @@ impl Dialer {
             .query_async(connection)
             .await
             .map_err(|error| self.connect_error(error, endpoint))?;
-        // Protocols such as POP3 greet with `+OK` and reply `-ERR` to everything else.
+        // Protocols such as POP3 greet with `+OK` and reply `-ERR` to everything else. So does a
+        // Redis with these commands disabled, but it quotes the command's name.
         let is_generic_error = |reply: &RedisResult<Value>| {
             reply.as_ref().is_err_and(|error| {
-                error.code() == Some("ERR")
-                    && !ServerError::from_redis(error, self.name_style).is_max_clients()
+                let error = ServerError::from_redis(error, self.name_style);
+                error.code == "ERR" && !error.is_max_clients() && !error.message.contains(['\'', '`'])
             })
         };
         if replies.len() > 1 && replies.iter().all(is_generic_error) {
@@ -270,25 +271,51 @@ impl Dialer {
             Some(Some(Ok(Value::Int(id)))) => Some(id),
             _ => None,
         };
-        match replies.next() {
-            Some(Ok(info)) => self.check_mode(&text(info).unwrap_or_default(), endpoint)?,
+        let mut mode = match replies.next() {
+            Some(Ok(info)) => parse_mode(&text(info).unwrap_or_default()),
             Some(Err(error)) if error.code() == Some("NOAUTH") => {
                 return Err(self.connect_error(error, endpoint));
             }
-            Some(Err(_)) | None => {}
+            Some(Err(_)) | None => None,
+        };
+        let needs_master = self.kind == ServerKind::Master;
+        let mut role = match needs_master.then(|| replies.next()) {
+            Some(Some(Ok(Value::Array(role)))) => role.into_iter().next().and_then(|role| text(role).ok()),
+            _ => None,
+        };
+        if mode.is_none() || (needs_master && role.is_none()) {
+            let mut hello = self.hello(connection, endpoint).await?;
+            mode = mode.or_else(|| hello.remove("mode"));
+            role = role.or_else(|| hello.remove("role"));
         }
-        if self.kind == ServerKind::Master
-            && let Some(Ok(Value::Array(role))) = replies.next()
-            && let Some(role) = role.into_iter().next().and_then(|role| text(role).ok())
-            && role != "master"
-        {
-            return Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable());
+        self.check_mode(mode.as_deref(), endpoint)?;
+        match role.filter(|role| needs_master && role != "master") {
+            Some(role) => Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable()),
+            None => Ok(client_id),
         }
-        Ok(client_id)
+    }
+
+    /// Returns the text fields of `HELLO`, the fallback for `INFO` and `ROLE`. No ACL can deny it,
+    /// but it can be disabled, and then there are no fields.
+    async fn hello(
+        &self,
+        connection: &mut MultiplexedConnection,
+        endpoint: &Endpoint,
+    ) -> Result<HashMap<String, String>, RedisClientError> {
+        match redis::cmd("HELLO").query_async::<Value>(connection).await {
+            Ok(reply) => {
+                let fields = reply.into_map_iter().into_iter().flatten();
+                Ok(fields.filter_map(|(name, value)| Some((text(name).ok()?, text(value).ok()?))).collect())
+            }
+            Err(error) if ServerError::is_reply(&error) && error.code() != Some("NOAUTH") => {
+                Ok(HashMap::new())
+            }
+            Err(error) => Err(self.connect_error(error, endpoint)),
+        }
     }
 
     /// Rejects a server whose mode differs from the configured one.
-    fn check_mode(&self, info: &str, endpoint: &Endpoint) -> Result<(), RedisClientError> {
+    fn check_mode(&self, reported: Option<&str>, endpoint: &Endpoint) -> Result<(), RedisClientError> {
         let (configured, expected) = match self.kind {
             ServerKind::Any => return Ok(()),
             ServerKind::Standalone => ("standalone", "standalone"),
@@ -296,8 +323,6 @@ impl Dialer {
             ServerKind::Master => ("sentinel", "standalone"),
             ServerKind::Sentinel => ("sentinel", "sentinel"),
         };
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-        let reported = field("redis_mode:").or_else(|| field("server_mode:"));
         let found = ["standalone", "cluster", "sentinel"].into_iter().find(|mode| Some(*mode) == reported);
         let Some(found) = found.filter(|found| *found != expected) else { return Ok(()) };
         let hint = match self.kind {
@@ -357,6 +382,12 @@ impl Dialer {
     fn misconfigured(&self, endpoint: &Endpoint, cause: Cause, hint: Hint) -> RedisClientError {
         ErrorDetail::at(endpoint, cause).hint(hint, self.name_style).misconfigured()
     }
+}
+
+/// Returns the server's mode from an `INFO` reply.
+fn parse_mode(info: &str) -> Option<String> {
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name));
+    field("redis_mode:").or_else(|| field("server_mode:")).map(|mode| mode.trim().to_owned())
 }
 
 /// Flattens a reply to text for an error message.

@@ -49,6 +49,12 @@ impl RedisClientError {
     pub fn is_permission_denied(&self) -> bool {
         self.server_error().is_some_and(ServerError::is_permission_denied)
     }
+
+    /// Returns whether the command is unsupported, renamed, disabled or denied by an ACL.
+    #[must_use]
+    pub fn is_command_unavailable(&self) -> bool {
+        self.server_error().is_some_and(ServerError::is_command_unavailable)
+    }
 }
 
 /// A failed command, classified by whether it may have been executed.

@@ -74,6 +74,12 @@ impl ServerError {
         message.contains("unknown command") || message.contains("unknown redis command")
     }
 
+    /// Returns whether the command is unsupported, renamed, disabled or denied by an ACL.
+    #[must_use]
+    pub fn is_command_unavailable(&self) -> bool {
+        self.is_unknown_command() || self.is_permission_denied()
+    }
+
     /// Returns whether the server currently rejects writes from all users.
     #[must_use]
     pub fn blocks_all_writes(&self) -> bool {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use redis::{Cmd, Value};
 use rsc_redis::{
-    Address, CommandError, Connection, ConnectionRole, Deployment, Endpoint, ErrorDetail, InvalidValue,
-    RedisClient, SettingsError, Target, parse_slotless_nodes, parse_slotless_shards,
+    Address, CommandError, CommandProbe, Connection, ConnectionRole, Deployment, Endpoint, ErrorDetail,
+    InvalidValue, RedisClient, SettingsError, Target, parse_slotless_nodes, parse_slotless_shards,
 };
 use tokio::time::Instant;
 
@@ -107,7 +107,7 @@ impl RedisAdmin {
         let address = endpoint.to_string();
         let role = match self.send(&address, &redis::cmd("ROLE")).await {
             Ok(reply) => parse_role(reply)?,
-            Err(error) if error.is_permission_denied() => self.role_by_info(&address).await?,
+            Err(error) if error.is_command_unavailable() => self.role_by_info(&address).await?,
             Err(error) => return Err(error),
         };
         Ok(vec![RedisNode { address, role }])
@@ -124,14 +124,23 @@ impl RedisAdmin {
     /// Returns those of `commands` that `node` does not support.
     ///
     /// # Errors
-    /// Fails if the node is unavailable or denies `COMMAND INFO`.
+    /// Fails if the node is unavailable.
     pub async fn missing_commands<'c>(
         &self,
         node: &RedisNode,
         commands: &[&'c str],
     ) -> Result<Vec<&'c str>, StoreError> {
-        let reply = self.send_to_node(node, &command_info(commands)).await?;
-        parse_missing(reply, commands).ok_or_else(|| unexpected("incomplete COMMAND INFO reply"))
+        match self.send_to_node(node, &command_info(commands)).await {
+            Ok(reply) => {
+                parse_missing(reply, commands).ok_or_else(|| unexpected("incomplete COMMAND INFO reply"))
+            }
+            Err(error) if error.is_command_unavailable() => {
+                let (probe, deadline) = (CommandProbe::new(commands), Instant::now() + self.command_timeout);
+                let replies = self.connection(&node.address)?.pipeline(&probe.calls, deadline).await;
+                Ok(probe.unknown(&replies.map_err(CommandError::into_error)?))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Tries the coordinator's commands on the scratch key `key`, which `node` must own.
@@ -170,7 +179,7 @@ impl RedisAdmin {
                 let is_replica = text(reply)?.lines().any(|line| line.trim_end() == "role:slave");
                 Ok(if is_replica { NodeRole::Replica } else { NodeRole::Master })
             }
-            Err(error) if error.is_permission_denied() => Ok(NodeRole::Master),
+            Err(error) if error.is_command_unavailable() => Ok(NodeRole::Master),
             Err(error) => Err(error),
         }
     }

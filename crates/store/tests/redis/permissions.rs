@@ -116,7 +116,10 @@ async fn drain_check_and_shard_deletion_fail_with_missing_permission() {
         server.exec(&["XADD", "orders:0", "1-1", "a", "b"]);
         server.exec(&["XREADGROUP", "GROUP", "billing", "me", "STREAMS", "orders:0", ">"]);
         server.exec(&["XDEL", "orders:0", "1-1"]);
-        if command != "unlink" {
+        if command == "unlink" {
+            // Deny the fallback too.
+            server.exec(&["ACL", "SETUSER", "default", "-del"]);
+        } else {
             let checking = store.check_drained("orders", &shards, &coordinated);
             let Err(StoreError::Rejected(text)) = without_permission(&server, command, checking).await else {
                 panic!("{command}: drain check succeeded");

@@ -49,6 +49,23 @@ async fn reports_mode_mismatch() {
 }
 
 #[tokio::test]
+async fn reports_mode_and_password_without_info() {
+    let without_info = ["--rename-command", "INFO", "", "--rename-command", "CLIENT", ""];
+    let server = RedisServer::start_with(&[&without_info[..], &["--cluster-enabled", "yes"]].concat());
+    assert_misconfigured(&settings(server.url()), &["redis.mode is standalone", "a cluster server"]).await;
+    server.exec(&["CONFIG", "SET", "requirepass", "secret"]);
+    assert_misconfigured(&settings(server.url()), &["redis.password"]).await;
+}
+
+#[tokio::test]
+async fn reports_disabled_commands_without_command_info() {
+    let server = RedisServer::start_without(&["COMMAND", "XPENDING", "HSET"]);
+    assert_misconfigured(&settings(server.url()), &["has no command HSET, XPENDING;"]).await;
+    let server = RedisServer::start_without(&["WAIT"]);
+    assert_misconfigured(&RedisSettings { wait_replicas: 1, ..settings(server.url()) }, &["WAIT"]).await;
+}
+
+#[tokio::test]
 async fn reports_missing_permissions() {
     const NEEDED: [&str; 17] = [
         "time",

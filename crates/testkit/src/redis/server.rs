@@ -52,6 +52,11 @@ impl RedisServer {
         Self::launch(|_| Options { arguments: arguments(), ..Options::default() })
     }
 
+    /// Starts a server on which `commands` are disabled with `rename-command`.
+    pub fn start_without(commands: &[&str]) -> Self {
+        Self::start_with(&commands.iter().flat_map(|name| ["--rename-command", name, ""]).collect::<Vec<_>>())
+    }
+
     /// Starts a server that keeps every acknowledged write across restarts.
     pub fn start_durable() -> Self {
         Self::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
@@ -110,7 +115,14 @@ impl RedisServer {
             if !self.is_alive() {
                 return Ok(Err(self.log()));
             }
-            let info = self.info("default").map_err(|error| error.to_string())?;
+            let info = match self.info("default") {
+                Ok(info) => info,
+                // `INFO` may be disabled.
+                Err(error) if error.code() == Some("ERR") && self.log().contains("Ready to accept") => {
+                    return Ok(Ok(()));
+                }
+                Err(error) => return Err(error.to_string()),
+            };
             if info.get("process_id") != Some(&self.pid().to_string()) {
                 return Err("another server has the port".into());
             }

@@ -33,14 +33,13 @@ pub(super) async fn check(
         };
         let failures = probe(redis, &server.node, &key).await?;
         report_failures(redis, server.address(), &key, user, &failures, report);
-        let set_name = redis::cmd("CLIENT").arg("SETNAME").arg("rsc:doctor").to_owned();
-        if redis
-            .admin
-            .send_to_node(&server.node, &set_name)
-            .await
-            .is_err_and(|error| error.is_permission_denied())
-        {
-            optional.insert("CLIENT|SETNAME");
+        for (name, argument) in [("CLIENT|SETNAME", "rsc:doctor"), ("SCRIPT|LOAD", "return 0")] {
+            let mut command = Cmd::new();
+            command.arg(name.split('|').collect::<Vec<_>>()).arg(argument);
+            let reply = redis.admin.send_to_node(&server.node, &command).await;
+            if reply.is_err_and(|error| error.is_command_unavailable()) {
+                optional.insert(name);
+            }
         }
     }
     if report.is_clean_since(mark)
@@ -48,7 +47,7 @@ pub(super) async fn check(
     {
         let key = shard_key(group.stream_prefix(), 0);
         let usage = redis.admin.send_by_key(&key, redis::cmd("MEMORY").arg("USAGE").arg(&key)).await;
-        if usage.is_err_and(|error| error.is_permission_denied()) {
+        if usage.is_err_and(|error| error.is_command_unavailable()) {
             optional.insert("MEMORY|USAGE");
         }
     }
@@ -61,7 +60,11 @@ pub(super) async fn check(
     }
     if !optional.is_empty() {
         let names = Vec::from_iter(optional).join(", ");
-        report.info("acl.optional", format!("user {user}"), format!("optional commands denied: {names}"));
+        report.info(
+            "acl.optional",
+            format!("user {user}"),
+            format!("optional commands denied or disabled: {names}"),
+        );
     }
     Ok(())
 }
@@ -111,10 +114,7 @@ async fn probe(
     node: &RedisNode,
     key: &str,
 ) -> Result<Vec<(String, ServerError)>, StoreError> {
-    let mut commands = vec![
-        ("EVALSHA", nonexistent_script(key)),
-        ("SCRIPT|LOAD", redis::cmd("SCRIPT").arg("LOAD").arg("return 0").to_owned()),
-    ];
+    let mut commands = vec![("EVALSHA", nonexistent_script(key))];
     if redis.config.redis.wait_replicas > 0 {
         commands.push(("WAIT", redis::cmd("WAIT").arg(0).arg(1).to_owned()));
     }

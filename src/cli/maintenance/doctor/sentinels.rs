@@ -20,7 +20,7 @@ pub(super) async fn check(redis: &RedisContext, report: &mut Report) {
     // Unreachable replicas can only be discovered with this command.
     for (address, reply) in redis.admin.query_sentinels("REPLICAS").await {
         if let Err(StoreError::Rejected(reason)) = reply
-            && reason.is_permission_denied()
+            && reason.is_command_unavailable()
         {
             let message = format!("SENTINEL REPLICAS: {reason}; unreachable servers may be missed");
             report.unknown(ID, address, message);
@@ -39,7 +39,7 @@ fn report_quorum_error(address: &str, error: StoreError, report: &mut Report) {
             format!("failover is not possible: {reason}"),
             "start the missing sentinels, or remove decommissioned ones with SENTINEL RESET",
         ),
-        StoreError::Rejected(reason) if reason.is_permission_denied() => {
+        StoreError::Rejected(reason) if reason.is_command_unavailable() => {
             report.unknown(ID, address, format!("SENTINEL CKQUORUM: {reason}"));
         }
         error => report.error(

@@ -9,7 +9,7 @@ use crate::cli::maintenance::RedisContext;
 use crate::config::RedisMode;
 
 /// Required by consumers but not by the coordinator.
-const CONSUMER_COMMANDS: [&str; 2] = ["XREADGROUP", "XAUTOCLAIM"];
+const CONSUMER_COMMANDS: [&str; 2] = ["XREADGROUP", "XCLAIM"];
 /// Used by consumers if available (protocol: "Client requirements").
 const OPTIONAL_CONSUMER_COMMANDS: [&str; 2] = ["XACKDEL", "XNACK"];
 
@@ -202,9 +202,8 @@ mod tests {
             .map(|word| word.split(['|', '\\']).next().unwrap())
             .filter(|word| {
                 // Optional, or required only in some configurations.
-                let others =
-                    ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "DELETE", "CLUSTER", "ASKING", "WAIT"];
-                !others.contains(word)
+                let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT", "UNLINK"];
+                !optional.contains(word) && !["CLUSTER", "ASKING", "WAIT"].contains(word)
             })
             .collect();
         assert_eq!(documented, BTreeSet::from(REQUIRED_COMMANDS));

@@ -55,7 +55,7 @@ async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: 
             Err(failure) => failure,
         };
         if let CommandError::Rejected(server_error) = &failure {
-            let unavailable = server_error.is_unknown_command() || server_error.code == "NOPERM";
+            let unavailable = server_error.is_command_unavailable();
             match disposition {
                 // The messages are redelivered even without `XNACK`.
                 Disposition::Retry if unavailable => {

@@ -132,7 +132,12 @@ async fn ack_deleted(
     for row in candidates.iter().filter(|row| !claimed.iter().any(|entry| entry.id == row.id)) {
         let mut query = ::redis::cmd("XRANGE");
         query.arg(session.key()).arg(&row.id).arg(&row.id);
-        if !entries::parse_entries(send(session, &query).await?).map_err(CommandError::Unknown)?.is_empty() {
+        let found = match send(session, &query).await {
+            // The entry stays pending, which blocks neither reading nor a drain.
+            Err(CommandError::Rejected(error)) if error.is_command_unavailable() => return Ok(()),
+            found => found?,
+        };
+        if !entries::parse_entries(found).map_err(CommandError::Unknown)?.is_empty() {
             continue;
         }
         metrics::deleted(&session.context.group);

@@ -10,7 +10,10 @@ end
 local coordinated = parse_drain_args()
 local status = check_drained(KEYS[1], coordinated, {}, ATOMIC_BUDGET)
 if status[1] == 'drained' then
-  -- DEL would block while freeing a large stream.
-  redis.call('UNLINK', KEYS[1])
+  -- DEL blocks while freeing a large stream, so it is only the fallback.
+  local unlinked = redis.pcall('UNLINK', KEYS[1])
+  if is_error(unlinked) and is_error(redis.pcall('DEL', KEYS[1])) then
+    return unlinked
+  end
 end
 return status

@@ -10,10 +10,9 @@ use crate::api::types::StoreError;
 use crate::redis::RedisStore;
 
 /// The commands that the coordinator requires, including those called from its scripts.
-pub const REQUIRED_COMMANDS: [&str; 27] = [
+pub const REQUIRED_COMMANDS: [&str; 25] = [
     "EVALSHA",
     "EVAL",
-    "SCRIPT",
     "TIME",
     "TYPE",
     "GET",
@@ -37,34 +36,34 @@ pub const REQUIRED_COMMANDS: [&str; 27] = [
     "XRANGE",
     "XPENDING",
     "XACK",
-    "UNLINK",
 ];
 
 impl RedisStore {
     /// Returns the error for a master that lacks any of [`REQUIRED_COMMANDS`].
     ///
-    /// Finds nothing if `COMMAND INFO`, an optional permission, is denied.
+    /// If `COMMAND INFO` is unavailable, the commands are tried instead until they all exist.
     pub(crate) async fn missing_commands(&self) -> Result<Option<StoreError>, StoreError> {
-        let command = command_info(&REQUIRED_COMMANDS);
         if self.command_info_denied.load(Ordering::Relaxed) {
             return Ok(None);
         }
+        let (command, mut is_denied) = (command_info(&REQUIRED_COMMANDS), false);
         for key in self.probe_keys() {
             let deadline = Instant::now() + self.command_timeout;
-            let reply = match self.client.command(ConnectionRole::Default, &key, &command, deadline).await {
-                Ok(reply) => reply,
+            let missing = match self.client.command(ConnectionRole::Default, &key, &command, deadline).await {
+                Ok(reply) => Ok(parse_missing(reply, &REQUIRED_COMMANDS).unwrap_or_default()),
                 Err(CommandError::Rejected(_)) => {
-                    // Do not retry, because every denial is added to `ACL LOG`.
-                    self.command_info_denied.store(true, Ordering::Relaxed);
-                    return Ok(None);
+                    is_denied = true;
+                    self.client.unknown_commands(&key, &REQUIRED_COMMANDS, deadline).await
                 }
-                Err(failure) => return Err(failure.into_error()),
+                Err(failure) => Err(failure),
             };
-            let Some(missing) = parse_missing(reply, &REQUIRED_COMMANDS) else { return Ok(None) };
+            let missing = missing.map_err(CommandError::into_error)?;
             if !missing.is_empty() {
                 return Ok(Some(MissingCommands(missing.into_iter().map(str::to_owned).collect()).into()));
             }
         }
+        // Do not repeat the check, because it adds to `ACL LOG` and to the server's error counts.
+        self.command_info_denied.store(is_denied, Ordering::Relaxed);
         Ok(None)
     }
 }
@@ -96,32 +95,5 @@ pub(crate) struct MissingCommands(Vec<String>);
 impl From<MissingCommands> for StoreError {
     fn from(missing: MissingCommands) -> Self {
         ErrorDetail::other(missing).misconfigured()
-    }
-}
-
-/// Extracts the command name from Redis's `unknown command` reply.
-pub(crate) fn unknown_command(message: &str) -> Option<MissingCommands> {
-    let (_, rest) = message.split_once("unknown command")?;
-    let name: String = rest
-        .chars()
-        .skip_while(|character| !character.is_alphanumeric())
-        .take_while(|character| character.is_alphanumeric())
-        .collect();
-    (!name.is_empty()).then(|| MissingCommands(vec![name.to_uppercase()]))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::unknown_command;
-
-    #[test]
-    fn extracts_name_of_unknown_command() {
-        for message in [
-            "ERR unknown command 'EVALSHA', with args beginning with: 'x'",
-            "ERR unknown command `evalsha`, with args",
-        ] {
-            assert_eq!(unknown_command(message).unwrap().0, ["EVALSHA"]);
-        }
-        assert!(unknown_command("ERR wrong number of arguments for 'get' command").is_none());
     }
 }

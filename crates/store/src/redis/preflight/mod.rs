@@ -10,7 +10,6 @@ use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
 use tokio::time::Instant;
 
-use self::commands::unknown_command;
 use super::RedisStore;
 use crate::api::types::{AccessCheck, StoreError};
 
@@ -37,10 +36,7 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
         return Err(error);
     }
     for key in store.probe_keys() {
-        let probe = store.probe_acl(&key).await.map_err(|error| {
-            let missing = error.server_error().and_then(|error| unknown_command(&error.message));
-            missing.map_or(error, StoreError::from)
-        })?;
+        let probe = store.probe_acl(&key).await?;
         if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
             return Err(ErrorDetail::other(missing).misconfigured());
         }
@@ -100,7 +96,7 @@ async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant)
     }
     match store.client.command(ConnectionRole::Durable, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
     {
-        Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
+        Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
             Err(ErrorDetail::other(WaitDenied(error)).misconfigured())
         }
         reply => reply.map(|_| ()).map_err(CommandError::into_error),
