@@ -32,7 +32,7 @@ use crate::query::group::GroupSnapshot;
 use crate::query::list::{GroupList, GroupOverview};
 use crate::query::presence::{Presence, presence};
 use crate::query::streams::{MessagesQuery, StreamReader};
-use crate::query::{group, list};
+use crate::query::{group, list, routing};
 use crate::resharding::commands::ScaleOutcome;
 use crate::resharding::watcher::Resharder;
 use crate::runtime::watchdog::monitor_request_thread;
@@ -348,13 +348,21 @@ impl Coordinator {
         self.services.store.ping().await.map_err(failed)
     }
 
-    /// Reads a group's current routing from the store (protocol: "Producer routing").
+    /// Reads a stream's current routing from the store (protocol: "Producer routing").
     ///
     /// # Errors
-    /// Same as [`Coordinator::group`], plus `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the group
-    /// is being created.
+    /// `STREAM_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_STATE_MUTEX_UNAVAILABLE` while the
+    /// stream is being created, or a metadata error if none of its groups is usable.
+    pub async fn stream_routing(&self, prefix: &str) -> Result<ProducerRouting> {
+        routing::of_stream(&self.services, prefix).await
+    }
+
+    /// Like [`Coordinator::stream_routing`], for a producer that names a group.
+    ///
+    /// # Errors
+    /// Also fails if that group's metadata is unusable. An unknown stream is `GROUP_NOT_FOUND`.
     pub async fn routing(&self, group: &GroupKey) -> Result<ProducerRouting> {
-        group::routing(&self.services, group).await
+        routing::through_group(&self.services, group).await
     }
 
     /// Returns the read position and lag of each shard.

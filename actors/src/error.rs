@@ -91,6 +91,11 @@ impl CoordinatorError {
         Self::invalid(error.to_string()).with_source(error)
     }
 
+    pub(crate) fn no_stream(prefix: &str) -> Self {
+        Self::new(ErrorCode::StreamNotFound, format!("no group exists on stream {prefix}"))
+            .with_hint("create it first, or check its name")
+    }
+
     pub(crate) fn not_found(group: &GroupKey) -> Self {
         Self::new(ErrorCode::GroupNotFound, format!("group {group} does not exist"))
             .with_hint("create it first, or check its name")

@@ -54,6 +54,8 @@ pub(super) fn table() -> Vec<Route> {
         data("migration", &group("/migrations/{id}")).get(migrations::read),
         data("roll_back", &group("/migrations/{id}/rollback")).post(migrations::roll_back),
         data("group", GROUP).get(groups::read).post(groups::create).delete(groups::delete),
+        Route::new("stream_routing", &format!("{STREAM}/producer-routing"), Access::Routing)
+            .get(producer_routing::of_stream),
         Route::new("producer_routing", &group("/producer-routing"), Access::Routing)
             .get(producer_routing::read),
         data("evict_member", &group("/members/{m}")).delete(groups::evict),

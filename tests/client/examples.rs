@@ -47,13 +47,13 @@ async fn examples_publish_and_consume() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();
     let _stream = Stream::create(&daemon.api(), "orders", 4, &["g"]).await;
-    let start = |program: &PathBuf| {
+    let start = |program: &PathBuf, names: &[&str]| {
         let mut command = Command::new(program);
-        command.args(["orders", "g", &daemon.url(), &redis.url()]).stdin(Stdio::null());
+        command.args(names).args([daemon.url(), redis.url()]).stdin(Stdio::null());
         ChildGuard::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
     };
-    let mut consumer = start(&consume);
-    let published = start(&produce).wait().await;
+    let mut consumer = start(&consume, &["orders", "g"]);
+    let published = start(&produce, &["orders"]).wait().await;
     let stdout = String::from_utf8(published.stdout).unwrap();
     assert!(published.status.success(), "{stdout}");
     assert!(stdout.contains("10 published in a batch"), "{stdout}");

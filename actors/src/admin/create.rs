@@ -147,12 +147,14 @@ async fn create_locked(
     plan: &CreatePlan,
     stream_token: &MutexToken,
 ) -> Result<Vec<Group>> {
-    let shard_count = resolve_shard_count(services, plan).await?;
+    let others = existing_groups(services, plan).await?;
+    let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
+    let shard_count = shard_count.unwrap_or(services.settings.default_shard_count);
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
         // The shard count is valid only while the stream mutex is still held.
         let result = match stream_lock::renew(services, &plan.prefix, stream_token).await {
-            Ok(()) => reserve::reserve(services, group, shard_count).await,
+            Ok(()) => reserve::reserve(services, group, shard_count, &others).await,
             Err(error) => Err(error),
         };
         match result {
@@ -196,12 +198,11 @@ async fn provision_all(services: &Services, reservations: &[Reservation]) -> Res
     Ok(())
 }
 
-/// Returns the shard count of the stream's existing groups, else the requested count, else the
-/// default.
+/// Returns the stream's existing groups, which all have the same shard count.
 ///
 /// Fails if an existing group prevents the creation.
-async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u32> {
-    let mut count = None;
+async fn existing_groups(services: &Services, plan: &CreatePlan) -> Result<Vec<Group>> {
+    let mut existing: Vec<Group> = Vec::new();
     let failed = |error| CoordinatorError::store_logged(&error, "read a stream's groups", &plan.prefix);
     for candidates in index::candidates_for_stream(services, &plan.prefix).await.map_err(failed)? {
         let is_requested = candidates.iter().any(|group| plan.groups.contains(group));
@@ -211,7 +212,7 @@ async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u
             IndexEntry::Group { group, .. } if group.stream_prefix() != plan.prefix => {}
             IndexEntry::Group { group, loaded, .. } => {
                 let found = required_shard_count(plan, &group, &loaded.group)?;
-                if count.is_some_and(|count| count != found) {
+                if existing.first().is_some_and(|first| first.shard_count != found) {
                     let message = format!(
                         "the groups of stream {} have different shard counts and are being repaired",
                         plan.prefix
@@ -220,7 +221,7 @@ async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u
                         CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
                     );
                 }
-                count = Some(found);
+                existing.push(loaded.group);
             }
             IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
             // Reserving the key reports the problem.
@@ -236,8 +237,7 @@ async fn resolve_shard_count(services: &Services, plan: &CreatePlan) -> Result<u
             }
         }
     }
-    let default = services.settings.default_shard_count;
-    Ok(count.or(plan.shard_count).unwrap_or(default))
+    Ok(existing)
 }
 
 /// Returns the shard count of `existing`, or the reason why it conflicts with `plan`.

@@ -43,14 +43,15 @@ struct UnconfirmedAttempts {
     one_succeeded: bool,
 }
 
-/// Reserves the metadata key of a group that does not exist yet.
+/// Reserves the metadata key of a group that does not exist yet. `others` are the stream's groups.
 pub(crate) async fn reserve(
     services: &Arc<Services>,
     group: &GroupKey,
     shard_count: u32,
+    others: &[Group],
 ) -> Result<Reservation> {
     let mut unconfirmed = UnconfirmedAttempts::default();
-    let result = try_reserve(services, group, shard_count, &mut unconfirmed).await;
+    let result = try_reserve(services, group, shard_count, others, &mut unconfirmed).await;
     if result.is_err() && !unconfirmed.tokens.is_empty() {
         for token in unconfirmed.tokens {
             unlock_group(services, group, token).await;
@@ -80,6 +81,7 @@ async fn try_reserve(
     services: &Arc<Services>,
     group: &GroupKey,
     shard_count: u32,
+    others: &[Group],
     unconfirmed: &mut UnconfirmedAttempts,
 ) -> Result<Reservation> {
     let deadline = Instant::now() + services.settings.mutex_acquire_timeout;
@@ -114,7 +116,8 @@ async fn try_reserve(
                 |remaining| Tombstone { reading_until: now.plus(millis(remaining)), ..Tombstone::default() },
             );
         let former = tombstone.as_ref().or(lost_group.as_ref());
-        let creation = lifecycle::create(group, shard_count, now, &metadata_token, former, timing);
+        let creation =
+            lifecycle::create_in_stream(group, shard_count, now, &metadata_token, former, timing, others);
         match services.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
             WriteOutcome::Applied(version) => {
                 return add_to_index(

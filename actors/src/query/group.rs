@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use rsc_core::Group;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
-use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{ReadResult, StoreError};
 
 use super::presence::{Presence, presence};
@@ -123,14 +122,4 @@ pub(crate) async fn history_since(
     let store_error = |error: StoreError| CoordinatorError::store_logged(&error, "read histories", "");
     let histories = services.store.history_after(groups, limit).await.map_err(store_error)?;
     Ok(histories.iter().map(|entries| entries.iter().map(views::history_entry).collect()).collect())
-}
-
-/// Returns the group's routing (protocol: "Producer routing").
-pub(crate) async fn routing(services: &Services, key: &GroupKey) -> Result<ProducerRouting> {
-    let group = metadata(services, key).await?;
-    if group.provisioning_pending {
-        let message = format!("the streams of group {key} are still being created");
-        return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint());
-    }
-    Ok(group.routing(services.settings.timing.routing_cache_ttl_ms))
 }

@@ -4,5 +4,6 @@ pub(crate) mod blocked;
 pub(crate) mod group;
 pub(crate) mod list;
 pub(crate) mod presence;
+pub(crate) mod routing;
 pub(crate) mod streams;
 pub(crate) mod views;

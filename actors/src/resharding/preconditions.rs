@@ -28,9 +28,7 @@ pub(super) fn check_groups(prefix: &str, groups: &[Group], only_group: Option<&G
                 .with_hint("scale the stream instead"));
         }
     } else if groups.is_empty() {
-        let message = format!("no group exists on stream {prefix}");
-        return Err(CoordinatorError::new(ErrorCode::StreamNotFound, message)
-            .with_hint("create it first, or check its name"));
+        return Err(CoordinatorError::no_stream(prefix));
     }
     Ok(())
 }

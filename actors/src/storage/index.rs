@@ -44,6 +44,23 @@ pub(crate) enum IndexEntry {
     InvalidKey,
 }
 
+impl IndexEntry {
+    /// Returns the entry's group if it belongs to the stream, or why its metadata is unusable.
+    pub(crate) fn into_group_of(self, prefix: &str) -> Result<Option<Group>> {
+        match self {
+            IndexEntry::Group { group, loaded, .. } if group.stream_prefix() == prefix => {
+                Ok(Some(loaded.group))
+            }
+            IndexEntry::Group { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => Ok(None),
+            IndexEntry::Missing { candidates } => {
+                let group = candidates.into_iter().find(|group| group.stream_prefix() == prefix);
+                Err(group.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group)))
+            }
+            IndexEntry::Corrupt { group, cause } => Err(CoordinatorError::corrupt(&group, cause)),
+        }
+    }
+}
+
 /// Resolves an index entry, given its [`candidates`].
 pub(crate) async fn resolve(
     services: &Services,
@@ -99,8 +116,12 @@ pub(crate) async fn candidates_for_stream(
     services: &Services,
     prefix: &str,
 ) -> Result<Vec<Vec<GroupKey>>, StoreError> {
+    Ok(candidates_in(services, &services.store.index().await?, prefix))
+}
+
+/// Like [`candidates_for_stream`], given the index's `entries`.
+pub(crate) fn candidates_in(services: &Services, entries: &[String], prefix: &str) -> Vec<Vec<GroupKey>> {
     let in_stream = |group: &GroupKey| group.stream_prefix() == prefix;
-    let entries = services.store.index().await?;
     let mut keys: Vec<Vec<GroupKey>> = entries
         .iter()
         .map(|entry| candidates(entry))
@@ -110,7 +131,7 @@ pub(crate) async fn candidates_for_stream(
     let unindexed: Vec<GroupKey> =
         known.filter(|group| !keys.iter().any(|candidates| candidates.contains(group))).collect();
     keys.extend(unindexed.into_iter().map(|group| vec![group]));
-    Ok(keys)
+    keys
 }
 
 /// Loads all groups of a stream, sorted by name.
@@ -123,21 +144,7 @@ pub(crate) async fn load_stream_groups(services: &Services, prefix: &str) -> Res
     for candidates in candidates_for_stream(services, prefix).await.map_err(failed)? {
         let entry = resolve(services, candidates).await.map_err(failed)?;
         report_progress();
-        match entry {
-            IndexEntry::Group { group, loaded, .. } if group.stream_prefix() == prefix => {
-                groups.push(loaded.group)
-            }
-            IndexEntry::Group { .. } | IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
-            IndexEntry::Missing { candidates } => {
-                let group = candidates.into_iter().find(|group| group.stream_prefix() == prefix);
-                return Err(
-                    group.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group))
-                );
-            }
-            IndexEntry::Corrupt { group, cause } => {
-                return Err(CoordinatorError::corrupt(&group, cause));
-            }
-        }
+        groups.extend(entry.into_group_of(prefix)?);
     }
     groups.sort_by(|one, other| one.key.cmp(&other.key));
     Ok(groups)

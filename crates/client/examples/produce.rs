@@ -1,10 +1,10 @@
 //! A producer that publishes 100 single messages and one batch.
 //!
 //! ```text
-//! cargo run -p redis-stream-coordinator-client --example produce -- orders billing
+//! cargo run -p redis-stream-coordinator-client --example produce -- orders
 //! ```
 //!
-//! Setup and arguments are the same as for the `consume` example.
+//! Setup and arguments are the same as for the `consume` example, without the group.
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::time::Duration;
@@ -15,10 +15,9 @@ use rsc_client::producer::{Message, Producer};
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let (stream, group) = (argument("orders"), argument("billing"));
+    let stream = argument("orders");
     let (coordinator, redis) = (argument("http://127.0.0.1:8080"), argument("redis://127.0.0.1:6379"));
-    let producer =
-        Producer::builder().coordinator(coordinator).redis(redis).stream(stream).group(group).start().await?;
+    let producer = Producer::builder().coordinator(coordinator).redis(redis).stream(stream).start().await?;
     for number in 0..100_u32 {
         let key = format!("customer-{}", number % 10);
         match producer

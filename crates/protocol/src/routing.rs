@@ -10,14 +10,14 @@ use crate::names::GroupKey;
 /// The name of the shard hash, for clients that check it.
 pub const SHARD_HASH: &str = "murmur3_32";
 
-/// Routing metadata of one group.
+/// Routing metadata of a stream.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ProducerRouting {
     /// The stream prefix.
     pub stream_prefix: String,
-    /// The consumer group.
+    /// The group named in the request, or else the group that supplied the version.
     pub consumer_group: String,
     /// The group's metadata version.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]

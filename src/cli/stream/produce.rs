@@ -30,15 +30,13 @@ use crate::telemetry::logging::report_lost_lines;
 ///
 /// Exit codes: 0 all messages published; 1 some failed or were skipped; 2 invalid arguments.
 #[derive(Args, Clone, Debug)]
-#[command(
-    after_help = "Examples:\n  rsc produce orders billing --count 1000 --rate 100/s --log published.jsonl\n  \
-    printf 'customer-7\\tinvoice\\n' | rsc produce orders billing"
-)]
+#[command(after_help = "Examples:\n  rsc produce orders --count 1000 --rate 100/s --log published.jsonl\n  \
+    printf 'customer-7\\tinvoice\\n' | rsc produce orders")]
 pub(crate) struct ProduceArguments {
     /// Stream prefix, such as orders
     stream: String,
-    /// Any consumer group of the stream, used to fetch routing
-    group: String,
+    /// Consumer group to fetch routing through; only older coordinators need one
+    group: Option<String>,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
     /// Generate N messages [default: read standard input]
@@ -348,9 +346,11 @@ fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilde
     let mut builder = Producer::builder()
         .redis_settings(connection.redis("rsc-produce"))
         .stream(&arguments.stream)
-        .group(&arguments.group)
         .publish_timeout(arguments.publish_timeout)
         .command_timeout(arguments.command_timeout);
+    if let Some(group) = &arguments.group {
+        builder = builder.group(group);
+    }
     for url in &connection.coordinator.coordinators {
         builder = builder.coordinator(url);
     }

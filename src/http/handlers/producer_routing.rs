@@ -7,26 +7,37 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use rsc_protocol::routing::ProducerRouting;
 
 use crate::http::error::ApiError;
-use crate::http::extract::names::GroupPath;
+use crate::http::extract::names::{GroupPath, StreamPath};
 use crate::http::state::AppState;
 
-/// Returns the routing, or 304 if the caller's copy is current.
-///
-/// Both require a fresh read from the store, because a 304 also renews the producer's routing
-/// lease.
+pub(crate) async fn of_stream(
+    request: HttpRequest,
+    StreamPath(prefix): StreamPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    Ok(respond(&request, &state.coordinator.stream_routing(&prefix).await?))
+}
+
 pub(crate) async fn read(
     request: HttpRequest,
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let routing = state.coordinator.routing(&group).await?;
-    let tag = entity_tag(&routing);
-    let mut response =
-        if matches_if_none_match(&request, &tag) { HttpResponse::NotModified() } else { HttpResponse::Ok() };
+    Ok(respond(&request, &state.coordinator.routing(&group).await?))
+}
+
+/// Returns the routing, or 304 if the caller's copy is current.
+///
+/// Both require a fresh read from the store, because a 304 also renews the producer's routing
+/// lease.
+fn respond(request: &HttpRequest, routing: &ProducerRouting) -> HttpResponse {
+    let tag = entity_tag(routing);
+    let is_current = matches_if_none_match(request, &tag);
+    let mut response = if is_current { HttpResponse::NotModified() } else { HttpResponse::Ok() };
     response.insert_header((ETAG, tag.to_string()));
     // Intermediate caches must revalidate every request.
     response.insert_header((CACHE_CONTROL, HeaderValue::from_static("no-cache")));
-    Ok(if matches_if_none_match(&request, &tag) { response.finish() } else { response.json(&routing) })
+    if is_current { response.finish() } else { response.json(routing) }
 }
 
 /// Builds an ETag from the four values that, together with the path, determine the body.

@@ -75,6 +75,10 @@ fn read(summary: &'static str, response: SchemaOf) -> OperationDoc {
     OperationDoc { summary, request: None, responses: vec![(200, Content::Json(response))], headers: &[] }
 }
 
+fn routing(summary: &'static str) -> OperationDoc {
+    read(summary, schema::<ProducerRouting>).or(304, Content::Empty).with_headers(&[IF_NONE_MATCH])
+}
+
 fn mutation(summary: &'static str, request: SchemaOf, status: u16, response: SchemaOf) -> OperationDoc {
     OperationDoc {
         summary,
@@ -184,10 +188,9 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             200,
             schema::<GroupResponse>,
         ),
+        "stream_routing" => routing("Get a stream's shard routing for producers and its cache TTL"),
         "producer_routing" => {
-            read("Get the shard routing for producers and its cache TTL", schema::<ProducerRouting>)
-                .or(304, Content::Empty)
-                .with_headers(&[IF_NONE_MATCH])
+            routing("Get the stream's routing through a group, which may have been deleted")
         }
         "heartbeat" => {
             mutation("Send a member heartbeat", schema::<HeartbeatRequest>, 200, schema::<HeartbeatResponse>)

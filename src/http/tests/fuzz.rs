@@ -50,6 +50,7 @@ const VALUES: &[&str] = &[
 const PATHS: &[&str] = &[
     "/coord/v1/streams/@",
     "/coord/v1/streams/@/scale",
+    "/coord/v1/streams/@/producer-routing",
     "/coord/v1/streams/@/groups/@",
     "/coord/v1/streams/@/groups/@/scale",
     "/coord/v1/streams/@/groups/@/producer-routing",

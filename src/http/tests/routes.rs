@@ -119,6 +119,7 @@ async fn rejects_unsupported_methods() {
         (format!("{root}/monitoring/streams/p/groups/g/migrations/x"), "GET, HEAD"),
         (format!("{root}/streams/p/groups/g"), "GET, HEAD, POST, DELETE"),
         (format!("{root}/streams//groups/"), "GET, HEAD, POST, DELETE"),
+        (format!("{root}/streams/p/producer-routing"), "GET, HEAD"),
         (format!("{root}/streams/p/groups/g/producer-routing"), "GET, HEAD"),
         (format!("{root}/streams/p/groups/g/members/m/heartbeat"), "POST"),
         (format!("{root}/monitoring/health"), "GET, HEAD"),

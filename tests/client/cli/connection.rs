@@ -103,10 +103,12 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
         "{stderr}"
     );
     assert!(!stderr.contains("create the group"), "{stderr}");
-    let mut unknown = fixture.command_for("produce", "missing", &fixture.daemon.url(), &["--count", "1"]);
+    let mut unknown = std::process::Command::new(env!("CARGO_BIN_EXE_rsc"));
+    unknown.args(["produce", "missing", "--count", "1", "--coordinator", &fixture.daemon.url()]);
+    unknown.args(["--redis-url", &fixture.redis.url()]);
     let (code, stderr) = run(&mut unknown).await;
     assert_eq!(code, Some(2), "{stderr}");
-    assert!(stderr.contains("GROUP_NOT_FOUND"), "{stderr}");
+    assert!(stderr.contains("STREAM_NOT_FOUND"), "{stderr}");
     assert_eq!(stderr.lines().last().unwrap().matches("create it").count(), 1, "one hint: {stderr}");
     assert!(!stderr.contains("token"), "{stderr}");
 }

@@ -238,6 +238,23 @@ async fn fails_immediately_with_zero_shards() {
 }
 
 #[tokio::test]
+async fn follows_resharding_after_group_is_deleted() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).short_routing_ttl().start();
+    let mut stream = Stream::create(&daemon.api(), "orders", 2, &["billing", "mail"]).await;
+    let named = builder(&daemon.url(), &redis).start().await.unwrap();
+    let unnamed = Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders");
+    let unnamed = unnamed.start().await.unwrap();
+    let body = json!({"requestedBy": "test", "reason": "over"});
+    daemon.api().delete(&group_path(&stream.groups.remove(0)), &body).await.success();
+    stream.scale(3).await;
+    for producer in [named, unnamed] {
+        wait_until("the producer has the new count", async || producer.health().shard_count == Some(3)).await;
+        publish(&producer, 1).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn reports_missing_group_at_start_and_on_publish() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).short_routing_ttl().start();

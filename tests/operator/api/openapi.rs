@@ -206,11 +206,14 @@ async fn responses_match_schemas() {
     stream.wait_for(&id, MigrationState::RolledBack).await;
     scale["dryRun"] = json!(true);
     contract.check_as("scale_group", 200, &api.post(&format!("{path}/scale"), &scale).await);
-    let routing = format!("{path}/producer-routing");
-    let tag = api.get(&routing).await.header("etag").to_owned();
-    let again = api.send(api.request(Method::GET, &routing).header("if-none-match", tag)).await;
-    assert_eq!(again.status, StatusCode::NOT_MODIFIED);
-    contract.check("producer_routing", &again);
+    let stream_path = path.split_once("/groups/").unwrap().0;
+    for (operation, parent) in [("stream_routing", stream_path), ("producer_routing", &path)] {
+        let routing = format!("{parent}/producer-routing");
+        let tag = api.get(&routing).await.header("etag").to_owned();
+        let again = api.send(api.request(Method::GET, &routing).header("if-none-match", tag)).await;
+        assert_eq!(again.status, StatusCode::NOT_MODIFIED);
+        contract.check(operation, &again);
+    }
     contract.check_as("delete_group", 200, &api.delete(&path, &audit_fields).await);
 
     // Groups with corrupt or missing metadata.

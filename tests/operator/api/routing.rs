@@ -4,8 +4,10 @@ use reqwest::Method;
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_testkit::{Api, Daemon, Member, RedisServer, Response, group_path};
+use rsc_testkit::{Api, Daemon, Member, RedisServer, Response, Stream, group_path};
 use serde_json::json;
+
+const STREAM_ROUTING: &str = "/coord/v1/streams/orders/producer-routing";
 
 async fn routing(api: &Api, group: &GroupKey, if_none_match: &[&str]) -> Response {
     let path = format!("{}/producer-routing", group_path(group));
@@ -109,4 +111,68 @@ async fn fails_for_corrupt_or_missing_metadata() {
     assert_eq!(routing(&api, &group, &[&tag]).await.status, 304);
     redis::cmd("DEL").arg(&key).exec_async(&mut connection).await.unwrap();
     routing(&api, &group, &[&tag]).await.expect_error(ErrorCode::GroupMetadataMissing);
+}
+
+#[tokio::test]
+async fn both_routes_work_until_last_group_is_deleted() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let api = daemon.api();
+    api.get(STREAM_ROUTING).await.expect_error(ErrorCode::StreamNotFound);
+    let groups = Stream::create(&api, "orders", 3, &["billing", "mail"]).await.groups;
+    let delete = async |group| {
+        api.delete(&group_path(group), &json!({"requestedBy": "test", "reason": "over"})).await.success();
+    };
+    let both = async || -> [ProducerRouting; 2] {
+        [api.get(STREAM_ROUTING).await.parse(), routing(&api, &groups[0], &[]).await.parse()]
+    };
+    let before = both().await;
+    delete(&groups[0]).await;
+    let deleted = both().await;
+    assert_eq!([&deleted[0].shards, &deleted[1].shards], [&before[0].shards; 2]);
+    assert_eq!([&deleted[0].consumer_group, &deleted[1].consumer_group], ["mail", "billing"]);
+    assert_ne!(deleted[0].metadata_token, before[0].metadata_token);
+
+    // Producers that ignore tokens never see the version decrease.
+    assert!(deleted[1].metadata_version > before[1].metadata_version);
+    api.create_group(&groups[0], 3).await;
+    assert!(both().await[1].metadata_version > deleted[1].metadata_version);
+
+    delete(&groups[0]).await;
+    delete(&groups[1]).await;
+    api.get(STREAM_ROUTING).await.expect_error(ErrorCode::StreamNotFound);
+    routing(&api, &groups[0], &[]).await.expect_error(ErrorCode::GroupNotFound);
+}
+
+#[tokio::test]
+async fn damaged_group_or_index_does_not_stop_routing() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let (api, keys) = (daemon.api(), rsc_protocol::keys::Keys::default());
+    let groups = Stream::create(&api, "orders", 3, &["billing", "mail"]).await.groups;
+    redis.exec(&["DEL", &keys.metadata(&groups[0])]);
+    routing(&api, &groups[0], &[]).await.expect_error(ErrorCode::GroupMetadataMissing);
+    for _ in 0..2 {
+        api.get(STREAM_ROUTING).await.success();
+        routing(&api, &groups[1], &[]).await.success();
+        redis.exec(&["SET", &keys.groups(), "not a set"]);
+    }
+    redis.exec(&["DEL", &keys.metadata(&groups[1])]);
+    api.get(STREAM_ROUTING).await.expect_error(ErrorCode::GroupMetadataMissing);
+}
+
+#[tokio::test]
+async fn new_group_honours_leases_of_deleted_group() {
+    let redis = RedisServer::start();
+    let start = |ttl| Daemon::redis(&redis).set("producer", "routing-cache-ttl", ttl).start();
+    let (first, daemon) = (start("1h"), start("10s"));
+    let mut stream = Stream::create(&first.api(), "orders", 3, &["billing"]).await;
+    drop(first);
+    let (api, mail) = (daemon.api(), GroupKey::new("orders", "mail").unwrap());
+    api.create_group(&mail, 3).await;
+    api.delete(&group_path(stream.group()), &json!({"requestedBy": "test", "reason": "over"}))
+        .await
+        .success();
+    stream.connect_to(&api);
+    assert_eq!(stream.plan(1).await.producer_cache_wait_ms, 3_600_000 + 5_000);
 }

@@ -337,7 +337,7 @@ impl ConsumerBuilder {
     async fn start_boxed(mut self, handler: Handler) -> Result<Consumer, StartError> {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.validate()?;
-        let coordinator = CoordinatorClient::new(&self.coordinator, &group)?;
+        let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
         let Some(mut settings) = self.redis.take() else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_protocol::GroupKey;
+use rsc_protocol::names::check_stream_prefix;
 use rsc_redis::{ConnectionSettings, RedisClientError};
 use tokio::time::Instant;
 
@@ -27,7 +28,7 @@ pub struct ProducerBuilder {
     coordinator: CoordinatorSettings,
     redis: Option<ConnectionSettings>,
     stream: String,
-    group: String,
+    group: Option<String>,
     routing: ProducerSettings,
     command_timeout: Duration,
     publish_timeout: Duration,
@@ -50,7 +51,7 @@ impl Default for ProducerBuilder {
             coordinator: CoordinatorSettings::default(),
             redis: None,
             stream: String::new(),
-            group: String::new(),
+            group: None,
             routing: ProducerSettings::default(),
             command_timeout: Duration::from_secs(2),
             publish_timeout: Duration::from_secs(5),
@@ -108,9 +109,11 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets the consumer group to fetch routing from. Any of the stream's groups works.
+    /// Fetches routing through a consumer group, which only older coordinators require.
+    ///
+    /// Publishing continues if the group is deleted, as long as the stream has another.
     pub fn group(mut self, group: impl Into<String>) -> Self {
-        self.group = group.into();
+        self.group = Some(group.into());
         self
     }
 
@@ -168,9 +171,11 @@ impl ProducerBuilder {
     ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// the coordinator rejects the request (unknown group or missing permission).
+    /// the coordinator rejects the request (unknown stream or missing permission).
     pub async fn start(self) -> Result<Producer, StartError> {
-        let group = GroupKey::new(&self.stream, &self.group)?;
+        let (stream, group) = (self.stream.as_str(), self.group.as_deref());
+        check_stream_prefix(stream)?;
+        group.map(|group| GroupKey::new(stream, group)).transpose()?;
         let Some(redis) = &self.redis else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };
@@ -196,17 +201,17 @@ impl ProducerBuilder {
         if self.xadd.capacity == Some(0) {
             return Err(StartError::invalid_setting("capacity", "must be greater than zero"));
         }
-        let coordinator = CoordinatorClient::new(&self.coordinator, &group)?;
+        let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
         let redis = Redis::new(redis, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
         match redis.connect().await {
             Ok(()) => {}
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(%group, %error, "Redis is unreachable; will retry on publish")
+                tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish")
             }
         }
-        let shared = Arc::new(Shared::new(group, routing, self.xadd, self.publish_timeout, redis));
+        let shared = Arc::new(Shared::new(stream, group, routing, self.xadd, self.publish_timeout, redis));
         refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout)?;
         // Created first so that an early return drops it and stops the refresh thread.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));

@@ -21,7 +21,7 @@ pub enum PublishError {
         /// The error from the last routing request, if it failed.
         cause: Option<Box<RequestError>>,
     },
-    /// The coordinator permanently rejects routing requests, for example for a deleted group.
+    /// The coordinator permanently rejects routing requests, for example for a deleted stream.
     #[error("message not published to {stream}: {cause}")]
     RoutingRejected {
         /// The stream prefix.

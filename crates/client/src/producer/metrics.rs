@@ -1,7 +1,6 @@
 //! Producer metrics, documented in `docs/reference/metrics.md`.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
-use rsc_protocol::GroupKey;
 
 use super::error::PublishError;
 
@@ -17,9 +16,8 @@ pub(super) struct Metrics {
 }
 
 impl Metrics {
-    pub(super) fn new(group: &GroupKey) -> Self {
-        let labels =
-            [("stream", group.stream_prefix().to_owned()), ("group", group.consumer_group().to_owned())];
+    pub(super) fn new(stream: &str, group: Option<&str>) -> Self {
+        let labels = [("stream", stream.to_owned()), ("group", group.unwrap_or_default().to_owned())];
         let refresh = |outcome: &'static str| {
             let [stream, group] = labels.clone();
             counter!("rsc_client_producer_refresh_total", &[stream, group, ("outcome", outcome.to_owned())])

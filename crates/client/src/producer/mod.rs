@@ -8,7 +8,6 @@
 //!     .coordinator("http://127.0.0.1:8080")
 //!     .redis("redis://127.0.0.1:6379")
 //!     .stream("orders")
-//!     .group("billing")
 //!     .start()
 //!     .await?;
 //! let published = producer.publish("customer-7", [("kind", "invoice"), ("amount", "12")]).await?;
@@ -70,12 +69,12 @@ impl Drop for Handle {
 
 impl std::fmt::Debug for Producer {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_tuple("Producer").field(&self.0.shared.group).finish()
+        formatter.debug_tuple("Producer").field(&self.0.shared.stream).finish()
     }
 }
 
 impl Producer {
-    /// Creates a builder. The coordinator, Redis, stream and group are required.
+    /// Creates a builder. The coordinator, Redis and stream are required.
     pub fn builder() -> ProducerBuilder {
         ProducerBuilder::default()
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rsc_protocol::GroupKey;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -20,7 +19,7 @@ use crate::transport::redis::Redis;
 
 pub(super) struct Shared {
     pub(super) clock: Clock,
-    pub(super) group: GroupKey,
+    pub(super) stream: String,
     pub(super) xadd: XaddOptions,
     pub(super) metrics: Metrics,
     pub(super) publish_timeout: Duration,
@@ -121,7 +120,8 @@ impl InFlightGuard {
 
 impl Shared {
     pub(super) fn new(
-        group: GroupKey,
+        stream: &str,
+        group: Option<&str>,
         settings: ProducerSettings,
         xadd: XaddOptions,
         publish_timeout: Duration,
@@ -129,8 +129,8 @@ impl Shared {
     ) -> Self {
         Shared {
             clock: Clock::new(),
-            metrics: Metrics::new(&group),
-            group,
+            metrics: Metrics::new(stream, group),
+            stream: stream.to_owned(),
             xadd,
             publish_timeout,
             state: Mutex::new(State {
@@ -176,7 +176,7 @@ impl Shared {
         reason: Option<RouteError>,
         stream_key: Option<String>,
     ) -> PublishError {
-        let stream = self.group.stream_prefix().to_owned();
+        let stream = self.stream.clone();
         let cause = self.state.lock().refresh_error.clone().map(Box::new);
         match (reason, stream_key, cause) {
             (Some(RouteError::NoShards), ..) => PublishError::NoShards { stream },
@@ -210,9 +210,9 @@ impl Shared {
         let mut state = self.state.lock();
         match (&state.refresh_error, &refresh_error) {
             (None, Some(error)) => {
-                tracing::warn!(group = %self.group, %error, "routing refresh failed; using cached routing");
+                tracing::warn!(stream = self.stream, %error, "routing refresh failed; using cached routing");
             }
-            (Some(_), None) => tracing::info!(group = %self.group, "routing refresh recovered"),
+            (Some(_), None) => tracing::info!(stream = self.stream, "routing refresh recovered"),
             _ => {}
         }
         state.refresh_error = refresh_error;

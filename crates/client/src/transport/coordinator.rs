@@ -7,7 +7,7 @@ use std::time::Duration;
 use reqwest::header::{ETAG, IF_NONE_MATCH, RETRY_AFTER};
 use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode};
 use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use url::Url;
@@ -28,10 +28,12 @@ pub(crate) struct CoordinatorSettings {
     pub(crate) ca_file: Option<PathBuf>,
 }
 
-/// A client for one group. After a transport or server error, it switches to the next instance.
+/// A client for one stream or group. After a transport or server error, it switches to the next
+/// instance.
 pub(crate) struct CoordinatorClient {
     client: reqwest::Client,
-    group: GroupKey,
+    stream: String,
+    group: Option<String>,
     urls: Vec<Url>,
     credentials: Option<Credentials>,
     /// The index in `urls` of the instance in use.
@@ -53,8 +55,12 @@ struct ErrorBody {
 
 impl CoordinatorClient {
     /// Validates the settings and creates a client without connecting.
-    pub(crate) fn new(settings: &CoordinatorSettings, group: &GroupKey) -> Result<Self, StartError> {
-        for (setting, name) in [("stream", group.stream_prefix()), ("group", group.consumer_group())] {
+    pub(crate) fn new(
+        settings: &CoordinatorSettings,
+        stream: &str,
+        group: Option<&str>,
+    ) -> Result<Self, StartError> {
+        for (setting, name) in [("stream", stream), ("group", group.unwrap_or_default())] {
             // URL normalization would send the request to a different resource.
             if name == "." || name == ".." {
                 return Err(StartError::invalid_setting(setting, "must not be `.` or `..`"));
@@ -78,7 +84,8 @@ impl CoordinatorClient {
         let credentials = settings.credentials.clone();
         Ok(CoordinatorClient {
             client,
-            group: group.clone(),
+            stream: stream.to_owned(),
+            group: group.map(str::to_owned),
             urls,
             credentials,
             current: AtomicUsize::new(0),
@@ -114,13 +121,13 @@ impl CoordinatorClient {
         Ok(RoutingResponse::Fresh { routing: self.parse(instance, response).await?, etag })
     }
 
-    /// Returns the current instance and its URL for `path` under the group.
+    /// Returns the current instance and its URL for `path` under the group or stream.
     fn url(&self, path: &[&str]) -> (usize, Url) {
         let instance = self.current.load(Ordering::Relaxed);
         let mut url = self.urls[instance].clone();
         if let Ok(mut segments) = url.path_segments_mut() {
-            segments.pop_if_empty().extend(["coord", "v1", "streams", self.group.stream_prefix(), "groups"]);
-            segments.push(self.group.consumer_group()).extend(path);
+            segments.pop_if_empty().extend(["coord", "v1", "streams", &self.stream]);
+            segments.extend(self.group.iter().flat_map(|group| ["groups", group])).extend(path);
         }
         (instance, url)
     }

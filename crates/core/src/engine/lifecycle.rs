@@ -17,7 +17,7 @@ use crate::codec::types::Loaded;
 use crate::codec::version::StoreVersion;
 use crate::codec::write::Write;
 use crate::config::{Settings, millis};
-use crate::model::group::Group;
+use crate::model::group::{Group, RoutingCap};
 use crate::model::member_map::Members;
 use crate::model::migration::Migration;
 use crate::model::tombstone::Tombstone;
@@ -47,6 +47,22 @@ pub fn create(
     tombstone: Option<&Tombstone>,
     settings: &Settings,
 ) -> Creation {
+    create_in_stream(key, shard_count, now, metadata_token, tombstone, settings, &[])
+}
+
+/// Like [`create`], for a stream that already has the groups `others`.
+///
+/// The new group may outlive them, so it also honours the routing leases that they allowed.
+#[must_use]
+pub fn create_in_stream(
+    key: &GroupKey,
+    shard_count: u32,
+    now: Timestamp,
+    metadata_token: &str,
+    tombstone: Option<&Tombstone>,
+    settings: &Settings,
+    others: &[Group],
+) -> Creation {
     let mut previous = tombstone.cloned().unwrap_or_default();
     // A corrupt tombstone must not produce a group that fails to load.
     for number in [
@@ -59,6 +75,13 @@ pub fn create(
             *number = 0;
         }
     }
+    if tombstone.is_some() && !others.is_empty() {
+        // Producers that name the deleted group have received such versions.
+        previous.metadata_version = previous.metadata_version.max(absent_group_version(now));
+    }
+    let cache_ttl_ms = settings.routing_cache_ttl_ms;
+    let longest_ttl_ms =
+        others.iter().map(|other| other.max_routing_cache_ttl_ms).fold(cache_ttl_ms, u64::max);
     let latest = now.plus(millis(settings.member_lease_ttl_ms.max(MAX_TOMBSTONE_LEAD_MS)));
     let (deleted_at, reading_until) = (previous.deleted_at.min(latest), previous.reading_until.min(latest));
     let group = Group {
@@ -76,8 +99,8 @@ pub fn create(
         fencing_tokens: Default::default(),
         grants_from: (reading_until > now).then_some(reading_until),
         provisioning_pending: true,
-        max_routing_cache_ttl_ms: settings.routing_cache_ttl_ms,
-        routing_cap: None,
+        max_routing_cache_ttl_ms: longest_ttl_ms,
+        routing_cap: (cache_ttl_ms < longest_ttl_ms).then_some(RoutingCap { cache_ttl_ms, since: now }),
         migrations: BTreeMap::new(),
         foreign_migrations: serde_json::Map::new(),
         active_resharding_id: None,
@@ -94,6 +117,15 @@ pub fn create(
         ..Write::new(full_write(&group), None, group.updated_at)
     };
     Creation { group, write }
+}
+
+/// Returns the `metadataVersion` of routing requested through a group that does not exist.
+///
+/// Older producers ignore a version below the one they have cached. The Unix time in milliseconds
+/// exceeds every version of the deleted group, and keeps increasing when other groups are deleted.
+#[must_use]
+pub fn absent_group_version(now: Timestamp) -> MetadataVersion {
+    MetadataVersion(u64::try_from(now.as_millis()).unwrap_or(0))
 }
 
 /// Returns the last time at which any consumer may still read a shard of `group`.

@@ -13,9 +13,11 @@ mod drain;
 mod dry_run;
 mod latest;
 mod planner;
+mod routing;
 mod types;
 
 pub use dry_run::{plan_group, share_of_keys_moved};
 pub use latest::creation_time;
 pub use planner::plan_next;
+pub use routing::stream_routing;
 pub use types::{Action, DrainCheck, Plan, StreamView};

@@ -8,4 +8,5 @@ mod members;
 mod ordering;
 mod properties;
 mod rollback;
+mod routing;
 mod steps;
