@@ -28,6 +28,7 @@ check: test
 	scripts/check-rules
 	$(MAKE) --no-print-directory lint
 	scripts/test slow
+	scripts/test servers
 
 lint: ## Run clippy and rustdoc with warnings as errors
 	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings

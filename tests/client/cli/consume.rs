@@ -169,9 +169,12 @@ async fn fail_every_causes_redeliveries() {
 #[tokio::test]
 async fn exits_2_on_invalid_arguments() {
     let fixture = Fixture::new(1).await;
+    if !fixture.redis.has_command("XACKDEL").await {
+        let (code, stderr) = finish(fixture.consume(&["--ack-mode", "xackdel"])).await;
+        assert!(code == Some(2) && stderr.contains("the server does not support XACKDEL"), "{stderr}");
+    }
     for (arguments, expected) in [
-        (&["--ack-mode", "xackdel"][..], "the server does not support XACKDEL"),
-        (&["--concurrency", "0"], "error: --concurrency: must be between 1 and 1000"),
+        (&["--concurrency", "0"][..], "error: --concurrency: must be between 1 and 1000"),
         (&["--redis-mode", "cluster"], "--redis-mode is cluster, but"),
         (&["--redis-mode", "cluster"], "set --redis-mode to standalone"),
         (&["--redis-username", "u", "--redis-password", "p"], "check --redis-username and --redis-password"),

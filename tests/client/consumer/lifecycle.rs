@@ -230,7 +230,9 @@ async fn blocking_read_outlasts_command_timeout_but_not_handoff() {
 #[tokio::test]
 async fn hands_off_without_client_unblock_permission() {
     let (redis, daemon, _stream, log) = setup(2).await;
-    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
+    redis
+        .command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client", "+client|id"])
+        .await;
     let a = consumer_builder(&daemon, &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
         .block(ms(900))
@@ -271,14 +273,6 @@ async fn rejects_invalid_settings() {
     };
     let builder = || consumer_builder(&daemon, &redis, &log, "a");
     for (builder, expected) in [
-        (
-            builder().ack_mode(AckMode::XackDel),
-            "the server does not support XACKDEL, which requires Redis 8.2",
-        ),
-        (
-            builder().failure_mode(FailureMode::Xnack),
-            "the server does not support XNACK, which requires Redis 8.8",
-        ),
         (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
         (builder().batch(0), "batch: must be between 1 and 10000"),
         (builder().block(Duration::ZERO), "block: must be at least 1 ms"),
@@ -301,13 +295,23 @@ async fn rejects_invalid_settings() {
         let error = start_error(builder).await;
         assert!(error.contains(expected), "{expected}: {error}");
     }
+    for (builder, command, since) in [
+        (builder().ack_mode(AckMode::XackDel), "XACKDEL", "8.2"),
+        (builder().failure_mode(FailureMode::Xnack), "XNACK", "8.8"),
+    ] {
+        if !redis.has_command(command).await {
+            let expected = format!("the server does not support {command}, which requires Redis {since}");
+            assert_eq!(start_error(builder).await, expected);
+        }
+    }
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-command"]).await;
     let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());
     let error = start_error(builder().redis(url("wrong"))).await;
     assert!(error.contains("login failed") && !error.contains("wrong-"), "{error}");
-    let error = start_error(builder().redis(url("pw")).ack_mode(AckMode::XackDel)).await;
+    let unreachable = format!("redis://127.0.0.1:{}", rsc_testkit::free_port());
+    let error = start_error(builder().redis(unreachable).ack_mode(AckMode::XackDel)).await;
     assert!(error.starts_with("failed to check whether the server supports XACKDEL: "), "{error}");
-    // `AckMode::Auto` works without capability detection.
+    // `AckMode::Auto` works without `COMMAND`.
     let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
     add_message(&redis, 0, 1).await;
     wait_until("the message is acknowledged", async || {
@@ -348,9 +352,13 @@ async fn health_reports_lag_and_stalls() {
     let health = consumer.health().await;
     assert!(!health.is_ok());
     let waiting = health.shards[0].lag.unwrap();
-    assert!((6..=8).contains(&waiting), "{health}");
+    let expected = if redis.reports_lag("orders:0") { 6..=8 } else { 1..=1 };
+    assert!(expected.contains(&waiting), "{health}");
     assert!(
-        health.to_string().starts_with(&format!("orders:0: {waiting} messages waiting, none read for ")),
+        health.to_string().starts_with(&format!(
+            "orders:0: {} waiting, none read for ",
+            rsc_protocol::pluralize(waiting, "message")
+        )),
         "{health}"
     );
     blocked.store(false, Ordering::Relaxed);
@@ -383,6 +391,7 @@ async fn drain_times_out_without_xack_permission() {
     redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-xack"]).await;
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
+        .ack_mode(AckMode::Xack)
         .drain_timeout(ms(500))
         .start(recording_handler(&log))
         .await

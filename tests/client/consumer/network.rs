@@ -131,7 +131,9 @@ async fn does_not_ack_after_lease_expiry() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_ends_before_lease_without_client_unblock() {
     let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_500, 3_000)).await;
-    redis.command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client|unblock"]).await;
+    redis
+        .command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client", "+client|id"])
+        .await;
     let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
         .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))

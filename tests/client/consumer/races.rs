@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::consumer::{BoxError, ConsumerBuilder, Message};
+use rsc_client::consumer::{AckMode, BoxError, ConsumerBuilder, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
@@ -175,6 +175,7 @@ async fn does_not_treat_unclaimable_message_as_deleted() {
     let mut claim = proxy.delay_next("XCLAIM");
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
+        .ack_mode(AckMode::Xack)
         .command_timeout(Duration::from_secs(20))
         .start(recording_handler(&log))
         .await

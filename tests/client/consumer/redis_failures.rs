@@ -107,8 +107,8 @@ async fn starts_before_redis() {
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
     add_message(&redis, 0, 1).await;
     log.wait_for_messages(1).await;
-    wait_until("the consumer falls back to XACK", async || pending_entries(&redis, 0).await.is_empty()).await;
-    assert_eq!(redis.call_count("xack"), 1);
+    wait_until("the message is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
+    assert_eq!(redis.call_count("xack"), u64::from(!redis.has_command("XACKDEL").await));
     consumer.stop().await;
 }
 

@@ -155,8 +155,16 @@ fn restricted_store(server: &RedisServer) -> RedisStore {
     let own = selector("redis-stream:coord:*", "the coordinator's keys");
     let shards = selector("orders:*", "the shards");
     let rules: Vec<String> = documented("everything");
-    let rules = rules.iter().map(String::as_str).chain([own.as_str(), &shards]);
-    server.exec(&["ACL", "SETUSER", "rsc", "on", ">secret"].into_iter().chain(rules).collect::<Vec<_>>());
+    let set = |rules: Vec<&str>| {
+        server.try_query::<()>(&[vec!["ACL", "SETUSER", "rsc", "on", ">secret"], rules].concat())
+    };
+    set(rules.iter().map(String::as_str).collect()).unwrap();
+    if set(vec![&own, &shards]).is_err() {
+        // Without selectors, the same commands are allowed on all keys.
+        for selector in [&own, &shards] {
+            set(selector.trim_matches(['(', ')']).split(' ').collect()).unwrap();
+        }
+    }
     let mut settings = settings(server.url());
     settings.connection.username = Some("rsc".into());
     settings.connection.password = Some("secret".into());

@@ -57,7 +57,7 @@ async fn describes_stream_and_groups() {
     assert_eq!((audit.undelivered, audit.consumers), (None, 0));
     assert_eq!((billing.cursor, billing.pending, billing.consumers), (id("2-0"), 2, 1));
     assert_eq!(billing.undelivered, Some(Undelivered { count: 3, is_lower_bound: false }));
-    assert_eq!(billing.lag, Some(3));
+    assert_eq!(billing.lag, server.reports_lag(KEY).then_some(3));
     let checked = stream(&store, true).await;
     let [blocker] = &checked.backlog[..] else { panic!("{checked:?}") };
     assert_eq!(

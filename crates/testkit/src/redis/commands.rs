@@ -75,6 +75,11 @@ impl RedisServer {
         stats.map_or(0, |stats| stats.split(['=', ',']).nth(1).unwrap().parse().unwrap())
     }
 
+    /// Returns whether `XINFO GROUPS` has a `lag` field. `key` must have a consumer group.
+    pub fn reports_lag(&self, key: &str) -> bool {
+        self.query::<Vec<BTreeMap<String, Value>>>(&["XINFO", "GROUPS", key])[0].contains_key("lag")
+    }
+
     /// Returns whether the server is reachable and reports the master role.
     pub fn is_master(&self) -> bool {
         self.info("replication").is_ok_and(|info| info.get("role").is_some_and(|role| role == "master"))

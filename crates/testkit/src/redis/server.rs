@@ -13,8 +13,8 @@ use crate::os::clock::ShiftedClock;
 use crate::os::ports::free_port;
 use crate::wait::{wait_for, wait_until_blocking};
 
-/// Environment variable with the colon-separated paths of other server versions to test.
-const EXTRA_SERVERS: &str = "RSC_TEST_REDIS_SERVERS";
+/// Environment variable with the path of the server to test instead of the one on the `PATH`.
+const PROGRAM_VARIABLE: &str = "RSC_TEST_REDIS_SERVER";
 
 /// Number of log lines printed when a test fails.
 const LOG_TAIL_LINES: usize = 40;
@@ -31,8 +31,6 @@ pub struct RedisServer {
 /// Launch options, which also apply to restarts.
 #[derive(Clone, Default)]
 pub(super) struct Options {
-    /// Defaults to the `redis-server` on the `PATH`.
-    pub(super) program: Option<String>,
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
     pub(super) password: Option<String>,
@@ -70,18 +68,6 @@ impl RedisServer {
     /// Starts a server whose `TIME` follows `clock`.
     pub fn start_with_clock(clock: &ShiftedClock) -> Self {
         Self::launch(|_| Options { environment: clock.environment(), ..Options::default() })
-    }
-
-    /// Starts the server on the `PATH` and each one listed in `RSC_TEST_REDIS_SERVERS`.
-    pub fn start_each_version() -> Vec<Self> {
-        let paths = std::env::var(EXTRA_SERVERS).unwrap_or_default();
-        if paths.is_empty() {
-            eprintln!("{EXTRA_SERVERS} is not set; testing only the redis-server on the PATH");
-        }
-        let extra = paths.split(':').filter(|path| !path.is_empty());
-        let start =
-            |path: &str| Self::launch(|_| Options { program: Some(path.to_owned()), ..Options::default() });
-        std::iter::once(Self::start()).chain(extra.map(start)).collect()
     }
 
     /// Starts a server on `port`. Returns `None` if the port is in use.
@@ -232,7 +218,7 @@ impl Drop for RedisServer {
 }
 
 fn spawn(port: u16, directory: &Path, options: &Options, extra_arguments: &[&str]) -> Child {
-    let mut command = Command::new(options.program.as_deref().unwrap_or("redis-server"));
+    let mut command = Command::new(std::env::var_os(PROGRAM_VARIABLE).unwrap_or("redis-server".into()));
     match options.sentinel_config {
         Some(_) => command.arg(directory.join("sentinel.conf")).arg("--sentinel"),
         None => command.args(["--save", "", "--repl-diskless-sync-delay", "0"]),
