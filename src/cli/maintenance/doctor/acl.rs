@@ -25,13 +25,17 @@ pub(super) async fn check(
     let user = redis.config.redis.user().unwrap_or("default");
     let has_master = servers.iter().any(|server| server.node.role == NodeRole::Master);
     let mark = report.mark();
-    let mut optional = BTreeSet::new();
+    let (mut optional, mut full_servers) = (BTreeSet::new(), Vec::new());
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master || !has_master) {
         let Some(key) = find_probe_key(redis, &server.node).await? else {
             report.unknown("acl", server.address(), "no probe key maps to this master");
             continue;
         };
-        let failures = probe(redis, &server.node, &key).await?;
+        let (full, failures): (Vec<_>, Vec<_>) = probe(redis, &server.node, &key)
+            .await?
+            .into_iter()
+            .partition(|(_, error)| error.is_out_of_memory());
+        full_servers.extend(full.into_iter().next().map(|(_, error)| (server.address(), error)));
         report_failures(redis, server.address(), &key, user, &failures, report);
         for (name, argument) in [("CLIENT|SETNAME", "rsc:doctor"), ("SCRIPT|LOAD", "return 0")] {
             let mut command = Cmd::new();
@@ -56,6 +60,15 @@ pub(super) async fn check(
             "acl",
             format!("user {user}"),
             format!("has all required permissions on {}:*", redis.keys.prefix()),
+        );
+    }
+    // Reported last, because a full server does not prevent the checks above.
+    for (address, error) in full_servers {
+        report.error(
+            "writes",
+            address,
+            format!("the server is full and rejects new messages, groups and shards: {}", error.message),
+            "let consumers catch up and trim the streams, or raise maxmemory",
         );
     }
     if !optional.is_empty() {
@@ -154,16 +167,6 @@ fn report_failures(
         );
         report.unknown("acl", subject, "permissions cannot be checked while writes are rejected");
         return;
-    }
-    let (full, failures): (Vec<_>, Vec<_>) =
-        failures.iter().cloned().partition(|(_, error)| error.is_out_of_memory());
-    if let Some((_, error)) = full.first() {
-        report.error(
-            "writes",
-            address,
-            format!("the server is full and rejects new messages, groups and shards: {}", error.message),
-            "let consumers catch up and trim the streams, or raise maxmemory",
-        );
     }
     // Unsupported commands cannot be granted. The `commands` check reports them.
     let (unsupported, denied): (Vec<_>, Vec<_>) =
