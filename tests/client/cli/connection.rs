@@ -105,7 +105,7 @@ async fn fails_fast_on_bad_token_or_unknown_group() {
     assert!(!stderr.contains("create the group"), "{stderr}");
     let mut unknown = std::process::Command::new(env!("CARGO_BIN_EXE_rsc"));
     unknown.args(["produce", "missing", "--count", "1", "--coordinator", &fixture.daemon.url()]);
-    unknown.args(["--redis-url", &fixture.redis.url()]);
+    unknown.args(["--redis-url", &fixture.redis.url()]).stderr(std::process::Stdio::piped());
     let (code, stderr) = run(&mut unknown).await;
     assert_eq!(code, Some(2), "{stderr}");
     assert!(stderr.contains("STREAM_NOT_FOUND"), "{stderr}");

@@ -223,6 +223,9 @@ async fn deletion_can_be_retried_after_lost_reply() {
 
 #[tokio::test]
 async fn deletes_nothing_when_writes_are_rejected() {
+    if !crate::support::stores::scripts_obey_min_replicas() {
+        return;
+    }
     let server = RedisServer::start();
     let store = provisioned(&server, &["billing"]).await;
     server.exec(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
@@ -236,8 +239,13 @@ async fn deletes_nothing_when_writes_are_rejected() {
         matches!(&error, StoreError::Rejected(text) if text.to_string().contains("NOREPLICAS")),
         "{error:?}"
     );
-    server.exec(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
-    // Deleting needs no memory.
+    assert!(server.exists("orders:0"));
+}
+
+#[tokio::test]
+async fn deletes_while_redis_is_full() {
+    let server = RedisServer::start();
+    let store = provisioned(&server, &["billing"]).await;
     server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     assert_eq!(deletion(&store).await, ShardDeletion::Deleted);
 }

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use crate::support::stores::{METADATA, MUTEX, largest_write, store, store_with_timeout, stored_fields};
+use crate::support::stores::{
+    METADATA, MUTEX, largest_write, scripts_obey_min_replicas, store, store_with_timeout, stored_fields,
+};
 use crate::support::{create_group, eventually, expect_applied, group, lock_and_load, token};
 use rsc_core::StoreVersion;
 use rsc_protocol::{GroupKey, LiveRevision, StoreRevision};
@@ -62,6 +64,9 @@ async fn reconnects_after_readonly_error() {
 
 #[tokio::test]
 async fn missing_replicas_reject_commit() {
+    if !scripts_obey_min_replicas() {
+        return;
+    }
     let setting = "min-replicas-to-write";
     assert_commit_rejected("NOREPLICAS", &["CONFIG", "SET", setting, "1"], &["CONFIG", "SET", setting, "0"])
         .await;

@@ -45,3 +45,9 @@ pub(crate) fn largest_write(revision: u64) -> Write {
     write.history = Some("{}".into());
     write
 }
+
+/// Returns whether scripts obey `min-replicas-to-write`, which they do since Redis 6.2.7.
+pub(crate) fn scripts_obey_min_replicas() -> bool {
+    let server = RedisServer::start_with(&["--min-replicas-to-write", "1"]);
+    server.try_query::<()>(&["EVAL", "redis.call('SET', KEYS[1], '')", "1", "key"]).is_err()
+}
