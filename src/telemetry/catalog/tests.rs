@@ -40,7 +40,7 @@ const SECTIONS: &[(&str, &[Metric])] = &[
     (
         "## Client library\n\n\
          Applications that use the Rust client export these through their own `metrics` recorder.\n\
-         All of them also have the labels `stream` and `group`.",
+         All of them also have the labels `stream` and `group`. A producer's `group` can be empty.",
         CLIENT,
     ),
 ];
