@@ -10,7 +10,7 @@ use rsc_store::{
     Conflict, DrainStatus, GroupIndex, HealthCheck, LockResult, MetadataStore, ReadResult, RedisMode,
     RedisSettings, RedisStore, ShardDeletion, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
-use rsc_testkit::{Announced, ClusterSettings, RedisCluster};
+use rsc_testkit::{Announced, ClusterSettings, RedisCluster, RedisServer};
 
 /// Cluster settings with generous timeouts.
 fn cluster_settings(urls: Vec<String>) -> RedisSettings {
@@ -258,7 +258,14 @@ async fn hung_master_yields_unknown_outcome_without_resend() {
 
 #[tokio::test]
 async fn maps_announced_addresses_or_reports_them() {
-    for announced in [Announced::Ports, Announced::HostNames] {
+    // The fixtures need settings that Redis 6.2 lacks.
+    let server = RedisServer::start();
+    for (announced, setting) in
+        [(Announced::Ports, "bind-source-addr"), (Announced::HostNames, "cluster-announce-hostname")]
+    {
+        if server.query::<Vec<String>>(&["CONFIG", "GET", setting]).is_empty() {
+            continue;
+        }
         let cluster = RedisCluster::start_with(ClusterSettings { announced, ..Default::default() });
         let mut settings = cluster_settings(cluster.urls());
         settings.connection.connect_timeout = Duration::from_secs(2);

@@ -253,7 +253,9 @@ impl RedisSentinel {
         };
         let (replicas, sentinels) = (rows("REPLICAS")?, rows("SENTINELS")?);
         let count_with_flags = |rows: &[Fields], flags: &str| {
-            rows.iter().filter(|row| row.get("flags").is_some_and(|found| found == flags)).count()
+            // Valkey keeps a sentinel's `master_down` flag after the failover.
+            let found = rows.iter().filter_map(|row| row.get("flags"));
+            found.filter(|found| found.trim_end_matches(",master_down") == flags).count()
         };
         let expected = (self.settings.replicas, self.settings.sentinels - 1);
         if (count_with_flags(&replicas, "slave"), count_with_flags(&sentinels, "sentinel")) != expected {
