@@ -14,6 +14,7 @@ mod credentials;
 mod delivery;
 mod examples;
 mod metrics;
+mod optional_commands;
 mod other_languages;
 mod producer;
 mod server_versions;

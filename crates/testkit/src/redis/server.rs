@@ -13,8 +13,8 @@ use crate::os::clock::ShiftedClock;
 use crate::os::ports::free_port;
 use crate::wait::{wait_for, wait_until_blocking};
 
-/// Environment variable with the colon-separated paths of other server versions to test.
-const EXTRA_SERVERS: &str = "RSC_TEST_REDIS_SERVERS";
+/// Environment variable with the path of the server to test instead of the one on the `PATH`.
+const PROGRAM_VARIABLE: &str = "RSC_TEST_REDIS_SERVER";
 
 /// Number of log lines printed when a test fails.
 const LOG_TAIL_LINES: usize = 40;
@@ -31,8 +31,6 @@ pub struct RedisServer {
 /// Launch options, which also apply to restarts.
 #[derive(Clone, Default)]
 pub(super) struct Options {
-    /// Defaults to the `redis-server` on the `PATH`.
-    pub(super) program: Option<String>,
     pub(super) arguments: Vec<String>,
     pub(super) environment: Vec<(String, String)>,
     pub(super) password: Option<String>,
@@ -52,6 +50,11 @@ impl RedisServer {
         Self::launch(|_| Options { arguments: arguments(), ..Options::default() })
     }
 
+    /// Starts a server on which `commands` are disabled with `rename-command`.
+    pub fn start_without(commands: &[&str]) -> Self {
+        Self::start_with(&commands.iter().flat_map(|name| ["--rename-command", name, ""]).collect::<Vec<_>>())
+    }
+
     /// Starts a server that keeps every acknowledged write across restarts.
     pub fn start_durable() -> Self {
         Self::start_with(&["--appendonly", "yes", "--appendfsync", "always"])
@@ -65,18 +68,6 @@ impl RedisServer {
     /// Starts a server whose `TIME` follows `clock`.
     pub fn start_with_clock(clock: &ShiftedClock) -> Self {
         Self::launch(|_| Options { environment: clock.environment(), ..Options::default() })
-    }
-
-    /// Starts the server on the `PATH` and each one listed in `RSC_TEST_REDIS_SERVERS`.
-    pub fn start_each_version() -> Vec<Self> {
-        let paths = std::env::var(EXTRA_SERVERS).unwrap_or_default();
-        if paths.is_empty() {
-            eprintln!("{EXTRA_SERVERS} is not set; testing only the redis-server on the PATH");
-        }
-        let extra = paths.split(':').filter(|path| !path.is_empty());
-        let start =
-            |path: &str| Self::launch(|_| Options { program: Some(path.to_owned()), ..Options::default() });
-        std::iter::once(Self::start()).chain(extra.map(start)).collect()
     }
 
     /// Starts a server on `port`. Returns `None` if the port is in use.
@@ -110,7 +101,14 @@ impl RedisServer {
             if !self.is_alive() {
                 return Ok(Err(self.log()));
             }
-            let info = self.info("default").map_err(|error| error.to_string())?;
+            let info = match self.info("default") {
+                Ok(info) => info,
+                // `INFO` may be disabled.
+                Err(error) if error.code() == Some("ERR") && self.log().contains("Ready to accept") => {
+                    return Ok(Ok(()));
+                }
+                Err(error) => return Err(error.to_string()),
+            };
             if info.get("process_id") != Some(&self.pid().to_string()) {
                 return Err("another server has the port".into());
             }
@@ -220,7 +218,7 @@ impl Drop for RedisServer {
 }
 
 fn spawn(port: u16, directory: &Path, options: &Options, extra_arguments: &[&str]) -> Child {
-    let mut command = Command::new(options.program.as_deref().unwrap_or("redis-server"));
+    let mut command = Command::new(std::env::var_os(PROGRAM_VARIABLE).unwrap_or("redis-server".into()));
     match options.sentinel_config {
         Some(_) => command.arg(directory.join("sentinel.conf")).arg("--sentinel"),
         None => command.args(["--save", "", "--repl-diskless-sync-delay", "0"]),

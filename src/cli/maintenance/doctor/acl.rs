@@ -25,22 +25,25 @@ pub(super) async fn check(
     let user = redis.config.redis.user().unwrap_or("default");
     let has_master = servers.iter().any(|server| server.node.role == NodeRole::Master);
     let mark = report.mark();
-    let mut optional = BTreeSet::new();
+    let (mut optional, mut full_servers) = (BTreeSet::new(), Vec::new());
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master || !has_master) {
         let Some(key) = find_probe_key(redis, &server.node).await? else {
             report.unknown("acl", server.address(), "no probe key maps to this master");
             continue;
         };
-        let failures = probe(redis, &server.node, &key).await?;
+        let (full, failures): (Vec<_>, Vec<_>) = probe(redis, &server.node, &key)
+            .await?
+            .into_iter()
+            .partition(|(_, error)| error.is_out_of_memory());
+        full_servers.extend(full.into_iter().next().map(|(_, error)| (server.address(), error)));
         report_failures(redis, server.address(), &key, user, &failures, report);
-        let set_name = redis::cmd("CLIENT").arg("SETNAME").arg("rsc:doctor").to_owned();
-        if redis
-            .admin
-            .send_to_node(&server.node, &set_name)
-            .await
-            .is_err_and(|error| error.is_permission_denied())
-        {
-            optional.insert("CLIENT|SETNAME");
+        for (name, argument) in [("CLIENT|SETNAME", "rsc:doctor"), ("SCRIPT|LOAD", "return 0")] {
+            let mut command = Cmd::new();
+            command.arg(name.split('|').collect::<Vec<_>>()).arg(argument);
+            let reply = redis.admin.send_to_node(&server.node, &command).await;
+            if reply.is_err_and(|error| error.is_command_unavailable()) {
+                optional.insert(name);
+            }
         }
     }
     if report.is_clean_since(mark)
@@ -48,7 +51,7 @@ pub(super) async fn check(
     {
         let key = shard_key(group.stream_prefix(), 0);
         let usage = redis.admin.send_by_key(&key, redis::cmd("MEMORY").arg("USAGE").arg(&key)).await;
-        if usage.is_err_and(|error| error.is_permission_denied()) {
+        if usage.is_err_and(|error| error.is_command_unavailable()) {
             optional.insert("MEMORY|USAGE");
         }
     }
@@ -59,9 +62,22 @@ pub(super) async fn check(
             format!("has all required permissions on {}:*", redis.keys.prefix()),
         );
     }
+    // Reported last, because a full server does not prevent the checks above.
+    for (address, error) in full_servers {
+        report.error(
+            "writes",
+            address,
+            format!("the server is full and rejects new messages, groups and shards: {}", error.message),
+            "let consumers catch up and trim the streams, or raise maxmemory",
+        );
+    }
     if !optional.is_empty() {
         let names = Vec::from_iter(optional).join(", ");
-        report.info("acl.optional", format!("user {user}"), format!("optional commands denied: {names}"));
+        report.info(
+            "acl.optional",
+            format!("user {user}"),
+            format!("optional commands denied or disabled: {names}"),
+        );
     }
     Ok(())
 }
@@ -111,10 +127,7 @@ async fn probe(
     node: &RedisNode,
     key: &str,
 ) -> Result<Vec<(String, ServerError)>, StoreError> {
-    let mut commands = vec![
-        ("EVALSHA", nonexistent_script(key)),
-        ("SCRIPT|LOAD", redis::cmd("SCRIPT").arg("LOAD").arg("return 0").to_owned()),
-    ];
+    let mut commands = vec![("EVALSHA", nonexistent_script(key))];
     if redis.config.redis.wait_replicas > 0 {
         commands.push(("WAIT", redis::cmd("WAIT").arg(0).arg(1).to_owned()));
     }
@@ -150,7 +163,7 @@ fn report_failures(
             "writes",
             address,
             format!("the server rejects writes, so heartbeats fail: {}", error.message),
-            "see the `role`, `memory`, `persistence` and `replicas` checks",
+            "see the `role`, `persistence` and `replicas` checks",
         );
         report.unknown("acl", subject, "permissions cannot be checked while writes are rejected");
         return;

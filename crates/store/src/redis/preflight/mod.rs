@@ -10,7 +10,6 @@ use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
 use tokio::time::Instant;
 
-use self::commands::unknown_command;
 use super::RedisStore;
 use crate::api::types::{AccessCheck, StoreError};
 
@@ -37,15 +36,15 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
         return Err(error);
     }
     for key in store.probe_keys() {
-        let probe = store.probe_acl(&key).await.map_err(|error| {
-            let missing = error.server_error().and_then(|error| unknown_command(&error.message));
-            missing.map_or(error, StoreError::from)
-        })?;
+        let probe = store.probe_acl(&key).await?;
         if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
             return Err(ErrorDetail::other(missing).misconfigured());
         }
         if let Some(error) = probe.write_error() {
             return Err(error);
+        }
+        if let Some(error) = probe.out_of_memory() {
+            tracing::warn!(%error, "Redis is full; it rejects new messages, groups and shards");
         }
         check_wait_permission(store, &key, deadline).await?;
     }
@@ -66,6 +65,7 @@ pub(super) async fn check_access(
         missing_permissions: Vec::new(),
         write_error: store.missing_commands().await?,
         all_masters_affected: true,
+        out_of_memory: None,
     };
     if check.write_error.is_some() {
         return Ok(check);
@@ -75,6 +75,7 @@ pub(super) async fn check_access(
         let write_error = probe.write_error();
         check.all_masters_affected &= write_error.is_some();
         check.write_error = check.write_error.or(write_error);
+        check.out_of_memory = check.out_of_memory.or_else(|| probe.out_of_memory().cloned());
         if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
             check.missing_permissions.push(missing);
             break;
@@ -95,7 +96,7 @@ async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant)
     }
     match store.client.command(ConnectionRole::Durable, key, redis::cmd("WAIT").arg(0).arg(1), deadline).await
     {
-        Err(CommandError::Rejected(error)) if error.is_permission_denied() => {
+        Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
             Err(ErrorDetail::other(WaitDenied(error)).misconfigured())
         }
         reply => reply.map(|_| ()).map_err(CommandError::into_error),
