@@ -20,7 +20,8 @@ use tokio::process::Command;
 
 const CASE_TIMEOUT: Duration = Duration::from_secs(240);
 
-const USERS: &str = "[security]\nusers = [\n\
+/// The scripted members send no credentials.
+const USERS: &str = "[security]\nauthenticate-member-api = false\nusers = [\n\
      { username = 'eye', password = 'pw-eye', roles = ['READ'] },\n\
      { username = 'ops', password = 'pw-ops', roles = ['WRITE'] },\n]\n";
 
