@@ -85,7 +85,7 @@ fn non_members_cannot_use_up_the_budget_of_members() {
         heartbeat_for(&mut fixture, 9_000, &mut [&mut p, &mut m]);
     }
     let before = corrections_started(&fixture);
-    p.version = p.version + 1;
+    p.version += 1;
     p.heartbeat(&mut fixture);
     assert_eq!(corrections_started(&fixture), before + 1);
 }
