@@ -52,8 +52,12 @@ async fn recovers_lost_read_reply_in_order() {
     log.wait_for_messages(1).await;
     let read = redis.call_count("xreadgroup");
     wait_until("reading continues", async || redis.call_count("xreadgroup") > read + 1).await;
+    // Hold the next read back, so that it cannot return empty before the messages are added.
+    let mut next_read = proxy.delay_next("XREADGROUP");
+    next_read.reached().await;
     proxy.limit_bandwidth(1);
     add_messages(&redis, 1, 0..5).await;
+    next_read.release();
     wait_until("a read has taken some", async || pending_entries(&redis, 0).await.len() > 1).await;
     wait_until("the read times out", async || {
         consumer.health().await.shards[0].since_read >= Duration::from_secs(1)
