@@ -120,6 +120,7 @@ async fn scale_locked(
     let mut response = response(prefix, &id, target, &pass.groups);
     for row in response.migrations.iter_mut().filter(|row| !row.state.is_terminal()) {
         row.waits_for = describe_next_step(&pass.next);
+        row.waits_until = pass.next.wake_at;
     }
     Ok(response)
 }
@@ -328,6 +329,7 @@ async fn roll_back_locked(
     let mut row = row.ok_or_else(|| migration_not_found(group, id))?;
     if !row.state.is_terminal() {
         row.waits_for = describe_next_step(&pass.next);
+        row.waits_until = pass.next.wake_at;
     }
     Ok(row)
 }
