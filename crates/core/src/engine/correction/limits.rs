@@ -13,8 +13,6 @@ const DEBT_PER_SUSPENDED_MS: i64 = 2;
 const MEMBER_DEBT_LIMIT: i64 = 7;
 /// The limit for other senders. It is lower, so that they cannot use up the members' allowance.
 const NON_MEMBER_DEBT_LIMIT: i64 = 3;
-/// The highest debt, in leases. One restart of a long correction could otherwise add hours.
-const MAX_DEBT: i64 = 9;
 
 /// These limit the size of `correction_starters`, whose entries last for the retention period.
 const MAX_STARTS_BY_UNKNOWN_MEMBERS: usize = 8;
@@ -39,7 +37,9 @@ pub(super) fn allow_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> boo
 
 /// Adds the cost of starting a correction now, or of restarting the active one.
 pub(super) fn charge_start(txn: &mut GroupTxn<'_>) {
-    let suspended = active_since(txn).map_or(txn.longest_lease(), |since| txn.now.since(since).max(0));
+    // A restart costs at most as much as a start, even if the clock has jumped in between.
+    let lease = txn.longest_lease();
+    let suspended = active_since(txn).map_or(lease, |since| txn.now.since(since).clamp(0, lease));
     set_debt(txn, debt(txn).saturating_add(suspended.saturating_mul(DEBT_PER_SUSPENDED_MS)));
 }
 
@@ -59,6 +59,5 @@ fn debt(txn: &GroupTxn<'_>) -> i64 {
 }
 
 fn set_debt(txn: &mut GroupTxn<'_>, debt: i64) {
-    let debt = debt.min(txn.longest_lease().saturating_mul(MAX_DEBT));
     txn.group.correction_debt_until = (debt > 0).then(|| txn.now.plus(debt));
 }

@@ -89,3 +89,16 @@ fn non_members_cannot_use_up_the_budget_of_members() {
     p.heartbeat(&mut fixture);
     assert_eq!(corrections_started(&fixture), before + 1);
 }
+
+#[test]
+fn restart_after_clock_jump_leaves_budget() {
+    let (mut fixture, mut p, mut m) = in_correction();
+    fixture.may_expire = false;
+    fixture.advance(100 * LEASE);
+    for client in [&mut p, &mut m] {
+        let before = corrections_started(&fixture);
+        client.version += 1;
+        client.heartbeat(&mut fixture);
+        assert_eq!(corrections_started(&fixture), before + 1);
+    }
+}
