@@ -17,6 +17,7 @@ use rsc_protocol::{
 
 use super::command::{Command, Outcome};
 use super::event::Transition;
+use super::lifecycle::absent_group_version;
 use super::txn::GroupTxn;
 use super::{holds, membership, ownership};
 use crate::engine::correction::claims::{
@@ -46,8 +47,13 @@ fn token_matches(request: &HeartbeatRequest, token: &str) -> bool {
 }
 
 pub(crate) fn has_implausible_version(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
+    let version = request.metadata_version;
+    // Redis may have lost the group's recreation, which can start at the time in milliseconds.
+    let recreated = absent_group_version(txn.group.created_at)
+        ..=absent_group_version(txn.now) + MAX_PLAUSIBLE_VERSION_LEAD;
     txn.member(&request.member_id).is_none()
-        && request.metadata_version > txn.stored_version + MAX_PLAUSIBLE_VERSION_LEAD
+        && version > txn.stored_version + MAX_PLAUSIBLE_VERSION_LEAD
+        && !recreated.contains(&version)
 }
 
 /// Starts or restarts a correction for a divergent request, if its sender is allowed to.

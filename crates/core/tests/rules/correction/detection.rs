@@ -131,6 +131,15 @@ fn only_counts_implausible_version() {
 }
 
 #[test]
+fn member_of_lost_recreated_group_starts_correction() {
+    let (mut fixture, _, _) = two_members();
+    let version = rsc_core::lifecycle::absent_group_version(fixture.now) + 5;
+    let request = fixture.request("unknown").epoch(HeartbeatEpoch(3)).version(version).owned(&[1]);
+    fixture.send(request);
+    assert!(is_correcting(&fixture) && is_on_hold(&fixture, 1));
+}
+
+#[test]
 fn implausible_version_sets_no_holds() {
     let (mut fixture, _, _) = in_correction();
     let ahead = fixture.group().metadata_version + 2_000_000;
