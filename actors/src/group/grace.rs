@@ -151,11 +151,11 @@ impl ExpiryGrace {
         self.suspend_expiry(now, GraceCause::ClockJumped)
     }
 
-    /// Handles the group's loaded longest lease. Call it after [`Self::on_loaded`].
+    /// Handles the group's loaded longest lease.
     ///
-    /// The value is not lowered during a grace period, because Redis may have lost its increase.
-    pub(crate) fn on_longest_lease(&mut self, now: Instant, lease_ms: u64) {
-        if lease_ms > self.longest_lease_ms || self.may_expire(now) {
+    /// After lost writes the value is not lowered, because Redis may have lost its increase.
+    pub(crate) fn on_longest_lease(&mut self, lease_ms: u64, has_lost_writes: bool) {
+        if lease_ms > self.longest_lease_ms || !has_lost_writes {
             self.longest_lease_ms = lease_ms;
         }
     }

@@ -243,11 +243,11 @@ fn grace_period_is_the_longest_lease_even_if_redis_loses_it() {
     let mut fixture = past_startup_grace();
     let now = fixture.at(0);
     fixture.grace.on_loaded(now, &version(2, 2, "b"));
-    fixture.grace.on_longest_lease(now, 60_000);
+    fixture.grace.on_longest_lease(60_000, false);
     fixture.grace.on_loaded(now, &version(1, 1, "a"));
-    fixture.grace.on_longest_lease(now, 15_000);
+    fixture.grace.on_longest_lease(15_000, true);
     assert_eq!(fixture.grace.expiry_resumes_at(), fixture.at(60_000));
-    fixture.grace.on_longest_lease(fixture.at(60_000), 15_000);
+    fixture.grace.on_longest_lease(15_000, false);
     assert_eq!(fixture.grace.longest_lease_ms(), 15_000);
 }
 

@@ -217,10 +217,12 @@ impl<'a> Txn<'a> {
             cache.version().and_then(|version| grace.on_loaded(received, version)),
             group.and_then(|group| grace.on_clock_resets(received, group.clock_resets)),
         ];
+        let has_regressed = causes.contains(&Some(GraceCause::VersionRegressed));
         if let Some(group) = group {
-            grace.on_longest_lease(received, group.longest_lease_ms(&self.env.settings.timing));
+            let lease_ms = group.longest_lease_ms(&self.env.settings.timing);
+            grace.on_longest_lease(lease_ms, has_regressed || lost_version.is_some());
         }
-        if causes.contains(&Some(GraceCause::VersionRegressed)) {
+        if has_regressed {
             *lost_version =
                 (*lost_version).max(cache.valid_mut().map(|cached| cached.highest_version_seen()));
         }

@@ -5,6 +5,10 @@ use crate::config::millis;
 use crate::model::group::LongestLease;
 use crate::model::member::Member;
 
+/// An instance that has run this long may lower the value during its expiry grace period. A wrong
+/// value would otherwise suspend expiry for as long as it says.
+const MAX_STARTUP_WAIT_MS: u64 = 600_000;
+
 /// Raises the stored value to this instance's lease, or lowers it once no instance needs it.
 ///
 /// An instance with a longer lease raises the value again in its next transaction.
@@ -24,7 +28,9 @@ pub(crate) fn update(txn: &mut GroupTxn<'_>, correction_pending: bool) {
         return;
     };
     // After a failure, longer leases may exist that the stored metadata does not show.
-    let is_healthy = txn.context.may_expire && !txn.group.is_correcting() && !correction_pending;
+    let is_settled = txn.context.may_expire
+        || (txn.context.may_grant && txn.context.routing_ttl_age_ms >= MAX_STARTUP_WAIT_MS);
+    let is_healthy = is_settled && !txn.group.is_correcting() && !correction_pending;
     let is_unused = || {
         now.since(stored.since) >= millis(settings.stale_member_retention_ms)
             && txn.group.live_members().all(|(_, member)| in_use(member) <= own)

@@ -72,3 +72,15 @@ fn longer_lease_is_kept_while_in_use() {
     }
     assert_eq!(correction_length(&mut fixture, &mut p), LONG_LEASE);
 }
+
+#[test]
+fn wrong_longest_lease_is_lowered_during_the_grace_period_it_causes() {
+    let (mut fixture, mut p) = one_settled(1);
+    edit_snapshot(&mut fixture, |snapshot| snapshot["longestLease"]["ttlMs"] = u64::MAX.into());
+    fixture.may_expire = false;
+    heartbeat_for(&mut fixture, RETENTION, &mut [&mut p]);
+    assert_eq!(fixture.group().longest_lease_ms(&fixture.settings), u64::MAX);
+    fixture.routing_ttl_age_ms = 600_000;
+    p.heartbeat(&mut fixture);
+    assert_eq!(fixture.group().longest_lease_ms(&fixture.settings), LEASE.unsigned_abs());
+}
