@@ -44,7 +44,7 @@ type ClientId = u64;
 
 /// The way in which a client was recognized. Each value has its own allowance per client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Evidence {
+enum RecognizedBy {
     /// An earlier request to the same path. All paths of the named route share one allowance, so
     /// that the number of guesses does not grow with the number of members.
     Path(&'static str),
@@ -55,7 +55,7 @@ enum Evidence {
 /// Counts failed password checks.
 pub(super) struct LoginLimiter {
     by_address: RateLimiter<IpAddr>,
-    by_client: RateLimiter<(ClientId, Evidence)>,
+    by_client: RateLimiter<(ClientId, RecognizedBy)>,
     /// Keyed hashes of the clients and paths that authenticated recently.
     known_paths: Cache<u64, ()>,
     hasher: RandomState,
@@ -78,10 +78,12 @@ impl LoginLimiter {
         let client = self.hasher.hash_one((address, user));
         let path = self.hasher.hash_one((client, source.path));
         let is_known_path = self.known_paths.get(&path).is_some();
-        let evidence =
-            [is_known_path.then_some(Evidence::Path(source.route)), has_token.then_some(Evidence::Token)];
+        let recognized_by = [
+            is_known_path.then_some(RecognizedBy::Path(source.route)),
+            has_token.then_some(RecognizedBy::Token),
+        ];
         let new_path = (!is_known_path).then_some(path);
-        Attempt { limiter: self, address, connection: source.connection, client, new_path, evidence }
+        Attempt { limiter: self, address, connection: source.connection, client, new_path, recognized_by }
     }
 }
 
@@ -93,7 +95,7 @@ pub(super) struct Attempt<'a> {
     client: ClientId,
     /// The entry for `known_paths`, if it is not there yet.
     new_path: Option<u64>,
-    evidence: [Option<Evidence>; 2],
+    recognized_by: [Option<RecognizedBy>; 2],
 }
 
 impl Attempt<'_> {
@@ -136,7 +138,7 @@ impl Attempt<'_> {
         self.connection.filter(|connection| connection.client.get() == Some(self.client))
     }
 
-    fn allowances(&self) -> impl Iterator<Item = (ClientId, Evidence)> {
-        self.evidence.into_iter().flatten().map(|evidence| (self.client, evidence))
+    fn allowances(&self) -> impl Iterator<Item = (ClientId, RecognizedBy)> {
+        self.recognized_by.into_iter().flatten().map(|recognized_by| (self.client, recognized_by))
     }
 }

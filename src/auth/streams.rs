@@ -32,7 +32,7 @@ impl Streams {
     }
 
     fn owns_hash_tag(&self, tag: &str) -> bool {
-        tag.contains(':') && streams_of(tag).all(|stream| self.allows(stream))
+        tag.contains(':') && possible_streams(tag).all(|stream| self.allows(stream))
     }
 
     /// Returns a forbidden stream whose keys the new `group` would occupy, if any.
@@ -42,7 +42,7 @@ impl Streams {
     pub(crate) fn displaced_by(&self, group: &GroupKey) -> Option<String> {
         let tag = group.hash_tag();
         let is_longer = |stream: &&str| stream.len() > group.stream_prefix().len();
-        streams_of(&tag).filter(is_longer).find(|stream| !self.allows(stream)).map(str::to_owned)
+        possible_streams(&tag).filter(is_longer).find(|stream| !self.allows(stream)).map(str::to_owned)
     }
 
     /// Removes the groups and index entries that may belong to other streams.
@@ -66,7 +66,7 @@ impl Streams {
 }
 
 /// Returns every stream that a `streamPrefix:consumerGroup` hash tag can belong to.
-fn streams_of(tag: &str) -> impl Iterator<Item = &str> {
+fn possible_streams(tag: &str) -> impl Iterator<Item = &str> {
     tag.match_indices(':').map(|(at, _)| &tag[..at])
 }
 
