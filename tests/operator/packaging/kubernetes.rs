@@ -37,7 +37,7 @@ fn secrets() -> Vec<(String, String)> {
             let key = block.split(" key: ").nth(1).unwrap().lines().next().unwrap();
             let literal = format!("--from-literal={key}=");
             let value = page.split(&literal).nth(1).unwrap_or_else(|| panic!("{PAGE} has no {literal}"));
-            let value = value.lines().next().unwrap().trim_end_matches(" \\").trim_matches(['\'', '"']);
+            let value = value.split(['\\', '`']).next().unwrap().trim().trim_matches(['\'', '"']);
             let value = value.replace("$(openssl rand -hex 32)", &"0123456789abcdef".repeat(4));
             (format!("RSC_{}", block.lines().next().unwrap()), value)
         })
