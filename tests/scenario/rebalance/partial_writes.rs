@@ -88,8 +88,8 @@ async fn tools_and_downgrade_handle_deltas() {
     // Disabling partial writes before a downgrade converts the group on its next heartbeat.
     writes_partially.terminate();
     writes_partially.wait_for_exit();
-    let writes_whole = Daemon::redis(&redis).long_lease().set("store", "partial-writes-from", "0").start();
     assert_ne!(delta_fields(&redis, &group).await, [""; 0]);
+    let writes_whole = Daemon::redis(&redis).long_lease().set("store", "partial-writes-from", "0").start();
     members[0].connect_to(&writes_whole.api());
     assert_eq!(members[0].heartbeat().await.status, Status::Ok);
     assert_eq!(delta_fields(&redis, &group).await, [""; 0]);
