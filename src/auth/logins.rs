@@ -48,6 +48,8 @@ enum RecognizedBy {
     /// An earlier request to the same path. All paths of the named route share one allowance, so
     /// that the number of guesses does not grow with the number of members.
     Path(&'static str),
+    /// Only its user name, for example after a coordinator restart.
+    Name,
     /// A token that was issued to the user.
     Token,
 }
@@ -73,7 +75,13 @@ impl LoginLimiter {
     }
 
     /// Starts a password check for `user`. `has_token` is set if the caller holds its token.
-    pub(super) fn attempt<'a>(&'a self, user: &str, source: Source<'a>, has_token: bool) -> Attempt<'a> {
+    pub(super) fn attempt<'a>(
+        &'a self,
+        user: &str,
+        user_exists: bool,
+        source: Source<'a>,
+        has_token: bool,
+    ) -> Attempt<'a> {
         let address = source.address.map(rate_limit_address);
         let client = self.hasher.hash_one((address, user));
         let path = self.hasher.hash_one((client, source.path));
@@ -83,7 +91,15 @@ impl LoginLimiter {
             has_token.then_some(RecognizedBy::Token),
         ];
         let new_path = (!is_known_path).then_some(path);
-        Attempt { limiter: self, address, connection: source.connection, client, new_path, recognized_by }
+        Attempt {
+            limiter: self,
+            address,
+            connection: source.connection,
+            user_exists,
+            client,
+            new_path,
+            recognized_by,
+        }
     }
 }
 
@@ -92,6 +108,7 @@ pub(super) struct Attempt<'a> {
     limiter: &'a LoginLimiter,
     address: Option<IpAddr>,
     connection: Option<&'a Connection>,
+    user_exists: bool,
     client: ClientId,
     /// The entry for `known_paths`, if it is not there yet.
     new_path: Option<u64>,
@@ -106,7 +123,8 @@ impl Attempt<'_> {
     pub(super) fn check(&self) -> Result<(), RateLimited> {
         let Some(address) = &self.address else { return Ok(()) };
         let is_exempt = self.own_connection().is_some_and(|connection| !connection.has_failed.get())
-            || self.allowances().any(|key| self.limiter.by_client.check(&key).is_ok());
+            || self.allowances().any(|key| self.limiter.by_client.check(&key).is_ok())
+            || self.name_allowance().is_some_and(|key| self.limiter.by_client.check(&key).is_ok());
         if is_exempt { Ok(()) } else { self.limiter.by_address.check(address) }
     }
 
@@ -120,6 +138,10 @@ impl Attempt<'_> {
         for key in self.allowances() {
             is_exempt |= self.limiter.by_client.acquire(key).is_ok();
         }
+        // This does not exempt the failure, because a different status would reveal the user.
+        if let Some(key) = self.name_allowance() {
+            let _ = self.limiter.by_client.acquire(key);
+        }
         let counted = self.limiter.by_address.acquire(address);
         if is_exempt { Ok(()) } else { counted }
     }
@@ -132,6 +154,10 @@ impl Attempt<'_> {
         if let Some(path) = self.new_path {
             self.limiter.known_paths.insert(path, ());
         }
+    }
+
+    fn name_allowance(&self) -> Option<(ClientId, RecognizedBy)> {
+        self.user_exists.then_some((self.client, RecognizedBy::Name))
     }
 
     fn own_connection(&self) -> Option<&Connection> {

@@ -258,7 +258,7 @@ impl Authenticator {
         // An expired token counts, because an outage may have delayed the refresh.
         let claims = source.previous_token.and_then(|token| self.tokens.verify_signature(token).ok());
         let has_token = claims.is_some_and(|claims| claims.sub == user && self.token_user(&claims).is_some());
-        let attempt = self.failed_logins.attempt(user, source, has_token);
+        let attempt = self.failed_logins.attempt(user, account.is_some(), source, has_token);
         // Check the limit before the cache. Otherwise a blocked address could keep guessing
         // passwords that were verified before.
         let check_limit = || attempt.check().map_err(AuthError::RateLimited);
@@ -456,6 +456,19 @@ mod tests {
         let right = auth.log_in("anna", "a:b", source).await;
         assert!(user != "anna" || matches!(right, Err(AuthError::RateLimited(_))), "{right:?}");
         checked
+    }
+
+    #[tokio::test]
+    async fn failures_under_other_names_do_not_block_a_new_client() {
+        let auth = with_users();
+        assert_eq!(guess(&auth, "missing", LOCALHOST).await, 10);
+        for _ in 0..9 {
+            assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::RateLimited(_))));
+        }
+        let source = |path| Source { path, ..LOCALHOST };
+        auth.log_in("anna", "a:b", source("/first")).await.unwrap();
+        // The tenth failure uses up the user's allowance.
+        assert_eq!(guess(&auth, "anna", source("/second")).await, 0);
     }
 
     #[tokio::test]
