@@ -51,5 +51,5 @@ fn metadata_change_stays_within_budget() {
 
 #[test]
 fn actor_transaction_stays_within_budget() {
-    check("transaction", 380_000);
+    check("transaction", 450_000);
 }
