@@ -462,10 +462,11 @@ mod tests {
     async fn failures_under_other_names_do_not_block_a_new_client() {
         let auth = with_users();
         assert_eq!(guess(&auth, "missing", LOCALHOST).await, 10);
-        for _ in 0..9 {
-            assert!(matches!(basic(&auth, "anna:x").await, Err(AuthError::RateLimited(_))));
-        }
         let source = |path| Source { path, ..LOCALHOST };
+        for _ in 0..9 {
+            let wrong = auth.log_in("anna", "x", source("/first")).await;
+            assert!(matches!(wrong, Err(AuthError::RateLimited(_))), "{wrong:?}");
+        }
         auth.log_in("anna", "a:b", source("/first")).await.unwrap();
         // The tenth failure uses up the user's allowance.
         assert_eq!(guess(&auth, "anna", source("/second")).await, 0);
