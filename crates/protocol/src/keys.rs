@@ -119,6 +119,12 @@ pub fn shard_key(stream_prefix: &str, shard_index: u32) -> String {
     format!("{stream_prefix}:{shard_index}")
 }
 
+/// The default dead-letter stream of a group, such as `orders:billing:dlq`.
+#[must_use]
+pub fn dead_letter_key(group: &GroupKey) -> String {
+    format!("{}:{}:dlq", group.stream_prefix(), group.consumer_group())
+}
+
 /// The key pattern sent to producers, e.g. `orders:{shardIndex}` (protocol: "Producer routing").
 #[must_use]
 pub fn stream_key_pattern(stream_prefix: &str) -> String {

@@ -9,6 +9,7 @@ pub mod audit;
 pub mod auth;
 mod counters;
 pub mod diagnostics;
+pub mod envelope;
 pub mod error;
 pub mod hash;
 pub mod heartbeat;

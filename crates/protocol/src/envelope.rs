@@ -1,0 +1,32 @@
+//! Reserved message fields (protocol: "Message envelope").
+//!
+//! All of them are optional, so a message written with a plain `XADD` is valid.
+
+/// The partition key. Messages with equal keys are processed one at a time, in order.
+pub const KEY: &str = "rsc-key";
+/// The W3C `traceparent` of the span that published the message.
+pub const TRACEPARENT: &str = "rsc-traceparent";
+/// The W3C `tracestate` of the span that published the message.
+pub const TRACESTATE: &str = "rsc-tracestate";
+/// The only consumer group that processes the message. Other groups acknowledge and skip it.
+pub const ONLY_GROUP: &str = "rsc-only-group";
+
+/// Returns whether `name` is an envelope field rather than part of the application's message.
+#[must_use]
+pub fn is_reserved(name: &[u8]) -> bool {
+    [KEY, TRACEPARENT, TRACESTATE, ONLY_GROUP].iter().any(|reserved| reserved.as_bytes() == name)
+}
+
+/// The fields that precede the original envelope and fields in a dead letter.
+pub mod dead_letter {
+    /// The key of the shard that held the message, such as `orders:3`.
+    pub const STREAM: &str = "rsc-stream";
+    /// The message's ID in that shard.
+    pub const ID: &str = "rsc-id";
+    /// The number of attempts to process the message.
+    pub const DELIVERIES: &str = "rsc-deliveries";
+    /// The consumer group that failed to process the message.
+    pub const GROUP: &str = "rsc-group";
+    /// The error of the last attempt.
+    pub const ERROR: &str = "rsc-error";
+}
