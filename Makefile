@@ -69,6 +69,7 @@ bench: redis ## Measure heartbeat cost and write target/bench/report.md (BENCH_S
 	target/release/rsc-bench run --seconds $(BENCH_SECONDS)
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
+	target/release/rsc-bench reads
 
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test

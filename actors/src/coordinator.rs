@@ -29,10 +29,12 @@ use crate::health::access::AccessProblem;
 use crate::health::write_errors::Scope;
 use crate::message::{Reply, Request, Response};
 use crate::query::group::GroupSnapshot;
-use crate::query::list::{GroupList, GroupOverview};
+use crate::query::list::{GroupList, GroupQuery};
+use crate::query::lookup::StreamFilter;
 use crate::query::presence::{Presence, presence};
 use crate::query::streams::{MessagesQuery, StreamReader};
-use crate::query::{group, list, routing};
+use crate::query::survey::{GroupHealth, GroupOverview};
+use crate::query::{group, list, routing, survey};
 use crate::resharding::commands::ScaleOutcome;
 use crate::resharding::watcher::Resharder;
 use crate::runtime::watchdog::monitor_request_thread;
@@ -74,6 +76,13 @@ impl Coordinator {
         let services = Services::start(settings.clamped(), store, watch_sender);
         let resharder = Resharder::start(&services, watch_receiver);
         Supervisor::spawn(&services);
+        let scanned = Arc::clone(&services);
+        services.runtime.background.spawn(move || async move {
+            tokio::select! {
+                () = survey::scan(&scanned) => {}
+                () = scanned.runtime.shutdown.terminating() => {}
+            }
+        });
         Coordinator { services, resharder, streams: Arc::default(), ping: Arc::default() }
     }
 
@@ -293,20 +302,56 @@ impl Coordinator {
         group::group_summary(&self.services, group).await
     }
 
+    /// Runs `task` on a thread that serves no heartbeats. Dropping the future cancels it.
+    ///
+    /// Use this for any work that grows with the number of groups, including serialization.
+    ///
+    /// # Errors
+    /// An internal error if the task panics.
+    pub async fn in_background<F>(
+        &self,
+        task: impl FnOnce(Coordinator) -> F + Send + 'static,
+    ) -> Result<F::Output>
+    where
+        F: Future<Output: Send> + 'static,
+    {
+        let coordinator = self.clone();
+        self.services.runtime.background.run(move || task(coordinator)).await
+    }
+
     /// Summarizes all groups.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn groups(&self) -> Result<GroupList> {
-        list::groups(&self.services).await
+        self.list_groups(&GroupQuery::default(), &|_| true).await
     }
 
-    /// Returns the metadata and actor status of all groups, including unhealthy ones.
+    /// Summarizes the groups that match `query`, in the streams that `allows` accepts.
     ///
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
-    pub async fn overviews(&self) -> Result<Vec<GroupOverview>> {
-        list::overviews(&self.services).await
+    pub async fn list_groups(&self, query: &GroupQuery, allows: StreamFilter<'_>) -> Result<GroupList> {
+        list::groups(&self.services, query, allows).await
+    }
+
+    /// Counts the groups in the streams that `allows` accepts, and reports the unhealthy ones.
+    ///
+    /// Reads at most 32 groups. The state of the others comes from a background scan.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn group_health(&self, allows: StreamFilter<'_>) -> Result<GroupHealth> {
+        survey::health(&self.services, allows).await
+    }
+
+    /// Passes the metadata and actor status of up to `limit` groups to `visit`, those that most
+    /// need attention first. Returns the number of groups left out.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn overviews(&self, limit: usize, visit: impl FnMut(GroupOverview)) -> Result<usize> {
+        survey::overviews(&self.services, limit, visit).await
     }
 
     /// Updates `known`, a map from index entry to group, to match the group index.

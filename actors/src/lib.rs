@@ -53,6 +53,7 @@
 //! | **`group`** | The group actor and its transactions |
 //! | `storage` | The group index, the stream mutex and provisioning |
 //! | `services` | Process-wide dependencies of the layers above |
+//! | `catalog` | The cached group index and the last read of each group |
 //! | `health` | Tracking Redis problems |
 //! | `handle` | Actor inboxes, statuses and the registry |
 //! | `runtime` | Threads, timeouts and shutdown |
@@ -61,6 +62,7 @@
 //! Metrics are listed in `docs/reference/metrics.md`.
 
 mod admin;
+mod catalog;
 mod config;
 mod coordinator;
 mod dispatch;
@@ -89,7 +91,9 @@ pub use group::manual;
 pub use handle::status::ActorStatus;
 pub use health::access::AccessProblem;
 pub use query::group::GroupSnapshot;
-pub use query::list::{GroupList, GroupOverview};
+pub use query::list::{GroupList, GroupQuery};
+pub use query::lookup::StreamFilter;
 pub use query::streams::MessagesQuery;
+pub use query::survey::{GroupHealth, GroupOverview};
 pub use resharding::commands::ScaleOutcome;
 pub use rsc_store::TRACE_TARGET;

@@ -6,6 +6,8 @@ use actix::Recipient;
 use rsc_store::GroupStore;
 use tokio::sync::mpsc;
 
+use crate::catalog::Catalog;
+use crate::catalog::index::IndexCache;
 use crate::config::CoordinatorSettings;
 use crate::handle::registry::Registry;
 use crate::health::Health;
@@ -22,6 +24,7 @@ pub(crate) struct Services {
     pub(crate) runtime: Runtime,
     pub(crate) registry: Arc<Registry>,
     pub(crate) health: Health,
+    pub(crate) catalog: Catalog,
     /// Set by the supervisor when it is started.
     pub(crate) supervisor: OnceLock<Recipient<ActorEnded>>,
     pub(crate) resharder: mpsc::UnboundedSender<WatchStream>,
@@ -36,8 +39,12 @@ impl Services {
         resharder: mpsc::UnboundedSender<WatchStream>,
     ) -> Arc<Self> {
         let registry = Arc::<Registry>::default();
+        let runtime = Runtime::start(&settings);
+        let index =
+            IndexCache::new(Arc::clone(&store), Arc::clone(&registry), Arc::clone(&runtime.background));
         Arc::new(Self {
-            runtime: Runtime::start(&settings),
+            runtime,
+            catalog: Catalog::new(index),
             health: Health::new(&settings, Arc::clone(&store), Arc::clone(&registry)),
             settings,
             store,

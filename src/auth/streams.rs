@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use rsc_protocol::instance::GroupList;
-use rsc_protocol::keys::Keys;
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_protocol::GroupKey;
 use wildmatch::WildMatch;
 
 /// The streams that a caller may access. The default is all of them.
@@ -28,11 +26,7 @@ impl Streams {
     ///
     /// Otherwise only readable metadata shows that the keys belong to an allowed stream.
     pub(crate) fn owns_keys(&self, group: &GroupKey) -> bool {
-        !self.is_limited() || self.owns_hash_tag(&group.hash_tag())
-    }
-
-    fn owns_hash_tag(&self, tag: &str) -> bool {
-        tag.contains(':') && possible_streams(tag).all(|stream| self.allows(stream))
+        !self.is_limited() || possible_streams(&group.hash_tag()).all(|stream| self.allows(stream))
     }
 
     /// Returns a forbidden stream whose keys the new `group` would occupy, if any.
@@ -43,25 +37,6 @@ impl Streams {
         let tag = group.hash_tag();
         let is_longer = |stream: &&str| stream.len() > group.stream_prefix().len();
         possible_streams(&tag).filter(is_longer).find(|stream| !self.allows(stream)).map(str::to_owned)
-    }
-
-    /// Removes the groups and index entries that may belong to other streams.
-    pub(crate) fn filter(&self, mut list: GroupList) -> GroupList {
-        if !self.is_limited() {
-            return list;
-        }
-        list.groups.retain(|group| match group.error_code {
-            Some(ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt) => {
-                GroupKey::new(&group.stream_prefix, &group.consumer_group)
-                    .is_ok_and(|key| self.owns_keys(&key))
-            }
-            _ => self.allows(&group.stream_prefix),
-        });
-        list.missing.retain(|entry| {
-            let keys = entry.split_once(":{").and_then(|(prefix, _)| Keys::new(prefix).ok());
-            keys.and_then(|keys| keys.metadata_hash_tag(entry)).is_some_and(|tag| self.owns_hash_tag(tag))
-        });
-        list
     }
 }
 

@@ -119,7 +119,7 @@ mod tests {
              security.token-ttl security.authenticate-member-api security.rate-limit.failed-logins-per-minute \
              security.rate-limit.mutations-per-minute security.metrics-require-auth security.trusted-proxies audit.sink \
              audit.redis-max-entries telemetry.log-format telemetry.log-filter telemetry.otlp-endpoint \
-             telemetry.per-member-metrics";
+             telemetry.per-member-metrics telemetry.max-metric-groups telemetry.max-detail-series";
         let mut expected: Vec<&str> = expected.split_whitespace().collect();
         let mut keys: Vec<&str> = leaves().collect();
         expected.sort_unstable();

@@ -394,6 +394,10 @@ pub(crate) struct TelemetryConfig {
     pub(crate) otlp_endpoint: Option<String>,
     /// Whether to export the `rsc_member_*` series.
     pub(crate) per_member_metrics: bool,
+    /// The most groups that have series in a scrape.
+    pub(crate) max_metric_groups: u32,
+    /// The most per-member and per-shard series in a scrape.
+    pub(crate) max_detail_series: u32,
 }
 
 impl Default for TelemetryConfig {
@@ -403,6 +407,8 @@ impl Default for TelemetryConfig {
             log_filter: DEFAULT_LOG_FILTER.to_owned(),
             otlp_endpoint: None,
             per_member_metrics: true,
+            max_metric_groups: 1_000,
+            max_detail_series: 20_000,
         }
     }
 }

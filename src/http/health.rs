@@ -1,11 +1,12 @@
 //! Readiness and health checks, shared by the probe, metrics and monitoring handlers.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
+use actix_web::web::Data;
+use rsc_actors::GroupHealth;
+use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
-use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::StoreError;
 
 use super::error::ApiError;
@@ -28,26 +29,26 @@ pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
     }
 }
 
-pub(crate) async fn is_degraded(state: &AppState) -> bool {
-    check_health(state, &Streams::default()).await.status == HealthStatus::Degraded
+pub(crate) async fn is_degraded(state: &Data<AppState>) -> bool {
+    let shared = state.clone();
+    let check = move |_| async move { check_health(&shared, &Streams::default()).await.status };
+    state.coordinator.in_background(check).await.ok().is_none_or(|status| status == HealthStatus::Degraded)
 }
 
 /// Checks the store, its permissions and the groups of `streams`, and reports the most likely root
-/// cause.
+/// cause. Must run in the background, because it iterates over all groups in memory.
 pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health {
-    let coordinator = &state.coordinator;
-    let (groups, ready) =
-        tokio::join!(tokio::time::timeout(GROUPS_TIMEOUT, coordinator.groups()), check_ready(state));
+    let (coordinator, allows) = (&state.coordinator, |stream: &str| streams.allows(stream));
+    let (groups, ready) = tokio::join!(
+        tokio::time::timeout(GROUPS_TIMEOUT, coordinator.group_health(&allows)),
+        check_ready(state)
+    );
     let groups = match groups {
         Ok(groups) => groups.map_err(|error| error.to_string()),
         Err(_) => Err(format!("the store did not list the groups within {} s", GROUPS_TIMEOUT.as_secs())),
     };
     let reachable = groups.is_ok() || ready.is_ok();
-    let known: BTreeSet<GroupKey> = groups
-        .iter()
-        .flat_map(|list| &list.groups)
-        .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
-        .collect();
+    let known = groups.as_ref().map(|groups| groups.checked.clone()).unwrap_or_default();
     let store_error =
         tokio::time::timeout(STORE_ERROR_TIMEOUT, coordinator.store_error()).await.unwrap_or_default();
     // Probe permissions only if Redis responds.
@@ -57,22 +58,19 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
     let explain =
         |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
 
-    let (group_count, unhealthy_groups, missing, group_problem) =
-        match groups.map(|list| streams.filter(list)) {
-            Ok(list) => {
-                let count = list.groups.len();
-                let unhealthy: Vec<_> =
-                    list.groups.into_iter().filter(|group| !group.healthy).map(unhealthy).collect();
-                let problem = match (unhealthy.len(), list.missing.len()) {
-                    (0, 0) => None,
-                    (unhealthy, missing) => Some(format!(
-                        "unhealthy groups: {unhealthy}; groups with missing metadata: {missing}"
-                    )),
-                };
-                (Some(count), unhealthy, list.missing, problem)
-            }
-            Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
-        };
+    let (group_count, unhealthy_groups, missing, group_problem) = match groups {
+        Ok(GroupHealth { count, problems: list, .. }) => {
+            let unhealthy: Vec<_> = list.groups.into_iter().map(unhealthy).collect();
+            let problem = match (unhealthy.len(), list.missing.len()) {
+                (0, 0) => None,
+                (unhealthy, missing) => {
+                    Some(format!("unhealthy groups: {unhealthy}; groups with missing metadata: {missing}"))
+                }
+            };
+            (Some(count), unhealthy, list.missing, problem)
+        }
+        Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
+    };
     let unreplicated_groups = coordinator.unreplicated_groups();
 
     // Redis errors can name the keys of any stream.

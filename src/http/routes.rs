@@ -65,7 +65,10 @@ pub(super) fn table() -> Vec<Route> {
         monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),
         monitoring("audit", "/audit").filtered().query(&["limit", "before"]).get(audit::read),
         monitoring("events", "/events").filtered().query(events::PARAMETERS).get(events::events),
-        monitoring("groups", "/groups").filtered().get(monitoring::groups),
+        monitoring("groups", "/groups")
+            .filtered()
+            .query(&["stream", "limit", "after"])
+            .get(monitoring::groups),
         data("group_summary", MONITORED).get(monitoring::summary),
         data("members", &monitored("/members")).get(monitoring::members),
         data("assignments", &monitored("/assignments")).get(monitoring::assignments),

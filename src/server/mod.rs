@@ -15,7 +15,6 @@ use actix_web::{HttpServer, rt};
 use anyhow::{Context, bail};
 use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
-use rsc_protocol::GroupKey;
 use rsc_store::StoreError;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -118,7 +117,7 @@ impl RunningServer {
             audit: AuditLog::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
             events: Arc::clone(&events),
             is_https: certificate.is_some(),
-            group_metrics: GroupMetrics::new(config.telemetry.per_member_metrics),
+            group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),
         });
         let (server, address) = listen(config, state, certificate.as_ref())?;
@@ -252,13 +251,8 @@ async fn exit_on_second_signal(mut stop: StopSignals) {
 
 /// Warns about missing ACL permissions on the shards of existing groups.
 async fn warn_of_missing_permissions(coordinator: Coordinator) {
-    let Ok(list) = coordinator.groups().await else { return };
-    let groups = list
-        .groups
-        .iter()
-        .filter_map(|group| GroupKey::new(&group.stream_prefix, &group.consumer_group).ok())
-        .collect();
-    if let Some(missing) = coordinator.check_access(&groups, false).await {
+    let Ok(groups) = coordinator.group_health(&|_| true).await else { return };
+    if let Some(missing) = coordinator.check_access(&groups.checked, false).await {
         tracing::warn!(problem = missing.message, "Redis permissions are missing");
     }
 }

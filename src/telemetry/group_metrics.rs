@@ -1,21 +1,21 @@
 //! Group and member gauges, computed from the stored metadata when Prometheus scrapes.
 //!
-//! Each scrape uses a new recorder, so deleted groups and members leave no stale series (ADR 0002).
+//! Each scrape starts empty, so deleted groups and members leave no stale series (ADR 0002). The
+//! number of series is capped, and the groups that most need attention come first (ADR 0036).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Label, gauge};
-use metrics_exporter_prometheus::PrometheusBuilder;
+use metrics::gauge;
 use moka::future::Cache;
 use rsc_actors::{Coordinator, GroupOverview};
 use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
-use serde::Serialize;
 
-use super::catalog::{self, Metric};
+use super::exposition::{Exposition, Labels};
+use crate::config::TelemetryConfig;
 use crate::diagnostics::{readable, shard_states};
 
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -45,15 +45,25 @@ const HOLD_CAUSES: [HoldCause; 6] = [
 pub(crate) struct GroupMetrics {
     /// `telemetry.per-member-metrics`.
     per_member: bool,
+    /// `telemetry.max-metric-groups`.
+    max_groups: usize,
+    /// `telemetry.max-detail-series`.
+    max_details: usize,
     text: Cache<(), Arc<str>>,
     degraded: Cache<(), bool>,
 }
 
 impl GroupMetrics {
-    pub(crate) fn new(per_member: bool) -> Self {
+    pub(crate) fn new(config: &TelemetryConfig) -> Self {
         let text = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
         let degraded = Cache::builder().max_capacity(1).time_to_live(CACHE_TTL).build();
-        GroupMetrics { per_member, text, degraded }
+        GroupMetrics {
+            per_member: config.per_member_metrics,
+            max_groups: config.max_metric_groups as usize,
+            max_details: config.max_detail_series as usize,
+            text,
+            degraded,
+        }
     }
 
     /// Sets `rsc_degraded` from a health check. A timeout counts as degraded.
@@ -64,18 +74,18 @@ impl GroupMetrics {
 
     /// Returns all series in Prometheus text format, or an empty string if Redis cannot be read.
     pub(crate) async fn text(&self, coordinator: &Coordinator) -> Arc<str> {
-        let per_member = self.per_member;
-        let collect = async {
-            let overviews = coordinator.overviews().await;
-            let overviews = overviews
-                .inspect_err(|error| tracing::debug!(%error, "failed to read group metrics"))
-                .ok()?;
-            // Rendering thousands of series would delay the heartbeats on this worker.
-            let text = tokio::task::spawn_blocking(move || {
-                render(|| overviews.iter().for_each(|overview| record_group(overview, per_member)))
-            });
-            text.await.ok().map(Arc::<str>::from)
-        };
+        let GroupMetrics { per_member, max_groups, max_details, .. } = *self;
+        let collect = coordinator.in_background(move |coordinator| async move {
+            let exposition = Exposition::new(max_details);
+            let record = |overview| record_group(&exposition.labels(), &overview, per_member);
+            let omitted = coordinator.overviews(max_groups, record).await;
+            let omitted =
+                omitted.inspect_err(|error| tracing::debug!(%error, "failed to read group metrics")).ok()?;
+            gauge!("rsc_metrics_omitted_groups").set(omitted as f64);
+            gauge!("rsc_metrics_omitted_series").set(exposition.omitted() as f64);
+            Some(Arc::<str>::from(exposition.render()))
+        });
+        let collect = async { collect.await.ok().flatten() };
         let text = tokio::time::timeout(SCRAPE_TIMEOUT, self.text.optionally_get_with((), collect)).await;
         let text = text.ok().flatten();
         gauge!("rsc_group_metrics_complete").set(f64::from(text.is_some()));
@@ -83,19 +93,9 @@ impl GroupMetrics {
     }
 }
 
-/// Runs `record` against a temporary recorder and renders the result.
-fn render(record: impl FnOnce()) -> String {
-    let recorder = PrometheusBuilder::new().build_recorder();
-    metrics::with_local_recorder(&recorder, || {
-        catalog::per_scrape().for_each(Metric::describe);
-        record();
-    });
-    recorder.handle().render()
-}
-
-fn record_group(overview: &GroupOverview, per_member: bool) {
+fn record_group(labels: &Labels<'_>, overview: &GroupOverview, per_member: bool) {
     let (key, now) = (&overview.key, overview.now);
-    let labels = Labels::default().with("stream", key.stream_prefix()).with("group", key.consumer_group());
+    let labels = labels.with("stream", key.stream_prefix()).with("group", key.consumer_group());
     labels.set("rsc_group_healthy", overview.metadata.is_ok());
     labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);
     let Ok(group) = &overview.metadata else { return };
@@ -121,7 +121,7 @@ fn record_group(overview: &GroupOverview, per_member: bool) {
     record_members(&labels, group, now, per_member);
 }
 
-fn record_members(labels: &Labels, group: &Group, now: Timestamp, per_member: bool) {
+fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp, per_member: bool) {
     let heartbeat_age = |member: &Member| now.since(member.lease.last_heartbeat_at);
     let lease_remaining = |member: &Member| member.lease.member_lease_expires_at.since(now);
     let drain_age = |member: &Member| {
@@ -162,49 +162,4 @@ fn record_members(labels: &Labels, group: &Group, now: Timestamp, per_member: bo
 /// Converts milliseconds to seconds, clamping negative values to zero.
 fn seconds(milliseconds: i64) -> f64 {
     milliseconds.max(0) as f64 / 1_000.0
-}
-
-/// The labels of a series, sorted by name.
-#[derive(Default)]
-struct Labels(Vec<Label>);
-
-impl Labels {
-    fn with(&self, name: &'static str, value: &str) -> Self {
-        // The exporter treats `\\` and `\"` as already escaped, which would merge distinct names.
-        let value: Arc<str> = value.replace('\\', r"\\").into();
-        let mut labels = self.0.clone();
-        labels.insert(self.0.partition_point(|label| label.key() < name), Label::new(name, value));
-        Labels(labels)
-    }
-
-    fn set(&self, metric: &'static str, value: impl Into<f64>) {
-        gauge!(metric, self.0.clone()).set::<f64>(value.into());
-    }
-
-    /// Sets one series per variant to its count in `values`, labelled with the variant's JSON name.
-    fn count_by<T: PartialEq + Serialize>(
-        &self,
-        metric: &'static str,
-        label: &'static str,
-        variants: &[T],
-        values: impl IntoIterator<Item = T>,
-    ) {
-        let values: Vec<T> = values.into_iter().collect();
-        for variant in variants {
-            let name = serde_json::to_value(variant).unwrap_or_default();
-            let count = values.iter().filter(|value| *value == variant).count();
-            self.with(label, name.as_str().unwrap_or_default()).set(metric, count as f64);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn escapes_every_backslash_in_label_values() {
-        let text = render(|| Labels::default().with("member", r#"a\b\\c\"d"#).set("metric", 1.0));
-        assert!(text.contains(r#"metric{member="a\\b\\\\c\\\"d"} 1"#), "{text}");
-    }
 }

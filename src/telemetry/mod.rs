@@ -1,6 +1,7 @@
 //! Logging, tracing and metrics.
 
 mod catalog;
+mod exposition;
 pub(crate) mod group_metrics;
 pub(crate) mod log_writer;
 pub(crate) mod logging;

@@ -1,10 +1,12 @@
 //! Maps groups to their actors.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use dashmap::DashMap;
 use dashmap::mapref::entry::Entry;
 use dashmap::mapref::one::RefMut;
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 
 use super::inbox::Inbox;
@@ -26,6 +28,9 @@ pub(crate) struct GroupHandle {
 #[derive(Default)]
 pub(crate) struct Registry {
     actors: DashMap<GroupKey, GroupHandle>,
+    /// The keys of `actors` by stream. Changed only while the entry in `actors` is locked.
+    streams: DashMap<String, Vec<GroupKey>>,
+    changed_at: Mutex<Option<Instant>>,
 }
 
 impl Registry {
@@ -46,10 +51,20 @@ impl Registry {
         self.actors.iter().map(|entry| entry.key().clone()).collect()
     }
 
+    pub(crate) fn groups_of(&self, stream_prefix: &str) -> Vec<GroupKey> {
+        self.streams.get(stream_prefix).map(|groups| groups.clone()).unwrap_or_default()
+    }
+
     /// Returns whether another group of the same stream has an actor.
     pub(crate) fn has_sibling(&self, group: &GroupKey) -> bool {
-        let is_sibling = |other: &GroupKey| other != group && other.stream_prefix() == group.stream_prefix();
-        self.actors.iter().any(|entry| is_sibling(entry.key()))
+        self.streams
+            .get(group.stream_prefix())
+            .is_some_and(|groups| groups.iter().any(|other| other != group))
+    }
+
+    /// Returns the time since an actor was last added or removed.
+    pub(crate) fn unchanged_for(&self) -> Duration {
+        self.changed_at.lock().map_or(Duration::MAX, |at| at.elapsed())
     }
 
     /// Asks the group's actor, if there is one, to run maintenance.
@@ -66,8 +81,13 @@ impl Registry {
     pub(crate) fn get_or_start(&self, group: &GroupKey, start: impl FnOnce() -> GroupHandle) -> GroupHandle {
         let handle = match self.actors.entry(group.clone()) {
             Entry::Occupied(entry) if !entry.get().inbox.is_closed() => return entry.get().clone(),
+            Entry::Vacant(entry) => {
+                self.streams.entry(group.stream_prefix().to_owned()).or_default().push(group.clone());
+                entry.insert(start()).clone()
+            }
             entry => entry.insert(start()).clone(),
         };
+        *self.changed_at.lock() = Some(Instant::now());
         metrics::actors(self.actors.len());
         handle
     }
@@ -79,7 +99,16 @@ impl Registry {
 
     /// Removes the actor that owns `inbox`, unless it has already been replaced.
     pub(crate) fn remove(&self, group: &GroupKey, inbox: &Arc<Inbox>) {
-        self.actors.remove_if(group, |_, handle| Arc::ptr_eq(&handle.inbox, inbox));
+        if let Entry::Occupied(entry) = self.actors.entry(group.clone())
+            && Arc::ptr_eq(&entry.get().inbox, inbox)
+        {
+            self.streams.remove_if_mut(group.stream_prefix(), |_, groups| {
+                groups.retain(|other| other != group);
+                groups.is_empty()
+            });
+            entry.remove();
+        }
+        *self.changed_at.lock() = Some(Instant::now());
         metrics::actors(self.actors.len());
     }
 }

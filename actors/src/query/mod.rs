@@ -3,7 +3,9 @@
 pub(crate) mod blocked;
 pub(crate) mod group;
 pub(crate) mod list;
+pub(crate) mod lookup;
 pub(crate) mod presence;
 pub(crate) mod routing;
 pub(crate) mod streams;
+pub(crate) mod survey;
 pub(crate) mod views;

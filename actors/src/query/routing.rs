@@ -1,8 +1,13 @@
 //! Producer routing, which belongs to the stream (protocol: "Producer routing").
+//!
+//! Every request reads the routing state of each group of the stream. Only the names of those
+//! groups come from a cache (ADR 0036).
+
+use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use rsc_core::resharding::stream_routing;
-use rsc_core::{Group, lifecycle};
+use rsc_core::{MAX_INDEX_AGE, RoutingState, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{ReadResult, StoreError};
@@ -22,21 +27,25 @@ pub(crate) async fn of_stream(services: &Services, prefix: &str) -> Result<Produ
 
 /// Returns the stream's routing under the name and version of `key`, which need not exist.
 pub(crate) async fn through_group(services: &Services, key: &GroupKey) -> Result<ProducerRouting> {
-    let (named, metadata_version, metadata_token) = match presence(services, key).await? {
-        Presence::Healthy(group, ..) => {
-            let (version, token) = (group.metadata_version, group.metadata_token.clone());
-            (Some(*group), version, token)
-        }
-        Presence::Unhealthy(error) => return Err(error),
-        Presence::Absent(_) => {
+    let failed = |error| CoordinatorError::store_logged(&error, "read a group", &key.hash_tag());
+    let named = match services.store.read_routing(key).await.map_err(failed)? {
+        Some(state) if state.belongs_to(key) => Some(state),
+        _ => match presence(services, key).await? {
+            Presence::Healthy(group, ..) => Some(group.routing_state()),
+            Presence::Unhealthy(error) => return Err(error),
+            Presence::Absent(_) => None,
+        },
+    };
+    let (metadata_version, metadata_token) = match &named {
+        Some(state) => (state.metadata_version, state.metadata_token.clone()),
+        None => {
             // Use the clock of the server on which the group would be recreated.
-            let failed = |error| CoordinatorError::store_logged(&error, "read a group", &key.hash_tag());
             let (ReadResult::Metadata { now, .. }
             | ReadResult::Missing { now, .. }
             | ReadResult::WrongType { now, .. }) = services.store.read(key).await.map_err(failed)?;
             let version = lifecycle::absent_group_version(now);
             // A token per version lets producers accept it even after a backward clock jump.
-            (None, version, format!("absent-{version}"))
+            (version, format!("absent-{version}"))
         }
     };
     let routing = read(services, key.stream_prefix(), named).await?;
@@ -47,31 +56,92 @@ pub(crate) async fn through_group(services: &Services, key: &GroupKey) -> Result
 
 /// Reads the groups other than `known`, and returns `None` if the stream has no groups.
 ///
+/// The cached index may lack a new group. That group has the same count as the others until a
+/// migration is prepared in all of them, and no group is created while one runs. The index must
+/// therefore be newer than any running migration, and current if no known group is usable.
+async fn read(
+    services: &Services,
+    prefix: &str,
+    known: Option<RoutingState>,
+) -> Result<Option<ProducerRouting>> {
+    let (arrived_at, mut max_age) = (Instant::now(), MAX_INDEX_AGE);
+    loop {
+        let found = read_groups(services, prefix, known.as_ref(), max_age).await;
+        let StreamGroups { groups, problem, listed_at } = found
+            .map_err(|error| CoordinatorError::store_logged(&error, "read a stream's groups", prefix))?;
+        let routing = stream_routing(&groups, services.settings.timing.routing_cache_ttl_ms);
+        let mut required = if routing.is_some() { listed_at } else { arrived_at };
+        for id in groups.iter().filter_map(|group| group.active_resharding_id.clone()) {
+            let first_seen =
+                services.catalog.migrations.get_with((prefix.to_owned(), id), async { Instant::now() });
+            required = required.max(first_seen.await);
+        }
+        match routing {
+            _ if required > listed_at => max_age = required.elapsed(),
+            Some(routing) => return Ok(Some(routing)),
+            None if groups.is_empty() => return problem.map_or(Ok(None), Err),
+            None => {
+                let message = format!("the shards of stream {prefix} are still being created");
+                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint());
+            }
+        }
+    }
+}
+
+struct StreamGroups {
+    groups: Vec<RoutingState>,
+    /// Why the index or another group is unusable.
+    problem: Option<CoordinatorError>,
+    /// When the index was read.
+    listed_at: Instant,
+}
+
+/// Reads the stream's groups according to an index that is at most `max_age` old.
+///
 /// A damaged index or group does not stop publishing while another group is usable. It does stop
 /// migrations, so the routing cannot become stale unnoticed.
-async fn read(services: &Services, prefix: &str, known: Option<Group>) -> Result<Option<ProducerRouting>> {
-    let failed = |error: StoreError| CoordinatorError::store_logged(&error, "read a stream's groups", prefix);
-    let (entries, mut problem) = match services.store.index().await {
-        Ok(entries) => (entries, None),
-        Err(error @ StoreError::WrongType(_)) => (Vec::new(), Some(CoordinatorError::store(&error))),
-        Err(error) => return Err(failed(error)),
+async fn read_groups(
+    services: &Services,
+    prefix: &str,
+    known: Option<&RoutingState>,
+    max_age: Duration,
+) -> Result<StreamGroups, StoreError> {
+    let (indexed, listed_at, mut problem) = match services.catalog.index.read(max_age).await {
+        Ok(index) => {
+            let entries = index.select(Some(prefix), None).iter().filter(|entry| entry.key.is_some());
+            (entries.map(|entry| entry.candidates.clone()).collect(), index.read_at, None)
+        }
+        Err(error @ StoreError::WrongType(_)) => {
+            (Vec::new(), Instant::now(), Some(CoordinatorError::store(&error)))
+        }
+        Err(error) => return Err(error),
     };
-    let mut keys = index::candidates_in(services, &entries, prefix);
-    keys.retain(|candidates| known.as_ref().is_none_or(|group| !candidates.contains(&group.key)));
-    let reads = keys.into_iter().map(|candidates| index::resolve(services, candidates));
-    let mut groups = Vec::from_iter(known);
-    for entry in try_join_all(reads).await.map_err(failed)? {
-        match entry.into_group_of(prefix) {
+    let mut keys = index::candidates_in(services, indexed, prefix);
+    keys.retain(|candidates| known.is_none_or(|state| !candidates.iter().any(|key| state.belongs_to(key))));
+    let mut groups = Vec::from_iter(known.cloned());
+    for found in
+        try_join_all(keys.into_iter().map(|candidates| read_group(services, prefix, candidates))).await?
+    {
+        match found {
             Ok(group) => groups.extend(group),
             Err(error) => problem = Some(error),
         }
     }
-    match stream_routing(&groups, services.settings.timing.routing_cache_ttl_ms) {
-        Some(routing) => Ok(Some(routing)),
-        None if groups.is_empty() => problem.map_or(Ok(None), Err),
-        None => {
-            let message = format!("the shards of stream {prefix} are still being created");
-            Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint())
-        }
+    Ok(StreamGroups { groups, problem, listed_at })
+}
+
+/// Returns the state of an index entry's group if it belongs to the stream, or why it is unusable.
+async fn read_group(
+    services: &Services,
+    prefix: &str,
+    candidates: Vec<GroupKey>,
+) -> Result<Result<Option<RoutingState>>, StoreError> {
+    if let Some(first) = candidates.first()
+        && let Some(state) = services.store.read_routing(first).await?
+        && candidates.iter().any(|key| state.belongs_to(key))
+    {
+        return Ok(Ok((state.stream_prefix == prefix).then_some(state)));
     }
+    let group = index::resolve(services, candidates).await?.into_group_of(prefix);
+    Ok(group.map(|group| group.map(|group| group.routing_state())))
 }

@@ -1,6 +1,7 @@
 //! Threads, timeouts and shutdown.
 
 mod arbiters;
+pub(crate) mod background;
 pub(crate) mod backoff;
 mod shutdown;
 pub(crate) mod time;
@@ -11,12 +12,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use self::arbiters::ArbiterPool;
+use self::background::Background;
 use self::shutdown::Shutdown;
 use self::watchdog::Watchdog;
 use crate::config::CoordinatorSettings;
 
 pub(crate) struct Runtime {
     pub(crate) arbiters: ArbiterPool,
+    pub(crate) background: Arc<Background>,
     pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) shutdown: Shutdown,
     pub(crate) started: Instant,
@@ -27,6 +30,12 @@ impl Runtime {
         let started = Instant::now();
         let watchdog = Arc::new(Watchdog::new(settings.lease(), settings.workers, started));
         let arbiters = ArbiterPool::start(settings.workers, &watchdog);
-        Self { arbiters, watchdog, shutdown: Shutdown::default(), started }
+        Self {
+            arbiters,
+            background: Arc::new(Background::start()),
+            watchdog,
+            shutdown: Shutdown::default(),
+            started,
+        }
     }
 }

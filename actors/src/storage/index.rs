@@ -108,18 +108,20 @@ pub(crate) async fn candidates_for_stream(
     services: &Services,
     prefix: &str,
 ) -> Result<Vec<Vec<GroupKey>>, StoreError> {
-    Ok(candidates_in(services, &services.store.index().await?, prefix))
+    // Parsing every entry of a large index would delay the heartbeats on this thread.
+    let (entries, start_of_tag) = (services.store.index().await?, format!(":{{{prefix}:"));
+    let indexed = entries.iter().filter(|entry| entry.contains(&start_of_tag)).map(|entry| candidates(entry));
+    Ok(candidates_in(services, indexed.collect(), prefix))
 }
 
-/// Like [`candidates_for_stream`], given the index's `entries`.
-pub(crate) fn candidates_in(services: &Services, entries: &[String], prefix: &str) -> Vec<Vec<GroupKey>> {
-    let in_stream = |group: &GroupKey| group.stream_prefix() == prefix;
-    let mut keys: Vec<Vec<GroupKey>> = entries
-        .iter()
-        .map(|entry| candidates(entry))
-        .filter(|candidates| candidates.iter().any(in_stream))
-        .collect();
-    let known = services.registry.groups().into_iter().filter(in_stream);
+/// Like [`candidates_for_stream`], given the candidates of the index entries.
+pub(crate) fn candidates_in(
+    services: &Services,
+    mut keys: Vec<Vec<GroupKey>>,
+    prefix: &str,
+) -> Vec<Vec<GroupKey>> {
+    keys.retain(|candidates| candidates.iter().any(|group| group.stream_prefix() == prefix));
+    let known = services.registry.groups_of(prefix).into_iter();
     let unindexed: Vec<GroupKey> =
         known.filter(|group| !keys.iter().any(|candidates| candidates.contains(group))).collect();
     keys.extend(unindexed.into_iter().map(|group| vec![group]));

@@ -3,17 +3,16 @@
 //! If a peer dies, this instance must expire its members and finish its migrations, even though it
 //! may never receive a request for those groups.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use rsc_core::LoadError;
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::candidates;
 use rsc_store::{ReadResult, StoreError};
 
 use super::spawn::ensure_actor;
+use crate::catalog::index::Entry;
 use crate::services::Services;
 use crate::storage::index::{self, IndexEntry};
 
@@ -22,15 +21,15 @@ const MAX_CONCURRENT_READS: usize = 8;
 /// Reconciles the registry with the group index, then polls the version of every indexed group.
 pub(super) async fn refresh_index(services: Arc<Services>) -> Result<(), StoreError> {
     let registry = &services.registry;
-    let entries = services.store.index().await?;
-    let new = entries.iter().filter(|entry| !candidates(entry).iter().any(|group| registry.contains(group)));
+    let index = services.catalog.index.read(Duration::ZERO).await?;
+    let (indexed, unindexed): (Vec<&Entry>, Vec<&Entry>) =
+        index.entries.iter().partition(|entry| entry.key.is_some());
+    let new = indexed.iter().filter(|entry| !entry.candidates.iter().any(|group| registry.contains(group)));
     run_all(new.map(|entry| discover(&services, entry))).await;
-
-    let index: BTreeSet<GroupKey> = entries.iter().flat_map(|entry| candidates(entry)).collect();
-    let (indexed, unindexed): (Vec<_>, Vec<_>) =
-        registry.groups().into_iter().partition(|group| index.contains(group));
-    run_all(unindexed.iter().map(|group| check_unindexed(&services, group))).await;
-    run_all(indexed.iter().map(|group| poll_version(&services, group))).await;
+    let unindexed = unindexed.iter().flat_map(|entry| &entry.candidates);
+    run_all(unindexed.map(|group| check_unindexed(&services, group))).await;
+    let indexed = indexed.iter().flat_map(|entry| &entry.candidates);
+    run_all(indexed.map(|group| poll_version(&services, group))).await;
     Ok(())
 }
 
@@ -66,11 +65,11 @@ async fn poll_version(services: &Services, group: &GroupKey) {
 }
 
 /// Handles an index entry that has no actor.
-async fn discover(services: &Arc<Services>, entry: &str) {
+async fn discover(services: &Arc<Services>, entry: &Entry) {
     if services.runtime.shutdown.is_terminating() {
         return;
     }
-    match index::resolve(services, candidates(entry)).await {
+    match index::resolve(services, entry.candidates.clone()).await {
         Ok(IndexEntry::Group { group, .. }) => {
             tracing::info!(%group, "found a group in the index");
             ensure_actor(services, &group).inbox.request_tick();
@@ -80,7 +79,7 @@ async fn discover(services: &Arc<Services>, entry: &str) {
             index::remove(services, &group).await;
         }
         Ok(IndexEntry::Corrupt { .. } | IndexEntry::Missing { .. } | IndexEntry::InvalidKey) => {}
-        Err(error) => tracing::warn!(entry, %error, "failed to resolve index entry"),
+        Err(error) => tracing::warn!(entry = entry.key, %error, "failed to resolve index entry"),
     }
 }
 

@@ -143,8 +143,12 @@ mutations-per-minute = 0
 
     /// Returns the number of script calls so far.
     pub(crate) fn scripts(&self) -> Result<u64> {
-        let redis = self.redis()?;
-        Ok(redis.call_count("eval") + redis.call_count("evalsha"))
+        Ok(self.calls("eval")? + self.calls("evalsha")?)
+    }
+
+    /// Returns the number of calls of a command so far.
+    pub(crate) fn calls(&self, command: &str) -> Result<u64> {
+        Ok(self.redis()?.call_count(command))
     }
 
     /// Returns a counter from `INFO stats`.

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use http_body_util::{BodyExt, Full};
-use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, IF_NONE_MATCH};
+use hyper::http::request::Builder;
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
@@ -31,22 +32,33 @@ impl Connection {
 
     /// Posts JSON; any status but success is an error.
     pub(crate) async fn post<T: DeserializeOwned>(&mut self, path: &str, json: Vec<u8>) -> Result<T> {
-        let mut request =
-            Request::post(path).header(HOST, "127.0.0.1").header(CONTENT_TYPE, "application/json");
+        let request = Request::post(path).header(CONTENT_TYPE, "application/json");
+        Ok(serde_json::from_slice(self.send(request, json).await?.body())?)
+    }
+
+    /// Sends a `GET`, conditional if `etag` is given. Any status but success or 304 is an error.
+    pub(crate) async fn get(&mut self, path: &str, etag: Option<&str>) -> Result<Response<Bytes>> {
+        let request =
+            etag.into_iter().fold(Request::get(path), |request, etag| request.header(IF_NONE_MATCH, etag));
+        self.send(request, Vec::new()).await
+    }
+
+    async fn send(&mut self, mut request: Builder, body: Vec<u8>) -> Result<Response<Bytes>> {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization);
         }
-        let request = request.body(Full::new(Bytes::from(json)))?;
+        let request = request.header(HOST, "127.0.0.1").body(Full::new(Bytes::from(body)))?;
+        let uri = request.uri().clone();
         let result = async {
             self.sender.ready().await?;
-            let response = self.sender.send_request(request).await?;
-            let status = response.status();
-            anyhow::Ok((status, response.into_body().collect().await?.to_bytes()))
+            let (head, body) = self.sender.send_request(request).await?.into_parts();
+            anyhow::Ok(Response::from_parts(head, body.collect().await?.to_bytes()))
         };
-        let (status, body) = tokio::time::timeout(TIMEOUT, result).await.context("request timed out")??;
-        if !status.is_success() {
-            bail!("{path}: {status} {}", String::from_utf8_lossy(&body));
+        let response = tokio::time::timeout(TIMEOUT, result).await.context("request timed out")??;
+        let status = response.status();
+        if !status.is_success() && status != StatusCode::NOT_MODIFIED {
+            bail!("{uri}: {status} {}", String::from_utf8_lossy(response.body()));
         }
-        Ok(serde_json::from_slice(&body)?)
+        Ok(response)
     }
 }

@@ -15,6 +15,7 @@ mod load;
 mod member;
 mod naive;
 mod process;
+mod reads;
 mod report;
 mod throughput;
 
@@ -37,6 +38,14 @@ enum Command {
     Growth(Program),
     /// Measure the cost of idle groups.
     Idle {
+        #[command(flatten)]
+        program: Program,
+        /// Number of groups.
+        #[arg(long, default_value_t = 10_000)]
+        groups: usize,
+    },
+    /// Check that monitoring many groups keeps heartbeats fast and memory low.
+    Reads {
         #[command(flatten)]
         program: Program,
         /// Number of groups.
@@ -115,6 +124,7 @@ fn main() -> anyhow::Result<()> {
         Command::Run(run) => throughput::run(&run),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
+        Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Count { work, times } => count::run(work, times),
         Command::HttpOnly(args) => http_only::serve(&args),
         Command::Naive { args, redis_port, members } => naive::serve(&args, redis_port, members),

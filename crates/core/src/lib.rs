@@ -81,6 +81,7 @@ pub use codec::changelog::{CHANGELOG_LEN, Changes, changelog_fields, changes_sin
 pub use codec::delta::catch_up;
 pub use codec::error::LoadError;
 pub use codec::load::{load, read_version};
+pub use codec::routing::{ROUTING_FIELDS, load_routing};
 pub use codec::snapshot::encode_snapshot;
 pub use codec::types::{Delta, Field, LEASE_FIELD_PREFIX, Loaded, RawFields};
 pub use codec::version::{StoreVersion, is_successor};
@@ -102,6 +103,7 @@ pub use model::group::{
 pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
 pub use model::member_map::{MemberMap, Members, Targets};
 pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
+pub use model::routing::{MAX_INDEX_AGE, RoutingState};
 pub use model::tombstone::Tombstone;
 pub use model::warning::{Anomaly, MAX_WARNINGS_PER_KIND, Warning, WarningKind};
 pub use rsc_protocol::ShardSet;

@@ -102,13 +102,26 @@ pub struct Compatibility {
     pub max_shard_count: u32,
 }
 
-/// All groups in the group index.
+/// The groups in the group index, or one page of them.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupList {
     /// Groups sorted by name. Those that cannot be served have `healthy: false`.
     pub groups: Vec<GroupResponse>,
     /// Index entries whose metadata key does not exist.
     pub missing: Vec<String>,
+    /// Pass as `after` to get the next page. Absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<String>,
+}
+
+impl GroupList {
+    /// Sorts the groups by stream and name, and the missing entries by key.
+    pub fn sort(&mut self) {
+        self.groups.sort_by(|one, other| {
+            (&one.stream_prefix, &one.consumer_group).cmp(&(&other.stream_prefix, &other.consumer_group))
+        });
+        self.missing.sort();
+    }
 }

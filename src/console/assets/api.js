@@ -5,6 +5,7 @@ import { observeDateHeader } from "./clock.js";
 const BASE = new URL("coord/v1/", document.baseURI.split("#")[0]);
 const TOKEN_KEY = "rsc-token";
 const TIMEOUT_MS = 20_000;
+const PAGE_SIZE = 1_000;
 
 /** A failed request. `status` is 0 if no response arrived. */
 export class ApiError extends Error {
@@ -104,6 +105,17 @@ async function send(method, endpoint, body, { signal, timeout = TIMEOUT_MS, igno
 
 export function get(endpoint, options) {
   return send("GET", endpoint, null, options);
+}
+
+/** Fetches all pages of a list and concatenates their arrays. */
+export async function getAll(endpoint, options) {
+  const all = {};
+  for (let after = ""; after !== null; ) {
+    const { next, ...page } = await get(`${endpoint}?limit=${PAGE_SIZE}${after}`, options);
+    for (const [name, value] of Object.entries(page)) all[name] = Array.isArray(value) ? (all[name] ?? []).concat(value) : value;
+    after = typeof next === "string" ? `&after=${encodeURIComponent(next)}` : null;
+  }
+  return all;
 }
 
 export function post(endpoint, body, options) {

@@ -1,7 +1,7 @@
 // The list of all groups, with those that need attention first.
 
 import { h, badge, button, replace, table } from "./dom.js";
-import { get, monitoringPath, path } from "./api.js";
+import { get, getAll, monitoringPath, path } from "./api.js";
 import { ago, amount, count, duration, plural, tick } from "./format.js";
 import { totals } from "./model.js";
 import { stateKind } from "./history.js";
@@ -74,7 +74,7 @@ export class OverviewPage {
   async refresh() {
     const { signal } = this.abort;
     this.polling.started();
-    const [list, health] = await Promise.all([get("monitoring/groups", { signal }).catch((error) => error), get("monitoring/health", { signal })]);
+    const [list, health] = await Promise.all([getAll("monitoring/groups", { signal }).catch((error) => error), get("monitoring/health", { signal })]);
     if (signal.aborted) return;
     this.health = health;
     if (list instanceof Error) {

@@ -74,9 +74,15 @@ impl Query {
 
     /// Returns the page size from the `limit` parameter.
     pub(crate) fn limit(&self) -> Result<usize, ApiError> {
-        let Some(text) = self.get("limit") else { return Ok(DEFAULT_LIMIT) };
+        Ok(self.optional_limit()?.unwrap_or(DEFAULT_LIMIT))
+    }
+
+    /// Returns the `limit` parameter of a route that is not paged by default.
+    pub(crate) fn optional_limit(&self) -> Result<Option<usize>, ApiError> {
+        let Some(text) = self.get("limit") else { return Ok(None) };
         let limit = parse_unsigned(text).filter(|limit| (1..=MAX_LIMIT).contains(limit));
         limit
+            .map(Some)
             .ok_or_else(|| invalid_parameter("limit", text, &format!("a whole number from 1 to {MAX_LIMIT}")))
     }
 }

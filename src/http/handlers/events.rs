@@ -1,6 +1,7 @@
 //! `GET /monitoring/events`: group changes as server-sent events.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_web::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName};
@@ -40,6 +41,7 @@ struct EventData<'a> {
     entry: &'a serde_json::Value,
 }
 
+#[derive(Clone)]
 struct Filter {
     allowed: Streams,
     stream: Option<String>,
@@ -201,15 +203,19 @@ impl Feed {
     }
 
     async fn next_replay_batch(&mut self) -> Result<Vec<Event>, CoordinatorError> {
-        let (events, coordinator) = (&self.state.events, &self.state.coordinator);
-        let mut replay = match std::mem::replace(&mut self.replay, ReplayState::Done) {
-            ReplayState::Done => return Ok(Vec::new()),
-            ReplayState::Running(replay) => replay,
-            ReplayState::Pending(after) => {
-                Replay::new(events, coordinator, after, |group| self.filter.matches(group)).await?
-            }
-        };
-        let read = replay.next(events, coordinator).await?;
+        let (events, filter) = (Arc::clone(&self.state.events), self.filter.clone());
+        let state = std::mem::replace(&mut self.replay, ReplayState::Done);
+        let batch = self.state.coordinator.in_background(move |coordinator| async move {
+            let mut replay = match state {
+                ReplayState::Done => return Ok(None),
+                ReplayState::Running(replay) => replay,
+                ReplayState::Pending(after) => {
+                    Replay::new(&events, &coordinator, after, |group| filter.matches(group)).await?
+                }
+            };
+            replay.next(&events, &coordinator).await.map(|read| Some((replay, read)))
+        });
+        let Some((replay, read)) = batch.await?? else { return Ok(Vec::new()) };
         if !read.is_empty() {
             self.replay = ReplayState::Running(replay);
         }

@@ -4,7 +4,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::MessagesQuery;
+use rsc_actors::{GroupQuery, MessagesQuery};
 use rsc_core::Termination;
 use rsc_protocol::admin::{GroupResponse, GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
@@ -264,8 +264,13 @@ pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Res
 /// Returns the groups that match the request's filters.
 async fn selected_groups(request: &HttpRequest, state: &AppState) -> Result<Vec<GroupResponse>, ApiError> {
     let query = Query::of(request)?;
+    let (streams, stream) = (streams_of(request), query.get("stream").map(str::to_owned));
+    let list = state.coordinator.in_background(move |coordinator| async move {
+        let query = GroupQuery { stream, ..GroupQuery::default() };
+        coordinator.list_groups(&query, &|stream| streams.allows(stream)).await
+    });
     let matches = |name: &str, value: &str| query.get(name).is_none_or(|filter| filter == value);
-    let mut groups = streams_of(request).filter(state.coordinator.groups().await?).groups;
+    let mut groups = list.await??.groups;
     groups.retain(|group| matches("stream", &group.stream_prefix) && matches("group", &group.consumer_group));
     Ok(groups)
 }

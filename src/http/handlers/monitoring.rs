@@ -1,20 +1,24 @@
 //! Read-only `/monitoring/…` handlers. None of them takes a group mutex.
 
-use actix_web::HttpResponse;
 use actix_web::web::Data;
+use actix_web::{HttpRequest, HttpResponse};
+use rsc_actors::GroupQuery;
 use rsc_protocol::instance::Compatibility;
 
 use crate::auth::Streams;
 use crate::diagnostics;
 use crate::http::error::ApiError;
 use crate::http::extract::names::GroupPath;
+use crate::http::extract::query::Query;
 use crate::http::health::check_health;
-use crate::http::response::json_response;
+use crate::http::response::{background_json, json_response};
 use crate::http::state::AppState;
 
 /// `GET /monitoring/health`. Always returns 200; use `/readyz` for readiness.
-pub(crate) async fn health(streams: Streams, state: Data<AppState>) -> HttpResponse {
-    json_response(HttpResponse::Ok(), &check_health(&state, &streams).await)
+pub(crate) async fn health(streams: Streams, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
+    let shared = state.clone();
+    background_json(&state.coordinator, move |_| async move { Ok(check_health(&shared, &streams).await) })
+        .await
 }
 
 /// `GET /monitoring/compatibility`.
@@ -33,9 +37,20 @@ pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
     json_response(HttpResponse::Ok(), &body)
 }
 
-/// `GET /monitoring/groups`.
-pub(crate) async fn groups(streams: Streams, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &streams.filter(state.coordinator.groups().await?)))
+/// `GET /monitoring/groups`. Without `limit`, returns the whole list.
+pub(crate) async fn groups(
+    request: HttpRequest,
+    streams: Streams,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let query = Query::of(&request)?;
+    let parameter = |name| query.get(name).map(str::to_owned);
+    let query =
+        GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
+    background_json(&state.coordinator, move |coordinator| async move {
+        Ok(coordinator.list_groups(&query, &|stream| streams.allows(stream)).await?)
+    })
+    .await
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.

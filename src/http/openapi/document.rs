@@ -244,9 +244,14 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
 ];
 
 /// Returns the description and schema of a query parameter.
-fn in_query(name: &str) -> (&'static str, Value) {
+fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
     let text = json!({"type": "string"});
     match name {
+        "limit" if route.query.is_some_and(|names| names.contains(&"after")) => (
+            "Page size. Without it, the whole list is returned.",
+            json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
+        ),
+        "after" => ("Continue a list. Pass `next` of the previous page.", text),
         "limit" => (
             "Page size.",
             json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT, "default": query::DEFAULT_LIMIT}),
@@ -317,7 +322,7 @@ fn operation_object(
         json!({"name": name, "in": "path", "required": true, "description": description, "schema": schema})
     });
     let in_query = route.query.unwrap_or_default().iter().map(|name| {
-        let (description, schema) = in_query(name);
+        let (description, schema) = in_query(route, name);
         let required = route.name == "grafana_messages" && *name != "limit";
         json!({"name": name, "in": "query", "required": required, "description": description, "schema": schema})
     });

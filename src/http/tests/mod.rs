@@ -33,7 +33,7 @@ fn state(insecure: bool) -> Data<AppState> {
         audit: AuditLog::new(None),
         events: Arc::default(),
         is_https: false,
-        group_metrics: GroupMetrics::new(true),
+        group_metrics: GroupMetrics::new(&Default::default()),
         metrics: PrometheusBuilder::new().build_recorder().handle(),
     })
 }

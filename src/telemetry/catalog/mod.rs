@@ -70,6 +70,10 @@ const SERVER: &[Metric] = define! {
     Gauge rsc_group_metrics_complete()
         "0 if this scrape has no group and member series because Redis could not be read within 3 \
          s.";
+    Gauge rsc_metrics_omitted_groups()
+        "Groups that have no series because of `telemetry.max-metric-groups`.";
+    Gauge rsc_metrics_omitted_series()
+        "Per-member and per-shard series left out because of `telemetry.max-detail-series`.";
     Counter rsc_log_lines_lost_total()
         "Log lines dropped because standard error was blocked or not writable.";
     Gauge rsc_terminating() "1 while this instance is shutting down.";

@@ -25,7 +25,8 @@ const SECTIONS: &[(&str, &[Metric])] = &[
         "## Groups\n\n\
          These series are read from Redis during a scrape, at most once per second, and also have the\n\
          labels `stream` and `group`. All instances report the same values, except for the queue depth,\n\
-         so aggregate with `max without (instance)`. A deleted group has no series.",
+         so aggregate with `max without (instance)`. A deleted group has no series. The number of\n\
+         series is [capped](../operations/monitoring.md#many-groups).",
         GROUPS,
     ),
     (

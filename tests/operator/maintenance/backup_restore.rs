@@ -167,7 +167,9 @@ async fn restores_all_fields_and_starts_correction() {
     assert_eq!(aggregate, aggregate_before);
     let mut rest = before;
     assert!(now.remove("restoreId").is_some_and(|id| id.len() == 32));
-    for field in ["aggregate", "revision", "liveRevision", "writeId", "updatedAt"] {
+    for field in
+        ["aggregate", "aggregateBytes", "routing", "revision", "liveRevision", "writeId", "updatedAt"]
+    {
         now.remove(field);
         rest.remove(field);
     }

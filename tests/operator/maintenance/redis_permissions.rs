@@ -79,6 +79,7 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     .await;
     assert!(!redis.command::<bool>(&["EXISTS", "orders:1"]).await);
     for group in &stream.groups {
+        api.get(&format!("{}/producer-routing", rsc_testkit::group_path(group))).await.success();
         let path = monitoring_path(group);
         for view in
             ["members", "assignments", "consumption", "offsets", "migrations", "history", "shards/0/messages"]

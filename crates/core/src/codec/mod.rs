@@ -7,6 +7,7 @@
 //! | `live:*` | One lease per member | [`load`] |
 //! | `revision`, `liveRevision`, `writeId` | The store version | [`version`] |
 //! | `write:*` | The fields changed by recent writes | [`changelog`] |
+//! | `routing`, `aggregateBytes` | A copy of the state that routing needs | [`routing`] |
 //!
 //! Loading decodes the snapshot, applies the delta, then merges the leases.
 
@@ -16,6 +17,7 @@ pub(crate) mod error;
 pub(crate) mod load;
 mod member;
 mod migration;
+pub(crate) mod routing;
 pub(crate) mod snapshot;
 pub(crate) mod types;
 pub(crate) mod version;

@@ -2,6 +2,7 @@
 
 use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp};
 
+use super::routing::{ROUTING_FIELD, SNAPSHOT_LEN_FIELD};
 use super::types::{Delta, Field, GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
 use super::version::StoreVersion;
 use crate::model::group::Group;
@@ -50,6 +51,8 @@ pub struct Write {
     pub updated_at: Timestamp,
     /// The JSON entry to append to the group history, if any.
     pub history: Option<String>,
+    /// The field `routing`. Set by every write that changes the store revision.
+    pub routing: Option<String>,
 }
 
 impl Write {
@@ -71,6 +74,7 @@ impl Write {
             layout: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
             updated_at,
             history: None,
+            routing: None,
         }
     }
 
@@ -111,6 +115,12 @@ impl Write {
         if let Some(revision) = self.revision() {
             set.push(("revision".into(), revision.to_string().into()));
             set.push(("schemaVersion".into(), SCHEMA_VERSION.to_string().into()));
+        }
+        if let Some(routing) = &self.routing {
+            set.push((ROUTING_FIELD.into(), routing.into()));
+            if let WriteKind::Full { snapshot, .. } = &self.kind {
+                set.push((SNAPSHOT_LEN_FIELD.into(), snapshot.len().to_string().into()));
+            }
         }
         set.push(("layoutVersion".into(), self.layout.to_string().into()));
         set.push(("updatedAt".into(), self.updated_at.to_string().into()));

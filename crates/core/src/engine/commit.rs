@@ -8,6 +8,7 @@ use super::event::{Transition, history_entry};
 use super::txn::GroupTxn;
 use super::{correction, reconcile};
 use crate::codec::delta::Modified;
+use crate::codec::routing::encode_routing;
 use crate::codec::types::Loaded;
 use crate::codec::write::{Write, WriteKind};
 use crate::codec::{changelog, delta};
@@ -72,6 +73,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
         leases: leases.collect(),
         removed_leases: removed.cloned().collect(),
         history: add_history.then(|| history_entry(group, &txn.transitions)),
+        routing: txn.metadata_changed.then(|| encode_routing(group)).flatten(),
         ..Write::new(kind, Some(before), group.updated_at)
     };
     if !write.in_changelog && (before.delta.is_some() || is_large(&before.group)) {

@@ -12,6 +12,7 @@ use super::correction;
 use super::error::CommandError;
 use super::event::{Transition, history_entry};
 use super::txn::GroupTxn;
+use crate::codec::routing::encode_routing;
 use crate::codec::snapshot::full_write;
 use crate::codec::types::Loaded;
 use crate::codec::version::StoreVersion;
@@ -117,6 +118,7 @@ pub fn create_in_stream(
     let created = Transition::GroupCreated { shard_count };
     let write = Write {
         history: Some(history_entry(&group, &[created])),
+        routing: encode_routing(&group),
         ..Write::new(full_write(&group), None, group.updated_at)
     };
     Creation { group, write }
@@ -209,6 +211,7 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
             .cloned()
             .collect(),
         history: Some(history),
+        routing: encode_routing(&decision.group),
         ..Write::new(full_write(&decision.group), Some(&loaded), decision.group.updated_at)
     };
     Creation { group: decision.group, write }

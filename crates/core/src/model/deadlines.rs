@@ -5,6 +5,7 @@ use rsc_protocol::Timestamp;
 use super::group::{Correction, CorrectionStarter, Group};
 use super::member::Member;
 use super::member_map::with_targets;
+use super::routing::MAX_INDEX_AGE;
 use crate::config::{Settings, millis};
 
 /// The most terminated members a group retains, regardless of the retention period.
@@ -86,7 +87,9 @@ impl Group {
     /// Returns when the last routing lease above the current cap expires, if there may be one.
     pub(crate) fn longer_routing_leases_end(&self) -> Option<Timestamp> {
         let cap = self.routing_cap.filter(|cap| cap.cache_ttl_ms < self.max_routing_cache_ttl_ms)?;
-        Some(cap.since.plus(millis(self.max_routing_cache_ttl_ms)))
+        // An instance that has not found a new group yet does not obey its cap.
+        let known_from = self.created_at.plus(MAX_INDEX_AGE.as_millis() as i64);
+        Some(cap.since.max(known_from).plus(millis(self.max_routing_cache_ttl_ms)))
     }
 
     /// Returns the deadlines of the active correction: the grace period and the members' timeouts.

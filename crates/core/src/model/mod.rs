@@ -5,5 +5,6 @@ pub(crate) mod group;
 pub(crate) mod member;
 pub(crate) mod member_map;
 pub(crate) mod migration;
+pub(crate) mod routing;
 pub(crate) mod tombstone;
 pub(crate) mod warning;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
-use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
+use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::drain::{DrainStatus, ShardDeletion};
@@ -133,6 +133,14 @@ pub trait MetadataStore: Send + Sync + 'static {
             ReadResult::Metadata { fields, .. } => rsc_core::read_version(&fields).ok(),
             ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
         })
+    }
+
+    /// Reads only the state that routing needs, at a cost that does not depend on the members.
+    ///
+    /// Returns `None` if the caller must use [`Self::read`] instead. The state can belong to another
+    /// group with the same key.
+    async fn read_routing(&self, _group: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
+        Ok(None)
     }
 }
 

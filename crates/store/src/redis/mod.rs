@@ -14,6 +14,7 @@ mod drain;
 mod preflight;
 mod provision;
 mod reply;
+mod routing;
 mod scripts;
 mod settings;
 mod stream_reads;
@@ -26,7 +27,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use redis::{Cmd, ToRedisArgs, Value};
-use rsc_core::{ShardSet, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
@@ -63,6 +64,7 @@ pub struct RedisStore {
     suppress_warnings: Arc<AtomicBool>,
     command_info_denied: AtomicBool,
     history_xrange_denied: AtomicBool,
+    hstrlen_denied: AtomicBool,
     uses_sentinel: bool,
     _io_runtime: IoRuntime,
 }
@@ -88,6 +90,7 @@ impl RedisStore {
             suppress_warnings,
             command_info_denied: AtomicBool::new(false),
             history_xrange_denied: AtomicBool::new(false),
+            hstrlen_denied: AtomicBool::new(false),
             uses_sentinel: sentinels.is_some(),
             _io_runtime: io_runtime,
         })
@@ -379,14 +382,11 @@ impl MetadataStore for RedisStore {
         let metadata = self.keys.metadata(group);
         let command = redis::cmd("HMGET").arg(&metadata).arg(&FIELDS).to_owned();
         let values = self.run_command("read_version", &metadata, &command).await?;
-        let values = values.into_sequence().map_err(|_| reply::unexpected("expected an array from HMGET"))?;
-        let mut fields = rsc_core::RawFields::new();
-        for (field, value) in FIELDS.into_iter().zip(values) {
-            if value != Value::Nil {
-                fields.insert(field.to_owned(), reply::text(value)?.into_bytes());
-            }
-        }
-        Ok(rsc_core::read_version(&fields).ok())
+        Ok(rsc_core::read_version(&reply::parse_hmget(&FIELDS, values)?).ok())
+    }
+
+    async fn read_routing(&self, group: &GroupKey) -> Result<Option<RoutingState>, StoreError> {
+        routing::read_routing(self, group).await
     }
 }
 

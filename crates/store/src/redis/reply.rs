@@ -181,6 +181,13 @@ pub(super) fn number(value: Value) -> Result<u64, StoreError> {
     number.ok_or_else(|| unexpected("expected a non-negative integer"))
 }
 
+/// Pairs the reply to `HMGET` with the requested `names`, skipping absent fields.
+pub(super) fn parse_hmget(names: &[&str], reply: Value) -> Result<RawFields, StoreError> {
+    let values = reply.into_sequence().map_err(|_| unexpected("expected an array from HMGET"))?;
+    let present = names.iter().zip(values).filter(|(_, value)| *value != Value::Nil);
+    present.map(|(name, value)| Ok(((*name).to_owned(), text(value)?.into_bytes()))).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

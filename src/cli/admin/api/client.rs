@@ -8,6 +8,7 @@ use percent_encoding::percent_decode_str;
 use reqwest::header::{ACCEPT, DATE};
 use reqwest::{Method, RequestBuilder, Response};
 use rsc_client::http::{TransportError, client_builder, parse_base_url};
+use rsc_protocol::instance::GroupList;
 use rsc_protocol::{ErrorBody, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -20,6 +21,7 @@ use crate::cli::admin::output::shell::shell_quote;
 use crate::cli::admin::prompt::read_password;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const PAGE_SIZE: usize = 1_000;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long, because shards are created sequentially and mutations are never retried.
 const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -102,6 +104,26 @@ impl Client {
     /// Sends a `GET` request and parses the response.
     pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> CommandResult<T> {
         self.get(path, &[]).await?.parse()
+    }
+
+    /// Fetches all pages of the group list, optionally for one stream.
+    pub(crate) async fn groups(&self, stream: Option<&str>) -> CommandResult<GroupList> {
+        let mut list = GroupList::default();
+        loop {
+            let mut query = vec![("limit", PAGE_SIZE.to_string())];
+            query.extend(stream.map(|stream| ("stream", stream.to_owned())));
+            query.extend(list.next.take().map(|next| ("after", next)));
+            let page: GroupList = self.get(&["monitoring", "groups"], &query).await?.parse()?;
+            list.groups.extend(page.groups);
+            list.missing.extend(page.missing);
+            list.next = page.next;
+            if list.next.is_none() {
+                break;
+            }
+        }
+        list.groups.retain(|group| stream.is_none_or(|stream| group.stream_prefix == stream));
+        list.sort();
+        Ok(list)
     }
 
     pub(crate) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> CommandResult<ResponseBody> {

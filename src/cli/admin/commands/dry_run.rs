@@ -8,7 +8,7 @@ use rsc_actors::{check_reason, check_request};
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::auth::SessionResponse;
 use rsc_protocol::diagnostics::{Assignments, Members, Reason};
-use rsc_protocol::instance::{Compatibility, GroupList, Health};
+use rsc_protocol::instance::{Compatibility, Health};
 use rsc_protocol::keys::candidates;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
@@ -165,7 +165,7 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
             Some(valid.ok_or_else(rejection)?)
         }
     };
-    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
+    let list = client.groups(None).await?;
     // The list omits a stream that the user may not access, whereas this request is rejected.
     if let Some(name) = names.first()
         && let Err(error) = client.get(&monitoring_path(stream, name, &[]), &[]).await
@@ -324,10 +324,7 @@ fn correction_in_progress() -> Plan {
 /// Plans a rollback, which affects all groups of the stream.
 pub(crate) async fn plan_rollback(client: &Client, path: &[&str], stream: &str) -> CommandResult<Plan> {
     let row: MigrationResponse = client.fetch(path).await?;
-    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
-    let of_stream: Vec<&GroupResponse> =
-        list.groups.iter().filter(|group| group.stream_prefix == stream).collect();
-    if let Some(rejection) = of_stream.iter().find_map(|group| mutation_conflict(group)) {
+    if let Some(rejection) = client.groups(Some(stream)).await?.groups.iter().find_map(mutation_conflict) {
         return Ok(rejection);
     }
     Ok(roll_back(&row))

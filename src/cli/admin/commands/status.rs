@@ -8,7 +8,6 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::diagnostics::{
     Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState, Termination,
 };
-use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
 use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
@@ -54,11 +53,11 @@ fn health(group: &GroupResponse) -> &'static str {
 }
 
 pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
-    let response = client.get(&["monitoring", "groups"], &[]).await?;
+    let list = client.groups(None).await?;
     if screen.is_json() {
-        return screen.json(&response.text);
+        let json = serde_json::to_string(&list).map_err(|error| CommandError::failed(error.to_string()))?;
+        return screen.json(&json);
     }
-    let list: GroupList = response.parse()?;
     // HEALTHY is optional because unhealthy groups are also listed below the table.
     let mut table =
         TableBuilder::new(screen, &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
@@ -341,9 +340,8 @@ pub(crate) fn warning_suffix(assignments: &Assignments, id: &str) -> String {
 
 /// Fetches the names of a stream's groups.
 pub(crate) async fn groups_of(client: &Client, stream: &str) -> CommandResult<Vec<String>> {
-    let list: GroupList = client.fetch(&["monitoring", "groups"]).await?;
-    let of_stream = list.groups.into_iter().filter(|group| group.stream_prefix == stream);
-    let names: Vec<String> = of_stream.map(|group| group.consumer_group).collect();
+    let groups = client.groups(Some(stream)).await?.groups;
+    let names: Vec<String> = groups.into_iter().map(|group| group.consumer_group).collect();
     if names.is_empty() {
         let message = format!("STREAM_NOT_FOUND: no group exists on stream {stream:?}: see rsc groups");
         return Err(CommandError::new(Exit::NotFound, message));

@@ -8,7 +8,6 @@ use eventsource_stream::{Event, EventStreamError, Eventsource};
 use futures_util::{Stream, StreamExt, stream};
 use rsc_client::TransportError;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::instance::GroupList;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
@@ -101,11 +100,9 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
 /// Returns a notice if no group matches the filter, which may indicate a typo.
 async fn missing_group_notice(client: &Client, arguments: &WatchArguments) -> Option<String> {
     let stream = arguments.stream.as_ref()?;
-    let list: GroupList = client.fetch(&["monitoring", "groups"]).await.ok()?;
-    let matches = |group: &GroupResponse| {
-        group.stream_prefix == *stream
-            && arguments.group.as_ref().is_none_or(|name| group.consumer_group == *name)
-    };
+    let list = client.groups(Some(stream)).await.ok()?;
+    let matches =
+        |group: &GroupResponse| arguments.group.as_ref().is_none_or(|name| group.consumer_group == *name);
     let problem = match &arguments.group {
         Some(group) => format!("group {stream}/{group} does not exist"),
         None => format!("no group exists on stream {stream}"),

@@ -366,6 +366,18 @@ fn raises_routing_lease_immediately_and_lowers_it_in_two_steps() {
 }
 
 #[test]
+fn new_group_honours_leases_from_instances_that_have_not_found_it() {
+    let mut fixture = Fixture::new(2);
+    fixture.settings.routing_cache_ttl_ms = 1_000;
+    fixture.routing_ttl_age_ms = 10_000_000;
+    fixture.tick();
+    let group = fixture.group();
+    assert_eq!((group.routing_cap_ms(), group.max_routing_cache_ttl_ms), (1_000, 30_000));
+    // Such an instance can issue a 30 s lease until 30 s after the creation.
+    assert_eq!(group.next_deadline(&fixture.settings), Some(group.created_at.plus(60_000)));
+}
+
+#[test]
 fn limits_retained_terminated_members() {
     let mut fixture = Fixture::new(2);
     // Use batches, since a thousand separate transactions would take a minute.

@@ -1,0 +1,57 @@
+//! The result of the last read of each group.
+
+use std::collections::HashMap;
+
+use parking_lot::Mutex;
+use rsc_core::Group;
+use rsc_protocol::GroupKey;
+use rsc_protocol::admin::{GroupResponse, GroupState};
+
+/// How much a group needs an operator's attention, most first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Attention {
+    /// The group is unusable or could not be read.
+    Unhealthy,
+    /// A metadata correction is running, or a consumer misbehaves.
+    Warning,
+    /// Shards are moving.
+    Changing,
+    Stable,
+    Empty,
+}
+
+impl Attention {
+    pub(crate) fn of(group: &Group) -> Self {
+        match group.state {
+            _ if group.metadata_correction.is_some() || !group.warnings.is_empty() => Self::Warning,
+            _ if group.active_resharding_id.is_some() || !group.holds.is_empty() => Self::Changing,
+            GroupState::Assigning | GroupState::Reconciling => Self::Changing,
+            GroupState::Stable => Self::Stable,
+            GroupState::Empty => Self::Empty,
+        }
+    }
+}
+
+/// One item of a group list.
+#[derive(Clone, Debug)]
+pub(crate) enum Row {
+    Group(Box<GroupResponse>),
+    /// An index entry without metadata.
+    Missing(String),
+}
+
+/// What a read of an index entry found.
+#[derive(Clone, Debug)]
+pub(crate) enum Finding {
+    /// The metadata is readable. `problem` is set if the group cannot be locked.
+    Group { key: GroupKey, attention: Attention, problem: Option<Row> },
+    /// The metadata is missing or corrupt.
+    Damaged(Row),
+    /// The group does not exist.
+    Absent,
+    /// The store failed.
+    Unreadable,
+}
+
+/// Findings by the position of their index entry.
+pub(crate) type Findings = Mutex<HashMap<String, Finding>>;

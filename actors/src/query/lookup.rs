@@ -1,0 +1,146 @@
+//! Reads the group behind an index entry and remembers the finding.
+
+use futures_util::{Stream, StreamExt, stream};
+use rsc_core::Group;
+use rsc_protocol::GroupKey;
+use rsc_store::StoreError;
+
+use super::blocked;
+use super::views::group_response;
+use crate::catalog::findings::{Attention, Finding, Row};
+use crate::catalog::index::Entry;
+use crate::error::{CoordinatorError, Result};
+use crate::health::write_errors::Scope;
+use crate::message::unhealthy_response;
+use crate::services::Services;
+use crate::storage::index::{IndexEntry, resolve};
+
+/// Also the most commands of one query that a heartbeat can queue behind in Redis.
+pub(super) const MAX_CONCURRENT_READS: usize = 8;
+
+/// Decides whether a caller may see a stream.
+pub type StreamFilter<'a> = &'a (dyn Fn(&str) -> bool + Sync);
+
+/// The state of the group behind an index entry.
+pub(super) enum Found {
+    /// The metadata, and an error if the mutex key has the wrong type.
+    Group(Box<Group>, Option<CoordinatorError>),
+    /// The metadata is corrupt, or both it and the index entry are lost.
+    Damaged(GroupKey, CoordinatorError),
+    /// An index entry without metadata, and the groups that may have lost it.
+    Missing(String, Vec<GroupKey>),
+    Absent,
+}
+
+impl Found {
+    /// Returns the group's name, if readable metadata confirms it.
+    pub(super) fn owner(&self) -> Option<&GroupKey> {
+        if let Found::Group(group, _) = self { Some(&group.key) } else { None }
+    }
+
+    /// Converts to a list item. A group that cannot be written is unhealthy.
+    pub(super) async fn into_row(mut self, services: &Services) -> Option<Row> {
+        if let Found::Group(group, blocked) = &mut self {
+            *blocked = blocked::write_blocker(services, &group.key, blocked.take()).await;
+        }
+        self.row()
+    }
+
+    fn row(&self) -> Option<Row> {
+        Some(match self {
+            Found::Group(group, blocked) => Row::Group(Box::new(group_response(group, blocked.clone()))),
+            Found::Damaged(group, error) => Row::Group(Box::new(unhealthy_response(group, None, error))),
+            Found::Missing(key, _) => Row::Missing(key.clone()),
+            Found::Absent => return None,
+        })
+    }
+
+    fn finding(&self) -> Finding {
+        let Found::Group(group, blocked) = self else {
+            return self.row().map_or(Finding::Absent, Finding::Damaged);
+        };
+        let problem = blocked.as_ref().and_then(|_| self.row());
+        let attention = if problem.is_some() { Attention::Unhealthy } else { Attention::of(group) };
+        Finding::Group { key: group.key.clone(), attention, problem }
+    }
+}
+
+/// Returns whether a caller may see `entry`, whose metadata names `owner`.
+///
+/// Without an owner, the caller must be allowed to see every stream that the entry may belong to.
+pub(super) fn is_visible(entry: &Entry, owner: Option<&GroupKey>, allows: StreamFilter<'_>) -> bool {
+    match owner {
+        Some(owner) => allows(owner.stream_prefix()),
+        // No stream has an empty name, so only a filter that allows all streams accepts it.
+        None if entry.candidates.is_empty() => allows(""),
+        None => entry.candidates.iter().all(|group| allows(group.stream_prefix())),
+    }
+}
+
+/// Returns whether [`is_visible`] can be true once `entry` has been read.
+pub(super) fn may_be_visible(entry: &Entry, allows: StreamFilter<'_>) -> bool {
+    entry.candidates.iter().any(|group| allows(group.stream_prefix())) || allows("")
+}
+
+pub(super) fn store_error(services: &Services, error: StoreError) -> CoordinatorError {
+    if matches!(error, StoreError::Rejected(_)) {
+        // The returned error omits Redis's message and refers to the health endpoint for it.
+        services.health.write_errors.track(Scope::Index, &error);
+    }
+    CoordinatorError::store_logged(&error, "list the groups", "")
+}
+
+/// Reads `entries` a few at a time and yields them in order.
+pub(super) fn lookup_all<'a>(
+    services: &'a Services,
+    entries: impl IntoIterator<Item = &'a Entry>,
+) -> impl Stream<Item = Result<(&'a Entry, Found)>> {
+    let read = move |entry| async move {
+        Ok((entry, lookup(services, entry).await.map_err(|error| store_error(services, error))?))
+    };
+    stream::iter(entries).map(read).buffered(MAX_CONCURRENT_READS)
+}
+
+pub(super) async fn lookup(services: &Services, entry: &Entry) -> Result<Found, StoreError> {
+    let found = read(services, entry).await;
+    let finding = found.as_ref().map_or(Finding::Unreadable, Found::finding);
+    services.catalog.findings.lock().insert(entry.position.clone(), finding);
+    found
+}
+
+async fn read(services: &Services, entry: &Entry) -> Result<Found, StoreError> {
+    let existed = |group: &GroupKey| services.registry.is_known_to_exist(group);
+    if entry.key.is_none() && !entry.candidates.iter().any(existed) {
+        return Ok(Found::Absent);
+    }
+    let mut lost = match resolve(services, entry.candidates.clone()).await? {
+        IndexEntry::Group { group, loaded, invalid_mutex } => {
+            let blocked = invalid_mutex.map(|found| CoordinatorError::invalid_mutex(&group, &found));
+            return Ok(Found::Group(Box::new(loaded.group), blocked));
+        }
+        IndexEntry::Corrupt { group, cause } => {
+            let error = CoordinatorError::corrupt(&group, cause);
+            return Ok(Found::Damaged(group, error));
+        }
+        IndexEntry::Missing { candidates } => candidates,
+        IndexEntry::InvalidKey => entry.candidates.iter().filter(|it| existed(it)).cloned().collect(),
+        IndexEntry::Deleted { .. } => Vec::new(),
+    };
+    // If no candidate is known to have existed, as after a restart, report all of them rather than
+    // hide the loss.
+    if lost.iter().any(existed) {
+        lost.retain(existed);
+    }
+    // The group may have been deleted since the index was read.
+    let is_indexed = match (&entry.key, entry.candidates.first()) {
+        (Some(_), Some(group)) => services.store.index_contains(group).await?,
+        (key, _) => key.is_some(),
+    };
+    Ok(match (entry.key.clone().filter(|_| is_indexed), lost.first()) {
+        (Some(key), _) => Found::Missing(key, lost),
+        (None, Some(group)) if existed(group) => {
+            Found::Damaged(group.clone(), CoordinatorError::missing(group))
+        }
+        (None, _) => Found::Absent,
+    })
+}

@@ -1,0 +1,164 @@
+//! Health and metrics of all groups, with a bounded number of reads per request (ADR 0036).
+//!
+//! A request reads the groups that most need attention. A background scan finds those groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use futures_util::future::join_all;
+use rsc_core::Group;
+use rsc_protocol::{GroupKey, Timestamp};
+
+use super::list::{GroupList, to_list};
+use super::lookup::{
+    Found, MAX_CONCURRENT_READS, StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error,
+};
+use crate::catalog::findings::{Attention, Finding, Row};
+use crate::catalog::index::Entry;
+use crate::error::{CoordinatorError, Result};
+use crate::handle::status::ActorStatus;
+use crate::services::Services;
+
+/// The most groups that one health check reads.
+const MAX_HEALTH_READS: usize = 32;
+/// The delay after each batch of the scan, which limits it to 500 groups per second.
+const SCAN_DELAY: Duration = Duration::from_millis(2 * MAX_CONCURRENT_READS as u64);
+
+/// A group's stored metadata and the status of its actor in this process.
+#[derive(Clone, Debug)]
+pub struct GroupOverview {
+    /// The group's name.
+    pub key: GroupKey,
+    /// The metadata, or the reason why it is unusable.
+    pub metadata: Result<Group>,
+    /// The approximate store time of the read. Never earlier than the group's last write.
+    pub now: Timestamp,
+    /// The actor's status.
+    pub actor: ActorStatus,
+}
+
+/// The health of the groups that a caller may see.
+#[derive(Clone, Debug)]
+pub struct GroupHealth {
+    /// The number of groups, without index entries that lack metadata.
+    pub count: usize,
+    /// The unhealthy groups and the index entries that lack metadata.
+    pub problems: GroupList,
+    /// The groups that this check has read.
+    pub checked: BTreeSet<GroupKey>,
+}
+
+/// Ranks an entry by its last read and the state of its actor.
+fn attention(services: &Services, entry: &Entry) -> Attention {
+    // The supervisor starts no actor for missing or corrupt metadata.
+    let mut actors = entry.candidates.iter().filter_map(|group| services.registry.get(group));
+    let Some(actor) = actors.find(|actor| actor.status.stats().error.is_none()) else {
+        return Attention::Unhealthy;
+    };
+    let has_members = actor.status.stats().has_members;
+    let at_least = if has_members { Attention::Stable } else { Attention::Empty };
+    match services.catalog.findings.lock().get(&entry.position) {
+        Some(Finding::Group { attention, .. }) => at_least.min(*attention),
+        Some(Finding::Damaged(_) | Finding::Unreadable) => Attention::Unhealthy,
+        Some(Finding::Absent) | None => at_least,
+    }
+}
+
+/// Reads all groups if there are few. Otherwise reads only some that appear unhealthy, and reports
+/// the last findings for the rest.
+pub(crate) async fn health(services: &Services, allows: StreamFilter<'_>) -> Result<GroupHealth> {
+    let failed = |error| store_error(services, error);
+    let mut index = services.catalog.index.recent().await.map_err(failed)?;
+    if index.entries.len() <= MAX_HEALTH_READS {
+        index = services.catalog.index.read(Duration::ZERO).await.map_err(failed)?;
+    } else {
+        // The check may read nothing else, and must still fail during an outage.
+        services.store.ping().await.map_err(failed)?;
+    }
+    let entries: Vec<&Entry> = index.entries.iter().filter(|entry| may_be_visible(entry, allows)).collect();
+    let is_due = |entry: &&Entry| {
+        entries.len() <= MAX_HEALTH_READS || attention(services, entry) == Attention::Unhealthy
+    };
+    let mut lookups =
+        pin!(lookup_all(services, entries.iter().copied().filter(is_due).take(MAX_HEALTH_READS)));
+    let (mut checked, mut rows) = (BTreeSet::new(), BTreeMap::new());
+    while let Some((entry, found)) = lookups.try_next().await? {
+        checked.extend(found.owner().cloned());
+        rows.insert(&entry.position, found.into_row(services).await);
+    }
+
+    let (mut count, mut problems) = (0, Vec::new());
+    let findings = services.catalog.findings.lock();
+    for entry in &entries {
+        let (owner, last_row) = match findings.get(&entry.position) {
+            Some(Finding::Group { key, problem, .. }) => (Some(key), problem.as_ref()),
+            Some(Finding::Damaged(row)) => (None, Some(row)),
+            Some(Finding::Absent) if entry.key.is_none() || rows.contains_key(&entry.position) => continue,
+            Some(Finding::Absent | Finding::Unreadable) | None => (None, None),
+        };
+        if is_visible(entry, owner, allows) {
+            let row = rows.get(&entry.position).map_or(last_row, Option::as_ref);
+            count += usize::from(!matches!(row, Some(Row::Missing(_))));
+            problems.extend(row.filter(|row| !matches!(row, Row::Group(group) if group.healthy)).cloned());
+        }
+    }
+    Ok(GroupHealth { count, problems: to_list(problems), checked })
+}
+
+/// Reads up to `limit` groups and passes each to `visit`, those that most need attention first.
+/// Returns the number of groups left out.
+pub(crate) async fn overviews(
+    services: &Services,
+    limit: usize,
+    mut visit: impl FnMut(GroupOverview),
+) -> Result<usize> {
+    let failed = |error| store_error(services, error);
+    let clock = services.store.ping().await.map_err(failed)?;
+    let index = services.catalog.index.read(Duration::ZERO).await.map_err(failed)?;
+    let mut entries: Vec<&Entry> =
+        index.entries.iter().filter(|entry| !entry.candidates.is_empty()).collect();
+    entries.dedup_by_key(|entry| &entry.position);
+    // Ties keep their order, so that successive scrapes select the same groups.
+    entries.sort_by_cached_key(|entry| attention(services, entry));
+    let mut visit = |key: GroupKey, metadata: Result<Group>| {
+        let instance_id = &services.settings.instance_id;
+        let actor = match services.registry.get(&key) {
+            Some(handle) => handle.status.status(&key, instance_id, handle.inbox.depth()),
+            None => ActorStatus::not_running(&key, instance_id),
+        };
+        let now = metadata.as_ref().map_or(clock, |group| clock.max(group.updated_at));
+        visit(GroupOverview { key, metadata, now, actor });
+    };
+    let omitted = entries.len().saturating_sub(limit);
+    let mut lookups = pin!(lookup_all(services, entries.into_iter().take(limit)));
+    while let Some((_, found)) = lookups.try_next().await? {
+        match found {
+            Found::Group(group, blocked) => visit(group.key.clone(), blocked.map_or(Ok(*group), Err)),
+            Found::Damaged(key, error) => visit(key, Err(error)),
+            Found::Missing(_, lost) => {
+                lost.iter().for_each(|key| visit(key.clone(), Err(CoordinatorError::missing(key))));
+            }
+            Found::Absent => {}
+        }
+    }
+    Ok(omitted)
+}
+
+/// Reads all groups again and again, slowly, unless every health check reads them anyway.
+pub(crate) async fn scan(services: &Services) {
+    loop {
+        tokio::time::sleep(services.settings.index_refresh_interval).await;
+        let Ok(index) = services.catalog.index.recent().await else { continue };
+        services.catalog.findings.lock().retain(|position, _| index.contains(position));
+        if index.entries.len() <= MAX_HEALTH_READS {
+            continue;
+        }
+        for batch in index.entries.chunks(MAX_CONCURRENT_READS) {
+            // A failure is stored as a finding, so the next health check repeats the read.
+            let _results = join_all(batch.iter().map(|entry| lookup(services, entry))).await;
+            tokio::time::sleep(SCAN_DELAY).await;
+        }
+    }
+}

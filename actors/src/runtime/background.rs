@@ -1,0 +1,46 @@
+//! The thread for work that grows with the number of groups.
+
+use actix::Arbiter;
+use tokio::sync::oneshot;
+use tracing::Instrument;
+
+use crate::error::{CoordinatorError, Result};
+
+/// A thread with its own Redis connections that serves no heartbeats. Dropping it stops it.
+pub(crate) struct Background(Arbiter);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _was_running = self.0.stop();
+    }
+}
+
+impl Background {
+    /// Requires a running actix system.
+    pub(crate) fn start() -> Self {
+        let arbiter = Arbiter::new();
+        arbiter.spawn_fn(rsc_store::use_thread_local_connections);
+        Background(arbiter)
+    }
+
+    /// Runs a detached task.
+    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(&self, task: impl FnOnce() -> F + Send + 'static) {
+        self.0.spawn_fn(move || drop(actix_rt::spawn(task())));
+    }
+
+    /// Runs `task` and returns its output. Dropping the returned future cancels the task.
+    pub(crate) async fn run<F>(&self, task: impl FnOnce() -> F + Send + 'static) -> Result<F::Output>
+    where
+        F: Future<Output: Send> + 'static,
+    {
+        let (mut sender, receiver) = oneshot::channel();
+        let span = tracing::Span::current();
+        self.spawn(move || async move {
+            tokio::select! {
+                output = task().instrument(span) => drop(sender.send(output)),
+                () = sender.closed() => {}
+            }
+        });
+        receiver.await.map_err(|_panicked| CoordinatorError::internal())
+    }
+}

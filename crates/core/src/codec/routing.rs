@@ -1,0 +1,33 @@
+//! The `routing` field, which lets a routing request skip the snapshot (ADR 0036).
+
+use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
+
+use super::types::RawFields;
+use crate::model::group::Group;
+use crate::model::routing::RoutingState;
+
+pub(super) const ROUTING_FIELD: &str = "routing";
+pub(super) const SNAPSHOT_LEN_FIELD: &str = "aggregateBytes";
+
+/// The hash fields that [`load_routing`] needs.
+pub const ROUTING_FIELDS: [&str; 5] =
+    [ROUTING_FIELD, SNAPSHOT_LEN_FIELD, "revision", "schemaVersion", "layoutVersion"];
+
+pub(crate) fn encode_routing(group: &Group) -> Option<String> {
+    serde_json::to_string(&group.routing_state()).ok()
+}
+
+/// Decodes the `routing` field. `snapshot_len` is the length of `aggregate` in bytes, if known.
+///
+/// Returns `None` if the field is absent or outdated, as after a write by an older coordinator, or
+/// if the hash looks damaged or unsupported. The caller must then [`load`](crate::load) the group.
+#[must_use]
+pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<RoutingState> {
+    let number = |field: &str| std::str::from_utf8(fields.get(field)?).ok()?.parse::<u64>().ok();
+    let state: RoutingState = serde_json::from_slice(fields.get(ROUTING_FIELD)?).ok()?;
+    let is_current = number("revision")? == state.store_revision.0
+        && number("schemaVersion")? == SCHEMA_VERSION
+        && number("layoutVersion")? <= LAYOUT_VERSION
+        && snapshot_len.is_none_or(|len| number(SNAPSHOT_LEN_FIELD) == Some(len));
+    is_current.then_some(state)
+}
