@@ -1,5 +1,6 @@
 //! Coordinator settings and fixed limits.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The maximum number of requests in one transaction.
@@ -17,6 +18,10 @@ pub struct CoordinatorSettings {
     pub instance_id: String,
     /// Heartbeat interval, lease, rebalance timeout, retention, member limit, routing cache lease.
     pub timing: rsc_core::Settings,
+    /// The leases that a group may set for itself, in milliseconds.
+    pub group_lease_ms: RangeInclusive<u64>,
+    /// The longest rebalance timeout that a group may set for itself, in milliseconds.
+    pub max_group_rebalance_timeout_ms: u64,
     /// Minimum time between maintenance ticks of a group.
     pub tick_interval: Duration,
     /// Mutex TTL, used to schedule renewals. Must match the store's setting.
@@ -46,6 +51,8 @@ impl CoordinatorSettings {
         CoordinatorSettings {
             instance_id: instance_id.into(),
             timing: rsc_core::Settings::default(),
+            group_lease_ms: 2_000..=300_000,
+            max_group_rebalance_timeout_ms: 3_600_000,
             tick_interval: Duration::from_secs(1),
             mutex_ttl: Duration::from_secs(5),
             mutex_acquire_timeout: Duration::from_secs(2),
@@ -80,6 +87,17 @@ impl CoordinatorSettings {
     /// for the response to arrive within a third.
     pub(crate) fn admin_idle_timeout(&self) -> Duration {
         (self.lease() / 4).max(Duration::from_secs(2))
+    }
+
+    /// Returns the shortest lease that a group can be given through this instance.
+    pub(crate) fn shortest_lease(&self) -> Duration {
+        self.lease().min(Duration::from_millis(*self.group_lease_ms.start()))
+    }
+
+    /// Returns the lease of `group`, or the default if the group is not known.
+    pub(crate) fn lease_of(&self, group: Option<&rsc_core::Group>) -> Duration {
+        let own = group.and_then(|group| group.controls.member_lease_ttl_ms);
+        own.map_or(self.lease(), Duration::from_millis)
     }
 
     pub(crate) fn lease(&self) -> Duration {

@@ -9,6 +9,7 @@ use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,
 };
+use rsc_protocol::controls::{Controls, ControlsResponse};
 use rsc_protocol::monitoring::{
     ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, MessagesResponse, OffsetsResponse,
 };
@@ -18,6 +19,7 @@ use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, ShardRef, Time
 use rsc_store::{GroupStore, StoreError};
 use tokio::sync::{Mutex, mpsc};
 
+use crate::admin::controls::{self, ControlPlan, ControlRequest};
 use crate::admin::create::{self, CreatePlan};
 use crate::admin::validate::check_reason;
 use crate::config::CoordinatorSettings;
@@ -221,6 +223,32 @@ impl Coordinator {
             }),
             _ => Err(CoordinatorError::internal()),
         }
+    }
+
+    /// Returns a group's controls and the timing that results from them.
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`].
+    pub async fn controls(&self, group: &GroupKey) -> Result<ControlsResponse> {
+        Ok(controls::response(&self.services.settings, self.group(group).await?.controls))
+    }
+
+    /// Changes a group's timing, pauses or seek (protocol: "Group controls"). Returns the former
+    /// controls and the result. A seek continues in the background.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`, `NOT_FOUND` for a shard, `SEEK_IN_PROGRESS`, `ACTIVE_MIGRATION_EXISTS` or
+    /// `METADATA_SYNC_IN_PROGRESS`. Nothing has changed unless the error is in doubt.
+    pub async fn control(
+        &self,
+        group: &GroupKey,
+        request: ControlRequest,
+    ) -> Result<(Controls, ControlsResponse)> {
+        let ControlPlan { change, before, response } = controls::plan(&self.services, group, request).await?;
+        if !response.dry_run {
+            self.submit_admin(group, Request::Command(Command::Control(Box::new(change)))).await?;
+        }
+        Ok((before, response))
     }
 
     /// Submits an admin request to the group actor. After a timeout the request may still be

@@ -214,6 +214,9 @@ pub enum InDoubt {
     /// Deleting this group.
     #[error("group {0} may have been deleted; check whether it exists")]
     Deletion(GroupKey),
+    /// Changing this group's timing, pauses or seek.
+    #[error("group {0} may have been changed; check its status")]
+    Control(GroupKey),
     /// Evicting the member with this ID.
     #[error("member {0} may have been evicted; check whether it is listed as FENCED")]
     Eviction(String),

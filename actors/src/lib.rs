@@ -82,6 +82,7 @@ mod supervisor;
 #[cfg(test)]
 mod tests;
 
+pub use admin::controls::ControlRequest;
 pub use admin::validate::{check_reason, check_request};
 pub use config::CoordinatorSettings;
 pub use coordinator::Coordinator;

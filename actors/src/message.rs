@@ -52,6 +52,7 @@ impl Request {
             Self::Command(Command::Migrate { resharding_id, .. }) => {
                 InDoubt::MigrationStep(resharding_id.clone())
             }
+            Self::Command(Command::Control(_)) => InDoubt::Control(group.clone()),
             Self::Command(Command::Provisioned) => InDoubt::GroupCreation(group.clone()),
             Self::Command(_) => return None,
         })
@@ -153,6 +154,7 @@ pub(crate) fn unhealthy_response(
         error_code: None,
         message: None,
         warnings: Vec::new(),
+        controls: Default::default(),
         created_at: Timestamp::default(),
         updated_at: Timestamp::default(),
     };

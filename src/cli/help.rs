@@ -8,7 +8,10 @@ const SECTIONS: [(&str, &[&str]); 6] = [
         "Inspect groups",
         &["groups", "group", "members", "assignments", "explain", "migrations", "watch", "history", "audit"],
     ),
-    ("Change streams and groups", &["create", "scale", "rollback", "evict", "delete"]),
+    (
+        "Change streams and groups",
+        &["create", "settings", "pause", "resume", "seek", "scale", "rollback", "evict", "delete"],
+    ),
     ("Produce and consume messages", &["produce", "consume"]),
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
     ("Authentication and shell setup", &["login", "logout", "hash-password", "completions", "man-pages"]),

@@ -211,6 +211,15 @@ pub(crate) struct CoordinationConfig {
     /// Time allowed for releasing revoked shards; at least one lease (protocol: "Shard handoff").
     #[serde(with = "humantime_serde")]
     pub(crate) rebalance_timeout: Duration,
+    /// The shortest lease that a group may set for itself.
+    #[serde(with = "humantime_serde")]
+    pub(crate) min_group_lease_ttl: Duration,
+    /// The longest lease that a group may set for itself; at most an hour.
+    #[serde(with = "humantime_serde")]
+    pub(crate) max_group_lease_ttl: Duration,
+    /// The longest rebalance timeout that a group may set for itself.
+    #[serde(with = "humantime_serde")]
+    pub(crate) max_group_rebalance_timeout: Duration,
     /// Minimum time between two maintenance runs of a group.
     #[serde(with = "humantime_serde")]
     pub(crate) tick_interval: Duration,
@@ -240,6 +249,9 @@ impl Default for CoordinationConfig {
             heartbeat_interval: Duration::from_secs(3),
             member_lease_ttl: Duration::from_secs(15),
             rebalance_timeout: Duration::from_secs(60),
+            min_group_lease_ttl: Duration::from_secs(2),
+            max_group_lease_ttl: Duration::from_secs(300),
+            max_group_rebalance_timeout: Duration::from_secs(3_600),
             tick_interval: Duration::from_secs(1),
             stale_member_retention: Duration::from_secs(600),
             mutex_ttl: Duration::from_secs(5),

@@ -54,6 +54,7 @@ fn waits_for(shard: &ShardRow) -> WaitsFor {
         ShardState::Draining if shard.holder_member_id != shard.target_member_id => WaitsFor::Holder,
         ShardState::Held => WaitsFor::Hold,
         ShardState::Unowned => WaitsFor::Member,
+        ShardState::Paused => WaitsFor::Resume,
         _ => WaitsFor::Heartbeat,
     }
 }
@@ -67,7 +68,7 @@ fn pending_row(group: &Group, shard: &ShardRow) -> Option<PendingRow> {
     let (held_by, until) = match waits_for {
         WaitsFor::Holder => (shard.holder_member_id.clone(), shard.until),
         WaitsFor::Hold => (shard.held_by.clone(), shard.until),
-        WaitsFor::Member | WaitsFor::Heartbeat => (None, None),
+        WaitsFor::Member | WaitsFor::Heartbeat | WaitsFor::Resume => (None, None),
     };
     Some(PendingRow { shard_index: shard.shard_index, member_id: target.clone(), waits_for, held_by, until })
 }

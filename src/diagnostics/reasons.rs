@@ -23,6 +23,8 @@ pub(super) fn reasons(snapshot: &GroupSnapshot, assignments: &Assignments) -> Ve
     let mut rows = Vec::new();
     rows.extend(correction(group));
     rows.extend(delayed_grants(snapshot));
+    rows.extend(pauses(group));
+    rows.extend(seek(group));
     rows.extend(draining(snapshot, assignments));
     rows.extend(holds(snapshot, assignments));
     rows.extend(pending_grants(snapshot, assignments));
@@ -123,11 +125,36 @@ fn delayed_grants(snapshot: &GroupSnapshot) -> Option<ReasonRow> {
     Some(ReasonRow { until: Some(until), ..row(Reason::GrantsWait, None, &ShardSet::new(), message) })
 }
 
+fn pauses(group: &Group) -> impl Iterator<Item = ReasonRow> {
+    group.controls.pauses.iter().map(|pause| {
+        let shards = group.read_set().iter().filter(|shard| pause.covers(*shard)).collect();
+        let row = row(Reason::Paused, None, &shards, pause.to_string());
+        ReasonRow { since: Some(pause.since), until: pause.until, ..row }
+    })
+}
+
+fn seek(group: &Group) -> Option<ReasonRow> {
+    let seek = group.controls.seek.as_ref()?;
+    let phase = match (seek.moved_at, group.ready_seek()) {
+        (Some(_), _) if seek.cancelled => "it was cancelled and ends in a few seconds",
+        (Some(_), _) => "the cursors are moved and it ends in a few seconds",
+        (None, Some(_)) => "moving the cursors; if this lasts, see the coordinator's log or cancel the seek",
+        (None, None) => "waiting until no member can be reading",
+    };
+    let shards = seek.shards();
+    let message = format!("{} paused for a seek to {}: {phase}", shards.describe_with_verb(), seek.to);
+    Some(row(Reason::Seek, None, &shards, message))
+}
+
 fn draining(snapshot: &GroupSnapshot, assignments: &Assignments) -> impl Iterator<Item = ReasonRow> {
     let read_set = snapshot.group.read_set();
     let mut by_member = BTreeMap::new();
     for shard in &assignments.revoke_progress {
-        let goal = if read_set.contains(shard.shard_index) { "handoff" } else { "removal" };
+        let goal = match read_set.contains(shard.shard_index) {
+            true if snapshot.group.controls.is_paused(shard.shard_index) => "pause",
+            true => "handoff",
+            false => "removal",
+        };
         let (shards, in_flight) =
             by_member.entry((shard.member_id.as_str(), goal)).or_insert((ShardSet::new(), Some(0_u64)));
         shards.insert(shard.shard_index);
@@ -214,7 +241,7 @@ fn unconfirmed(snapshot: &GroupSnapshot, id: &str, member: &Member) -> Option<Re
 
 fn no_member(group: &Group, assignments: &Assignments) -> Option<ReasonRow> {
     let unowned = assignments.unowned_shards.iter().filter(|shard| shard.target_member_id.is_none());
-    let shards: ShardSet = unowned.map(|shard| shard.shard_index).collect();
+    let shards = unowned.map(|shard| shard.shard_index).collect::<ShardSet>().minus(&group.paused_shards());
     let cause = match group.live_members().next() {
         Some(_) => "every live member is leaving",
         None => "there is no live member",

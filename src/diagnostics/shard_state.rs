@@ -49,6 +49,8 @@ fn classify(
                 (ShardState::Owned, (!owner.current.contains(shard)).then_some(Reason::NotConfirmed))
             }
             None if hold.is_some() => (ShardState::Held, Some(Reason::Hold)),
+            None if group.controls.is_seeking(shard) => (ShardState::Paused, Some(Reason::Seek)),
+            None if group.controls.is_paused(shard) => (ShardState::Paused, Some(Reason::Paused)),
             None if target.is_none() => (ShardState::Unowned, Some(Reason::NoMember)),
             _ => (ShardState::Pending, Some(Reason::Heartbeat)),
         };
@@ -63,6 +65,7 @@ fn classify(
             in_flight: revoking.map(|revoking| revoking.in_flight),
             until: match state {
                 ShardState::Draining => owner_id.and_then(&drain_deadline),
+                ShardState::Paused => group.controls.pause_of(shard).and_then(|pause| pause.until),
                 _ => hold.and_then(|hold| hold_deadline(group, hold)),
             },
         }

@@ -39,6 +39,8 @@ impl RouteSpec {
     /// Returns the stable ID used as OpenAPI `operationId` and as audit `action`.
     pub(crate) fn operation_id(&self, method: &Method) -> &'static str {
         match (self.name, method) {
+            ("settings", &Method::POST) => "change_settings",
+            ("seek", &Method::DELETE) => "cancel_seek",
             ("group", &Method::POST) => "create_group",
             ("group", &Method::DELETE) => "delete_group",
             (name, _) => name,

@@ -4,10 +4,11 @@ use actix_web::http::Method;
 use actix_web::middleware::from_fn;
 use actix_web::web::{self, Data, ServiceConfig};
 use actix_web::{FromRequest, Handler, HttpResponse, Resource, Responder};
+use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, SeekRequest, SettingsRequest};
 
 use super::error::ApiError;
 use super::handlers::{
-    audit, console, events, grafana, groups, heartbeat, login, migrations, monitoring, probes,
+    audit, console, controls, events, grafana, groups, heartbeat, login, migrations, monitoring, probes,
     producer_routing, stream_reads,
 };
 use super::middleware::guard::guard;
@@ -54,6 +55,12 @@ pub(super) fn table() -> Vec<Route> {
         data("scale_group", &group("/scale")).post(migrations::scale_group),
         data("migration", &group("/migrations/{id}")).get(migrations::read),
         data("roll_back", &group("/migrations/{id}/rollback")).post(migrations::roll_back),
+        data("settings", &group("/settings")).get(controls::read).post(controls::change::<SettingsRequest>),
+        data("pause", &group("/pause")).post(controls::change::<PauseRequest>),
+        data("resume", &group("/resume")).post(controls::change::<ResumeRequest>),
+        data("seek", &group("/seek"))
+            .post(controls::change::<SeekRequest>)
+            .delete(controls::change::<CancelSeekRequest>),
         data("group", GROUP).get(groups::read).post(groups::create).delete(groups::delete),
         Route::new("stream_routing", &format!("{STREAM}/producer-routing"), Access::Routing)
             .get(producer_routing::of_stream),

@@ -104,6 +104,8 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
             publish_margin_ms: millis(config.producer.publish_margin),
             partial_writes: PartialWrites::new(count(config.store.partial_writes_from)),
         },
+        group_lease_ms: millis(coordination.min_group_lease_ttl)..=millis(coordination.max_group_lease_ttl),
+        max_group_rebalance_timeout_ms: millis(coordination.max_group_rebalance_timeout),
         tick_interval: coordination.tick_interval,
         mutex_ttl: coordination.mutex_ttl,
         mutex_acquire_timeout: coordination.mutex_acquire_timeout,

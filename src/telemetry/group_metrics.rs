@@ -30,8 +30,14 @@ const MEMBER_STATES: [MemberState; 5] = [
     MemberState::Expired,
     MemberState::Fenced,
 ];
-const SHARD_STATES: [ShardState; 5] =
-    [ShardState::Owned, ShardState::Draining, ShardState::Held, ShardState::Pending, ShardState::Unowned];
+const SHARD_STATES: [ShardState; 6] = [
+    ShardState::Owned,
+    ShardState::Draining,
+    ShardState::Held,
+    ShardState::Pending,
+    ShardState::Unowned,
+    ShardState::Paused,
+];
 const HOLD_CAUSES: [HoldCause; 6] = [
     HoldCause::OwnershipViolation,
     HoldCause::RebalanceTimeout,

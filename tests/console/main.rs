@@ -104,6 +104,13 @@ async fn scales_rolls_back_evicts_and_deletes() {
 }
 
 #[tokio::test]
+async fn configures_pauses_and_seeks() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    run_with_xadd("controls", &daemon.url(), &redis).await;
+}
+
+#[tokio::test]
 async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();

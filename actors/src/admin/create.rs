@@ -7,23 +7,27 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use rsc_core::Group;
+use rsc_core::{Command, Group, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
+use rsc_protocol::controls::{Controls, Position};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::MutexToken;
 
+use super::controls::check_limits;
 use super::reserve::{self, Reservation};
 use super::task::run_detached;
 use super::validate::check_request;
+use crate::dispatch::submit;
 use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::message::Request;
 use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::index::{IndexEntry, resolve};
 use crate::storage::provision::provision;
 use crate::storage::stream_lock::MutexKeepAlive;
-use crate::storage::{index, stream_lock};
+use crate::storage::{index, seek, stream_lock};
 
 /// Bounds the work of one request: each group is reserved and provisioned separately.
 const MAX_GROUPS_PER_REQUEST: usize = 100;
@@ -39,12 +43,22 @@ fn check_shard_count(services: &Services, requested: Option<i64>) -> Result<Opti
     }
 }
 
+fn own_timing(services: &Services, lease_ms: Option<u64>, timeout_ms: Option<u64>) -> Result<Controls> {
+    check_limits(&services.settings, lease_ms, timeout_ms)?;
+    let controls =
+        Controls { member_lease_ttl_ms: lease_ms, rebalance_timeout_ms: timeout_ms, ..Controls::default() };
+    check_timing(&controls, &services.settings.timing).map_err(CoordinatorError::from_validation)?;
+    Ok(controls)
+}
+
 /// A validated creation request.
 #[derive(Debug)]
 pub(crate) struct CreatePlan {
     prefix: String,
     groups: Vec<GroupKey>,
     shard_count: Option<u32>,
+    timing: Controls,
+    start_position: Option<Position>,
     /// The stream must not exist yet.
     new_stream: bool,
     requested_by: String,
@@ -81,6 +95,8 @@ impl CreatePlan {
             prefix: prefix.to_owned(),
             groups,
             shard_count,
+            timing: own_timing(services, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
+            start_position: request.start_position,
             new_stream: true,
             requested_by: request.requested_by,
             reason: request.reason,
@@ -95,6 +111,8 @@ impl CreatePlan {
             prefix: group.stream_prefix().to_owned(),
             groups: vec![group.clone()],
             shard_count,
+            timing: own_timing(services, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
+            start_position: request.start_position,
             new_stream: false,
             requested_by: request.requested_by,
             reason: request.reason,
@@ -150,11 +168,17 @@ async fn create_locked(
     let others = existing_groups(services, plan).await?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(services.settings.default_shard_count);
+    let mut controls = plan.timing.clone();
+    if let (Some(position), Some(group)) = (plan.start_position, plan.groups.first()) {
+        let start = controls.seek.insert(seek::unresolved(position, &ShardSet::from(0..shard_count)));
+        seek::resolve(services, group, start).await?;
+        report_progress();
+    }
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
         // The shard count is valid only while the stream mutex is still held.
         let result = match stream_lock::renew(services, &plan.prefix, stream_token).await {
-            Ok(()) => reserve::reserve(services, group, shard_count, &others).await,
+            Ok(()) => reserve::reserve(services, group, shard_count, &controls, &others).await,
             Err(error) => Err(error),
         };
         match result {
@@ -182,11 +206,25 @@ async fn create_locked(
             Err(error) => failed = Some(error),
         }
     }
+    for group in &created {
+        move_to_start_position(services, group).await;
+    }
     match failed {
         None => Ok(created),
         // Some of the other groups may have been created.
         Some(error) if plan.groups.len() > 1 => Err(error.with_in_doubt(InDoubt::creation(&plan.groups))),
         Some(error) => Err(error),
+    }
+}
+
+/// Moves a new group's cursors before the response. If this fails, its actor does it.
+async fn move_to_start_position(services: &Arc<Services>, group: &Group) {
+    if let Some(start) = group.ready_seek()
+        && let Ok(Some(moved)) = seek::advance(services, &group.key, start.clone()).await
+    {
+        let _ = submit(services, &group.key, Request::Command(Command::Control(Box::new(moved)))).await;
+    } else if group.controls.seek.is_some() {
+        services.registry.request_tick(&group.key);
     }
 }
 

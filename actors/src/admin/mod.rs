@@ -1,5 +1,6 @@
 //! Admin operations that run outside a group actor.
 
+pub(crate) mod controls;
 pub(crate) mod create;
 pub(crate) mod reserve;
 pub(crate) mod task;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rsc_core::{Command, Group, LoadError, Loaded, StoreVersion, Tombstone, lifecycle};
+use rsc_protocol::controls::Controls;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
 
@@ -49,10 +50,11 @@ pub(crate) async fn reserve(
     services: &Arc<Services>,
     group: &GroupKey,
     shard_count: u32,
+    controls: &Controls,
     others: &[Group],
 ) -> Result<Reservation> {
     let mut unconfirmed = UnconfirmedAttempts::default();
-    let result = try_reserve(services, group, shard_count, others, &mut unconfirmed).await;
+    let result = try_reserve(services, group, shard_count, controls, others, &mut unconfirmed).await;
     if result.is_err() && !unconfirmed.tokens.is_empty() {
         for token in unconfirmed.tokens {
             unlock_group(services, group, token).await;
@@ -82,6 +84,7 @@ async fn try_reserve(
     services: &Arc<Services>,
     group: &GroupKey,
     shard_count: u32,
+    controls: &Controls,
     others: &[Group],
     unconfirmed: &mut UnconfirmedAttempts,
 ) -> Result<Reservation> {
@@ -118,7 +121,8 @@ async fn try_reserve(
             );
         let former = tombstone.as_ref().or(lost_group.as_ref());
         let creation =
-            lifecycle::create_in_stream(group, shard_count, now, &metadata_token, former, timing, others);
+            lifecycle::create_in_stream(group, shard_count, now, &metadata_token, former, timing, others)
+                .with_controls(controls.clone());
         match services.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
             WriteOutcome::Applied(version) => {
                 return add_to_index(

@@ -19,9 +19,10 @@ use super::txn::{self, TxnOutcome, TxnReport};
 use crate::error::{Absence, CoordinatorError, TxnError};
 use crate::handle::inbox::{CloseReason, Wake, Work};
 use crate::handle::registry::GroupHandle;
-use crate::message::{ActorEnded, Envelope, WatchStream};
+use crate::message::{ActorEnded, Envelope, Request, WatchStream};
 use crate::services::Services;
 use crate::storage::provision::provision;
+use crate::storage::seek;
 
 /// The group is reported as unhealthy after more consecutive lock timeouts than this.
 const MAX_LOCK_TIMEOUTS: u32 = 2;
@@ -30,6 +31,7 @@ const MAX_PEER_POLL_DELAY: Duration = Duration::from_millis(50);
 /// Multiplies the peer poll delay while no rebalance is in progress.
 const STABLE_PEER_POLL_FACTOR: u32 = 5;
 const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
+const SEEK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct GroupActor {
     services: Arc<Services>,
@@ -43,6 +45,8 @@ pub(crate) struct GroupActor {
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
     provisioning: Provisioning,
+    /// A task is running a phase of the group's seek.
+    is_seeking: bool,
     stream_check: StreamCheck,
     consecutive_lock_timeouts: u32,
     _shutdown_guard: TaskTrackerToken,
@@ -93,6 +97,7 @@ impl GroupActor {
                 wakeup: None,
                 peer_poll: None,
                 provisioning: Provisioning::Idle,
+                is_seeking: false,
                 stream_check: StreamCheck::NotRequested,
                 consecutive_lock_timeouts: 0,
                 _shutdown_guard: shutdown_guard,
@@ -177,6 +182,7 @@ impl GroupActor {
         self.scheduler.reset_timers(&mut state, error.as_ref(), &self.services.settings, now);
         self.phase = Phase::Idle(state);
         self.poll_peer(ctx);
+        self.advance_seek(ctx);
         self.advance(ctx);
     }
 
@@ -244,10 +250,10 @@ impl GroupActor {
     fn poll_peer(&mut self, ctx: &mut Context<Self>) {
         let (Phase::Idle(state), None) = (&self.phase, self.peer_poll) else { return };
         let settings = &self.services.settings;
-        if state.long_polls.is_empty() || !state.has_active_peer(settings.lease(), Instant::now()) {
+        if state.long_polls.is_empty() || !state.has_active_peer(settings, Instant::now()) {
             return;
         }
-        let interval = Duration::from_millis(settings.timing.heartbeat_interval_ms);
+        let interval = Duration::from_millis(state.timing(settings).heartbeat_interval_ms);
         let mut delay = (interval / PEER_POLLS_PER_HEARTBEAT_INTERVAL).min(MAX_PEER_POLL_DELAY);
         if state.cache.valid().is_some_and(|loaded| loaded.group.state == GroupState::Stable) {
             delay *= STABLE_PEER_POLL_FACTOR;
@@ -282,6 +288,37 @@ impl GroupActor {
             let prefix = self.group.stream_prefix().to_owned();
             let _ = self.services.resharder.send(WatchStream { prefix, immediately: changed });
         }
+    }
+
+    /// Runs the next phase of the group's seek, if it is ready. Peers may do the same.
+    fn advance_seek(&mut self, ctx: &mut Context<Self>) {
+        let (Phase::Idle(state), false) = (&self.phase, self.is_seeking) else { return };
+        let group = state.cache.last_seen().map(|seen| &seen.group).filter(|it| !it.provisioning_pending);
+        let Some(ready) = group.and_then(|group| group.ready_seek()).cloned() else { return };
+        self.is_seeking = true;
+        let (services, group) = (Arc::clone(&self.services), self.group.clone());
+        let inbox = Arc::clone(&self.handle.inbox);
+        let phase = async move {
+            match seek::advance(&services, &group, ready).await {
+                Ok(Some(change)) => {
+                    let reply = inbox.push(Request::Command(Command::Control(Box::new(change)))).ok();
+                    if let Some(reply) = reply
+                        && matches!(reply.await, Ok(Ok(_)))
+                    {
+                        return;
+                    }
+                }
+                Ok(None) => {}
+                Err(error) => tracing::warn!(%group, %error, "failed to move cursors; retrying"),
+            }
+            // The tick reloads the metadata, which a peer may have changed.
+            inbox.request_tick();
+            tokio::time::sleep(SEEK_RETRY_DELAY).await;
+        };
+        ctx.spawn(phase.into_actor(self).map(|(), actor, ctx| {
+            actor.is_seeking = false;
+            actor.advance_seek(ctx);
+        }));
     }
 
     /// Completes an interrupted creation. Provisioning is idempotent, so peers may do the same.

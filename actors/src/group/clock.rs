@@ -79,6 +79,10 @@ impl ClockJumpDetector {
         ClockJumpDetector { lease, origin: now, samples: VecDeque::new() }
     }
 
+    pub(crate) fn set_lease(&mut self, lease: Duration) {
+        self.lease = lease;
+    }
+
     /// Adds the Redis time returned by a round trip from `before` to `after`.
     ///
     /// Returns `true` if the clock jumped. The new time then becomes the baseline.

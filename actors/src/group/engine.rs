@@ -147,6 +147,9 @@ pub(crate) fn log_transitions(decision: &Decision) {
             T::Warning { member_id, kind, message } => {
                 tracing::warn!(%group, version, member_id, ?kind, detail = message, "member is misbehaving");
             }
+            T::ControlsChanged { message } => {
+                tracing::info!(%group, version, detail = message, "group controls changed");
+            }
             T::GroupStable {} => tracing::info!(%group, version, "group is stable"),
             T::Released { member_id, shards } => {
                 tracing::info!(%group, version, member_id, shards, "shards released");

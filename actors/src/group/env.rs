@@ -46,8 +46,9 @@ pub trait Host {
     /// Returns when the process started.
     fn started(&self) -> Instant;
 
-    /// Returns when the last pause that affected arbiter `worker` ended.
-    fn last_pause(&self, worker: usize) -> Option<Instant>;
+    /// Returns when the last pause that affected arbiter `worker` ended. Only a pause of more than
+    /// a quarter of `lease` counts.
+    fn last_pause(&self, worker: usize, lease: Duration) -> Option<Instant>;
 
     /// Waits for `duration`.
     fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()>;
@@ -81,8 +82,8 @@ impl Host for Services {
         self.runtime.started
     }
 
-    fn last_pause(&self, worker: usize) -> Option<Instant> {
-        self.runtime.watchdog.last_pause(worker, Instant::now())
+    fn last_pause(&self, worker: usize, lease: Duration) -> Option<Instant> {
+        self.runtime.watchdog.last_pause(worker, lease, Instant::now())
     }
 
     fn sleep(&self, duration: Duration) -> LocalBoxFuture<'_, ()> {

@@ -85,6 +85,12 @@ impl ExpiryGrace {
         }
     }
 
+    /// Follows the group's lease. The length of a grace period follows [`Self::on_longest_lease`].
+    pub(crate) fn set_lease(&mut self, lease: Duration) {
+        self.lease = lease;
+        self.clock.set_lease(lease);
+    }
+
     fn suspend_expiry(&mut self, from: Instant, cause: GraceCause) -> GraceCause {
         use GraceCause::{KeyRestored, MetadataCorrection, VersionRegressed};
         if mutant!(NoGracePeriodAfterLoss)

@@ -77,9 +77,8 @@ impl LongPollQueue {
         }
         for (envelope, reply) in replies {
             match try_park(&envelope, &reply, group) {
-                Some(parked) if self.callers.len() < settings.mailbox_capacity => {
-                    let wait = parked.request.wait_ms.unwrap_or(0).min(settings.timing.max_wait_ms());
-                    self.park(parked, envelope, now + Duration::from_millis(wait));
+                Some((parked, wait)) if self.callers.len() < settings.mailbox_capacity => {
+                    self.park(parked, envelope, now + wait);
                 }
                 _ => ready.push((envelope, reply)),
             }
@@ -129,11 +128,13 @@ impl Drop for LongPollQueue {
     }
 }
 
-fn try_park(envelope: &Envelope, reply: &Reply, group: &Group) -> Option<ParkedHeartbeat> {
+/// Returns the parked heartbeat and how long it may wait.
+fn try_park(envelope: &Envelope, reply: &Reply, group: &Group) -> Option<(ParkedHeartbeat, Duration)> {
     let (Request::Command(Command::Heartbeat { request, .. }), Ok(Response::Heartbeat(response))) =
         (&envelope.request, reply)
     else {
         return None;
     };
-    ParkedHeartbeat::try_park(group, request, response)
+    let wait = Duration::from_millis(request.wait_ms?.min(response.max_wait_ms));
+    Some((ParkedHeartbeat::try_park(group, request, response)?, wait))
 }

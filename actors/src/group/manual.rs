@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 use rsc_core::{Command, Loaded, StoreVersion};
@@ -71,6 +71,11 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
     /// Returns whether the group had active members after the last transaction.
     pub fn has_members(&self) -> bool {
         self.shared.handle.status.stats().has_members
+    }
+
+    /// Returns the group's own lease after the last transaction, if it has one.
+    pub fn own_lease(&self) -> Option<Duration> {
+        self.shared.handle.status.stats().own_lease
     }
 
     /// Queues a command and returns the receiver for its reply, or `None` if the inbox is full.

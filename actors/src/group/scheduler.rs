@@ -21,6 +21,8 @@ pub(super) struct Scheduler {
     tick: Timer,
     tick_reason: TickReason,
     last_tick: Option<Instant>,
+    /// The group's own lease, a third of which limits the tick interval.
+    own_lease: Option<Duration>,
     /// Due when a long poll times out, or when a peer's commit may have ended one.
     long_polls: Timer,
 }
@@ -71,8 +73,11 @@ impl Scheduler {
         }
         let group = state.cache.valid().map(|loaded| &loaded.group);
         let redis_now = state.clock.estimate(now);
+        let controls = state.cache.last_seen().map(|seen| &seen.group.controls);
+        self.own_lease = controls.and_then(|it| it.member_lease_ttl_ms).map(Duration::from_millis);
         let mut stats = status.stats();
         stats.in_txn = false;
+        stats.own_lease = self.own_lease;
         stats.exists = state.cache.last_seen().is_some();
         stats.version = state.cache.version().cloned();
         stats.metadata_version = group.map(|group| group.metadata_version);
@@ -113,7 +118,8 @@ impl Scheduler {
 
     /// Schedules a tick at `at`, but no sooner than one tick interval after the previous one.
     fn schedule_tick(&mut self, at: Instant, reason: TickReason, settings: &CoordinatorSettings) {
-        let at = self.last_tick.map_or(at, |last| at.max(last + settings.tick_interval));
+        let interval = settings.tick_interval.min(self.own_lease.map_or(Duration::MAX, |lease| lease / 3));
+        let at = self.last_tick.map_or(at, |last| at.max(last + interval));
         self.tick_reason = reason;
         self.tick.set(Some(at), TICK_SLACK);
     }
@@ -159,7 +165,7 @@ fn next_tick(
             let has_deadline = |seen: &Loaded| seen.group.next_deadline(&settings.timing).is_some();
             let may_have_work =
                 state.lost_version.is_some() || state.cache.last_seen().is_none_or(has_deadline);
-            may_have_work.then(|| now + (settings.lease() / 8).max(settings.tick_interval))
+            may_have_work.then(|| now + (state.lease(settings) / 8).max(settings.tick_interval))
         }
         // Peers cannot know about the loss until this actor starts the correction.
         None if state.lost_version.is_some() => Some(now),

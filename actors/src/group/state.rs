@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_core::AnomalyTracker;
+use rsc_core::{AnomalyTracker, Settings};
 use rsc_protocol::MetadataVersion;
 use rsc_store::{MutexToken, MutexTokens};
 
@@ -94,7 +94,18 @@ impl ActorState {
         matches!(self.mutex, MutexState::MaybeHeld) || self.lost_version.is_some()
     }
 
-    pub(super) fn has_active_peer(&self, lease: Duration, now: Instant) -> bool {
-        self.peer_wrote_at.is_some_and(|at| now - at < lease)
+    /// Returns the settings of the group as it was last seen.
+    pub(super) fn timing(&self, settings: &CoordinatorSettings) -> Settings {
+        let defaults = &settings.timing;
+        self.cache.last_seen().map_or_else(|| defaults.clone(), |seen| seen.group.settings(defaults))
+    }
+
+    /// Returns the lease of the group as it was last seen.
+    pub(super) fn lease(&self, settings: &CoordinatorSettings) -> Duration {
+        settings.lease_of(self.cache.last_seen().map(|seen| &seen.group))
+    }
+
+    pub(super) fn has_active_peer(&self, settings: &CoordinatorSettings, now: Instant) -> bool {
+        self.peer_wrote_at.is_some_and(|at| now - at < self.lease(settings))
     }
 }

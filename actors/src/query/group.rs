@@ -60,7 +60,7 @@ pub(crate) async fn snapshot(services: &Services, group: &GroupKey) -> Result<Gr
 
 /// Returns [`GroupSnapshot::expiry_suspended_until`] and [`GroupSnapshot::is_served_elsewhere`].
 fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<Timestamp>, bool) {
-    let lease = services.settings.lease();
+    let lease = services.settings.lease_of(Some(group));
     let at = Instant::now();
     let written_ago = duration_between(group.updated_at, now);
     // An actor that has not started yet will begin with a full grace period.

@@ -14,7 +14,7 @@ use rsc_store::MutexToken;
 use super::drain::group_names;
 use super::dry_run;
 use super::preconditions::{
-    check_groups, check_no_correction, check_resumable, check_target, migration_conflict,
+    check_groups, check_no_correction, check_no_seek, check_resumable, check_target, migration_conflict,
     migration_not_found, rollback_not_allowed, running_migration,
 };
 use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile, redis_time};
@@ -54,6 +54,7 @@ pub(crate) async fn scale(
         let services = &this.services;
         let groups = index::load_stream_groups(services, &prefix).await?;
         check_groups(&prefix, &groups, only_group.as_ref())?;
+        check_no_seek(&groups)?;
         if groups.iter().any(|group| target > group.shard_count) {
             blocked::ensure_free_memory(services).await?;
         }

@@ -1,6 +1,6 @@
 //! Checks that decide whether a scale or rollback request is allowed.
 
-use rsc_core::{Group, Migration};
+use rsc_core::{CommandError, ControlError, Group, Migration};
 use rsc_protocol::resharding::{MigrationState, Retire, ScaleRequest};
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 
@@ -40,6 +40,11 @@ pub(super) fn check_no_correction(groups: &[Group]) -> Result<()> {
     }
 }
 
+pub(super) fn check_no_seek(groups: &[Group]) -> Result<()> {
+    let Some(group) = groups.iter().find(|group| group.unmoved_seek().is_some()) else { return Ok(()) };
+    Err(CommandError::Control { group: group.key.clone(), cause: ControlError::SeekRunning }.into())
+}
+
 /// Returns the newest migration that is active in any of `groups`.
 pub(super) fn running_migration(groups: &[Group]) -> Option<&Migration> {
     let running = groups.iter().filter_map(Group::active_migration);
@@ -63,7 +68,7 @@ pub(super) fn check_resumable(
 }
 
 pub(super) fn migration_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
-    rsc_core::CommandError::migration_running(prefix, running).into()
+    CommandError::migration_running(prefix, running).into()
 }
 
 pub(super) fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {

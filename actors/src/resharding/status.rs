@@ -92,12 +92,18 @@ async fn explain(
         })
         .collect();
     // Allow for a consumer that is processing one slow message.
-    let timing = &services.settings.timing;
-    let threshold = Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
-    for shard in row.drain.iter_mut().filter(|shard| shard.since.is_some()) {
+    let defaults = &services.settings.timing;
+    for shard in &mut row.drain {
         for blocker in &mut shard.waits_for {
             let (index, name) = (shard.shard_index, blocker.consumer_group.as_str());
-            blocker.still_since = drains.stalls.stalled_since(prefix, index, name, threshold, now);
+            let reader = groups.iter().find(|group| group.key.consumer_group() == name);
+            blocker.paused = reader.is_some_and(|group| group.controls.is_paused(index));
+            let timing = reader.map_or_else(|| defaults.clone(), |group| group.settings(defaults));
+            let threshold =
+                Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
+            if shard.since.is_some() && !blocker.paused {
+                blocker.still_since = drains.stalls.stalled_since(prefix, index, name, threshold, now);
+            }
         }
     }
     let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);

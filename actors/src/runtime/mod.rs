@@ -28,7 +28,7 @@ pub(crate) struct Runtime {
 impl Runtime {
     pub(crate) fn start(settings: &CoordinatorSettings) -> Self {
         let started = Instant::now();
-        let watchdog = Arc::new(Watchdog::new(settings.lease(), settings.workers, started));
+        let watchdog = Arc::new(Watchdog::new(settings.shortest_lease(), settings.workers, started));
         let arbiters = ArbiterPool::start(settings.workers, &watchdog);
         Self {
             arbiters,

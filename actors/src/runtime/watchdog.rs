@@ -8,31 +8,38 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::time::millis;
+
 /// One thread's timer. Times are milliseconds since the watchdog's origin; 0 means never.
 #[derive(Debug, Default)]
 struct ThreadTimer {
     last: AtomicU64,
-    pause_ended: AtomicU64,
+    /// The length and end of each gap between ticks that is longer than all later ones.
+    gaps: Mutex<Vec<(u64, u64)>>,
 }
 
 impl ThreadTimer {
     fn tick(&self, now: u64, max_gap: u64) {
-        let last = self.last.swap(now, Ordering::SeqCst);
-        if last != 0 && now.saturating_sub(last) > max_gap {
-            self.pause_ended.fetch_max(now, Ordering::SeqCst);
+        self.record_gap(self.last.load(Ordering::SeqCst), now, max_gap);
+        self.last.store(now, Ordering::SeqCst);
+    }
+
+    fn record_gap(&self, last: u64, now: u64, max_gap: u64) {
+        let gap = now.saturating_sub(last);
+        if last != 0 && gap > max_gap {
+            let mut gaps = self.gaps.lock();
+            gaps.retain(|(earlier, _)| *earlier > gap);
+            gaps.push((gap, now));
         }
     }
 
-    /// Returns when the last pause ended, or 0.
+    /// Returns when the last gap longer than `max_gap` ended, or 0.
     ///
-    /// An overdue tick counts as a pause ending now, because the caller may resume before the timer
+    /// An overdue tick counts as a gap ending now, because the caller may resume before the timer
     /// does.
     fn last_pause(&self, now: u64, max_gap: u64) -> u64 {
-        let last = self.last.load(Ordering::SeqCst);
-        if last != 0 && now.saturating_sub(last) > max_gap {
-            self.pause_ended.fetch_max(now, Ordering::SeqCst);
-        }
-        self.pause_ended.load(Ordering::SeqCst)
+        self.record_gap(self.last.load(Ordering::SeqCst), now, max_gap);
+        self.gaps.lock().iter().rfind(|(gap, _)| *gap > max_gap).map_or(0, |(_, ended)| *ended)
     }
 }
 
@@ -50,7 +57,7 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     /// Creates a watchdog for `workers` arbiters.
     ///
-    /// Threads tick every eighth of a lease. A tick more than a quarter of a lease late is a pause.
+    /// Threads tick every eighth of `lease`, the shortest lease of any group.
     pub(crate) fn new(lease: Duration, workers: usize, now: Instant) -> Self {
         // Keep timestamps above 0, which means never.
         let origin = now.checked_sub(Duration::from_millis(1)).unwrap_or(now);
@@ -93,9 +100,11 @@ impl Watchdog {
     }
 
     /// Returns when the last pause of arbiter `worker` or any request thread ended.
-    pub(crate) fn last_pause(&self, worker: usize, now: Instant) -> Option<Instant> {
-        let now = self.ms(now);
-        let pause = |timer: &ThreadTimer| timer.last_pause(now, self.max_gap_ms);
+    ///
+    /// A tick more than a quarter of `lease` late is a pause.
+    pub(crate) fn last_pause(&self, worker: usize, lease: Duration, now: Instant) -> Option<Instant> {
+        let (now, max_gap) = (self.ms(now), millis(self.period + lease / 4).unsigned_abs());
+        let pause = |timer: &ThreadTimer| timer.last_pause(now, max_gap);
         let request_threads = self.request_threads.lock();
         let request_pause = request_threads.iter().filter_map(Weak::upgrade).map(|timer| pause(&timer)).max();
         let ended = self.arbiters.get(worker).map_or(0, pause).max(request_pause.unwrap_or(0));
@@ -133,11 +142,11 @@ mod tests {
         for second in 1..100 {
             let now = start + Duration::from_secs(second);
             watchdog.tick(0, now);
-            assert_eq!(watchdog.last_pause(0, now), None);
+            assert_eq!(watchdog.last_pause(0, LEASE, now), None);
         }
         let just_tolerated = start + Duration::from_secs(99 + 3);
         watchdog.tick(0, just_tolerated);
-        assert_eq!(watchdog.last_pause(0, just_tolerated), None);
+        assert_eq!(watchdog.last_pause(0, LEASE, just_tolerated), None);
     }
 
     #[test]
@@ -146,10 +155,10 @@ mod tests {
         let watchdog = Watchdog::new(LEASE, 2, start);
         let late = start + Duration::from_millis(3_002);
         watchdog.tick(0, late);
-        let ended = watchdog.last_pause(0, late + Duration::from_secs(1)).unwrap();
+        let ended = watchdog.last_pause(0, LEASE, late + Duration::from_secs(1)).unwrap();
         assert!(late.saturating_duration_since(ended) < Duration::from_millis(2));
         assert_eq!(
-            watchdog.last_pause(1, start + Duration::from_secs(1)),
+            watchdog.last_pause(1, LEASE, start + Duration::from_secs(1)),
             None,
             "other arbiters are unaffected"
         );
@@ -163,9 +172,21 @@ mod tests {
         timer.tick(watchdog.ms(start), watchdog.max_gap_ms);
         let later = start + Duration::from_secs(20);
         watchdog.arbiters[0].last.store(watchdog.ms(later), Ordering::SeqCst);
-        assert!(watchdog.last_pause(0, later).is_some());
+        assert!(watchdog.last_pause(0, LEASE, later).is_some());
         drop(timer);
-        assert_eq!(watchdog.last_pause(0, later), None);
+        assert_eq!(watchdog.last_pause(0, LEASE, later), None);
+    }
+
+    #[test]
+    fn pause_is_relative_to_the_lease_of_the_group() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let watchdog = Watchdog::new(LEASE, 1, start);
+        for second in [20, 21, 25, 26] {
+            watchdog.tick(0, at(second));
+        }
+        let ended = |lease| watchdog.last_pause(0, lease, at(26)).map(|end| (end - start).as_secs());
+        assert_eq!([LEASE, LEASE * 5, LEASE * 10].map(ended), [Some(25), Some(20), None]);
     }
 
     #[test]
@@ -173,6 +194,6 @@ mod tests {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
         let now = start + Duration::from_secs(20);
-        assert!(watchdog.last_pause(0, now).is_some(), "the timer has not run yet");
+        assert!(watchdog.last_pause(0, LEASE, now).is_some(), "the timer has not run yet");
     }
 }

@@ -2,5 +2,6 @@
 
 pub(crate) mod index;
 pub(crate) mod provision;
+pub(crate) mod seek;
 pub(crate) mod stream_lock;
 pub(crate) mod unlock;

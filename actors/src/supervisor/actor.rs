@@ -50,7 +50,10 @@ impl Supervisor {
             if let Err(error) = result {
                 tracing::error!(%error, "version poll panicked");
             }
-            ctx.run_later(version_poll_interval(actor.services.settings.lease()), Self::poll_versions);
+            ctx.run_later(
+                version_poll_interval(actor.services.settings.shortest_lease()),
+                Self::poll_versions,
+            );
         }));
     }
 }
@@ -64,7 +67,7 @@ impl Actor for Supervisor {
             return ctx.stop();
         }
         ctx.spawn(shutdown.terminating().into_actor(self).map(|(), _, ctx| ctx.stop()));
-        ctx.run_later(version_poll_interval(self.services.settings.lease()), Self::poll_versions);
+        ctx.run_later(version_poll_interval(self.services.settings.shortest_lease()), Self::poll_versions);
         self.refresh_index(ctx);
     }
 }

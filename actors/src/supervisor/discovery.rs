@@ -13,6 +13,7 @@ use rsc_store::{ReadResult, StoreError};
 
 use super::spawn::ensure_actor;
 use crate::catalog::index::Entry;
+use crate::group::grace::version_poll_interval;
 use crate::services::Services;
 use crate::storage::index::{self, IndexEntry};
 
@@ -34,10 +35,22 @@ pub(super) async fn refresh_index(services: Arc<Services>) -> Result<(), StoreEr
 }
 
 /// Polls the version of every group that had members after its last transaction.
+///
+/// This runs often enough for the shortest lease, so it skips groups that can wait for the next run.
 pub(super) async fn poll_active_groups(services: Arc<Services>) {
     let mut groups = services.registry.groups();
-    groups
-        .retain(|group| services.registry.get(group).is_some_and(|handle| handle.status.stats().has_members));
+    let (settings, now) = (&services.settings, Instant::now());
+    let next_run = now + version_poll_interval(settings.shortest_lease());
+    groups.retain(|group| {
+        let Some(handle) = services.registry.get(group) else { return false };
+        let mut stats = handle.status.stats();
+        let interval = version_poll_interval(stats.own_lease.unwrap_or(settings.lease()));
+        let is_due = stats.has_members && *stats.poll_started.get_or_insert(now) + interval <= next_run;
+        if is_due {
+            stats.poll_started = Some(now);
+        }
+        is_due
+    });
     run_all(groups.iter().map(|group| poll_version(&services, group))).await;
 }
 

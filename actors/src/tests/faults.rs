@@ -10,9 +10,9 @@ use rsc_core::{ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
-    DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage, MessageRange,
-    MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall, ShardDeletion,
-    ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
+    Cursors, DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage,
+    MessageRange, MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
+    ShardDeletion, ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -315,6 +315,8 @@ impl StreamAdmin for FaultyStore {
             .await
     }
 }
+
+impl Cursors for FaultyStore {}
 
 #[async_trait]
 impl HealthCheck for FaultyStore {

@@ -128,7 +128,7 @@ pub(crate) fn orders() -> GroupKey {
 }
 
 pub(crate) fn group_request(shards: Option<i64>) -> CreateGroupRequest {
-    CreateGroupRequest { initial_shard_count: shards, requested_by: "test".into(), reason: None }
+    CreateGroupRequest { initial_shard_count: shards, requested_by: "test".into(), ..Default::default() }
 }
 
 pub(crate) fn stream_request(shards: Option<i64>, groups: &[&str]) -> CreateStreamRequest {
@@ -137,6 +137,7 @@ pub(crate) fn stream_request(shards: Option<i64>, groups: &[&str]) -> CreateStre
         requested_by: "test".into(),
         reason: Some("a test".into()),
         consumer_groups: Some(groups.iter().map(|name| (*name).to_owned()).collect()),
+        ..Default::default()
     }
 }
 

@@ -170,7 +170,7 @@ async fn transactions(times: usize) -> Result<()> {
         initial_shard_count: Some(i64::try_from(ACTOR_MEMBERS)?),
         requested_by: "count".to_owned(),
         reason: Some("count".to_owned()),
-        consumer_groups: None,
+        ..Default::default()
     };
     coordinator.create_stream("s0", creation).await.map_err(|error| anyhow::anyhow!("{error:?}"))?;
     let mut members: Vec<_> =

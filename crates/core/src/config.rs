@@ -1,5 +1,7 @@
 //! Timeouts and limits (protocol: "Timing").
 
+use rsc_protocol::controls::Controls;
+
 /// Settings shared by all groups of a coordinator. Durations are in milliseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -68,6 +70,29 @@ pub(crate) fn millis(duration_ms: u64) -> i64 {
 }
 
 impl Settings {
+    /// Returns these settings with a group's own timing (protocol: "Group timing").
+    #[must_use]
+    pub fn with_controls(&self, controls: &Controls) -> Settings {
+        let mut settings = self.clone();
+        settings.rebalance_timeout_ms = controls.rebalance_timeout_ms.unwrap_or(self.rebalance_timeout_ms);
+        let Some(lease_ms) = controls.member_lease_ttl_ms else { return settings };
+        Settings {
+            rebalance_timeout_ms: settings.rebalance_timeout_ms.max(lease_ms),
+            stale_member_retention_ms: self.stale_member_retention_ms.max(lease_ms.saturating_mul(2)),
+            ..settings.with_lease(lease_ms)
+        }
+    }
+
+    /// Replaces the lease. A shorter one reduces the heartbeat interval in proportion.
+    pub(crate) fn with_lease(&self, lease_ms: u64) -> Settings {
+        let mut settings = Settings { member_lease_ttl_ms: lease_ms, ..self.clone() };
+        if lease_ms < self.member_lease_ttl_ms {
+            let scaled = self.heartbeat_interval_ms.saturating_mul(lease_ms) / self.member_lease_ttl_ms;
+            settings.heartbeat_interval_ms = scaled.max(1);
+        }
+        settings
+    }
+
     /// Returns the upper limit on a long poll's `waitMs`.
     #[must_use]
     pub fn max_wait_ms(&self) -> u64 {

@@ -161,7 +161,7 @@ impl Group {
         }
         let mut assigned: Vec<u32> = self.targets.values().flat_map(ShardSet::iter).collect();
         assigned.sort_unstable();
-        let read: Vec<u32> = self.read_set().iter().collect();
+        let read: Vec<u32> = self.assignable_shards().iter().collect();
         findings.require(assigned == read, "legal-target", || {
             let twice: BTreeSet<u32> =
                 assigned.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect();

@@ -89,13 +89,15 @@ pub use codec::write::{Write, WriteKind};
 pub use config::{PartialWrites, Settings, advertised_lease_ms};
 pub use engine::anomalies::AnomalyTracker;
 pub use engine::command::{Command, Context, Decision, Evicted, Reply};
-pub use engine::error::{CommandError, StepError};
+pub use engine::controls::check_timing;
+pub use engine::error::{CommandError, ControlError, StepError};
 pub use engine::event::{DecisionStats, Transition};
 pub use engine::lifecycle;
 pub use engine::long_poll::{LongPolls, ParkedHeartbeat};
 pub use engine::response::response_without_group;
 pub use engine::{decide, decide_with_long_polls};
 pub use invariants::{INVARIANTS, Validator, Violation, validate_transition};
+pub use model::controls::{CURSOR_MOVE_WINDOW_MS, ControlChange};
 pub use model::group::{
     ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionParty, CorrectionStarter, Group, Hold, HoldCause,
     LongestLease, RoutingCap,

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::controls::{Controls, Position};
 use crate::heartbeat::ShardRef;
 use crate::time::Timestamp;
 use crate::{Epoch, MetadataVersion, StoreRevision};
 
 /// Body of `POST /streams/{p}`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CreateStreamRequest {
     /// Number of shards, at least 1. Defaults to the configured count.
@@ -24,6 +25,17 @@ pub struct CreateStreamRequest {
     /// The groups to create. Defaults to one group named after the stream prefix.
     #[serde(default)]
     pub consumer_groups: Option<Vec<String>>,
+    /// The member lease, within the coordinator's limits. Defaults to its own (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_lease_ttl_ms: Option<u64>,
+    /// The rebalance timeout, at least the lease. Defaults to the coordinator's (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_timeout_ms: Option<u64>,
+    /// The first message to deliver from the existing shards: `earliest`, `latest`, an ISO 8601
+    /// time or a message ID (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub start_position: Option<Position>,
 }
 
 /// Response of `POST /streams/{p}`.
@@ -45,7 +57,7 @@ pub struct CreateStreamResponse {
 
 /// Body of `POST /streams/{p}/groups/{g}`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct CreateGroupRequest {
     /// Number of shards, at least 1. Must match the stream's count if the stream exists.
@@ -56,6 +68,17 @@ pub struct CreateGroupRequest {
     /// The reason, for the audit log.
     #[serde(default)]
     pub reason: Option<String>,
+    /// The member lease, within the coordinator's limits. Defaults to its own (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_lease_ttl_ms: Option<u64>,
+    /// The rebalance timeout, at least the lease. Defaults to the coordinator's (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebalance_timeout_ms: Option<u64>,
+    /// The first message to deliver from the existing shards: `earliest`, `latest`, an ISO 8601
+    /// time or a message ID (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub start_position: Option<Position>,
 }
 
 /// Body of `DELETE /streams/{p}/groups/{g}`.
@@ -206,6 +229,9 @@ pub struct GroupResponse {
     /// Warnings about misbehaving consumers. A `STABLE` group can have them too (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The group's own timing, its pauses and its running seek (extension).
+    #[serde(default, skip_serializing_if = "Controls::is_empty")]
+    pub controls: Controls,
     /// When the group was created.
     #[serde(default)]
     pub created_at: Timestamp,

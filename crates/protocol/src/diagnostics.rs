@@ -121,6 +121,8 @@ pub enum ShardState {
     Pending,
     /// No member is available to own it.
     Unowned,
+    /// Not assigned because of a pause or a seek.
+    Paused,
 }
 
 /// Blocks grants of a shard while a former owner may still be reading (protocol: "Holds").
@@ -235,6 +237,8 @@ pub enum WaitsFor {
     Hold,
     /// The target owner's next heartbeat.
     Heartbeat,
+    /// The end of a pause or a seek.
+    Resume,
 }
 
 /// A shard that its target owner may not read yet.
@@ -333,6 +337,10 @@ pub enum Reason {
     NotConfirmed,
     /// No member is available to own the shards.
     NoMember,
+    /// An operator paused the shards.
+    Paused,
+    /// The shards are unassigned while their cursors are moved.
+    Seek,
     /// A member has sent no heartbeat for half a lease, and no other reason mentions that.
     Silent,
     /// A member keeps rejoining and being fenced for reporting shards that it was not granted.

@@ -119,6 +119,11 @@ error_codes! {
     /// and deleting a group requires `"force": true`. Wait, or roll it back. In `GET …/migrations`,
     /// `waitsFor` and `drain` show what remains.
     ActiveMigrationExists = ("ACTIVE_MIGRATION_EXISTS", 409, Reread),
+    /// A group is moving its cursors.
+    ///
+    /// Until then it cannot start another seek, and its stream cannot be scaled. `rsc explain` shows
+    /// what the seek is waiting for, and `rsc seek --cancel` ends it.
+    SeekInProgress = ("SEEK_IN_PROGRESS", 409, Reread),
     /// Redis lost writes, and the group's metadata is being corrected.
     ///
     /// Retry after one or two leases. Find the cause of the loss: a failover, a restore, or a

@@ -88,7 +88,7 @@ pub struct Compatibility {
     pub version: String,
     /// Accepted values of a heartbeat's `protocolVersion`.
     pub protocol_versions: Vec<i64>,
-    /// The only supported `schemaVersion` of group metadata.
+    /// The highest supported `schemaVersion` of group metadata.
     pub schema_version: u64,
     /// The highest supported `layoutVersion` of group metadata.
     pub layout_version: u64,

@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod audit;
 pub mod auth;
+pub mod controls;
 mod counters;
 pub mod diagnostics;
 pub mod envelope;
@@ -65,6 +66,8 @@ pub fn shell_quote(word: &str) -> String {
 pub const PROTOCOL_VERSION: i64 = 1;
 /// The schema version of the group snapshot (protocol: "Redis layout").
 pub const SCHEMA_VERSION: u64 = 1;
+/// The schema version of a group that has `controls`, which older coordinators would ignore.
+pub const CONTROLS_SCHEMA_VERSION: u64 = 2;
 /// The highest supported storage format, written when deltas exist on top of the snapshot
 /// (protocol: "Redis layout").
 ///

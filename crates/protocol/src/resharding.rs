@@ -245,6 +245,9 @@ pub struct DrainWait {
     /// same reader for longer than a lease and the rebalance timeout (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub still_since: Option<Timestamp>,
+    /// Whether the group has paused the shard, so that it drains only after a resume (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
 }
 
 /// Response of `GET …/migrations`.

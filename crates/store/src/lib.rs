@@ -13,6 +13,7 @@ mod metrics;
 pub mod redis;
 
 pub use api::audit::AuditTrail;
+pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,

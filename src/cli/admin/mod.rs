@@ -13,7 +13,7 @@ use clap::Subcommand;
 
 use api::client::Client;
 use args::CommonArguments;
-use commands::{change, explain, health, history, login, migrations, scale, status, watch};
+use commands::{change, controls, explain, health, history, login, migrations, scale, status, watch};
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
 use output::screen::Screen;
@@ -51,6 +51,14 @@ pub(crate) enum AdminCommand {
     #[command(after_long_help = EXIT_CODES)]
     Create(change::CreateArguments),
     #[command(after_long_help = EXIT_CODES)]
+    Settings(controls::SettingsArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Pause(controls::PauseArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Resume(controls::ResumeArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Seek(controls::SeekArguments),
+    #[command(after_long_help = EXIT_CODES)]
     Delete(change::DeleteArguments),
     #[command(after_long_help = EXIT_CODES)]
     Scale(scale::ScaleArguments),
@@ -79,6 +87,10 @@ impl AdminCommand {
             AdminCommand::Watch(arguments) => &arguments.common,
             AdminCommand::Explain(arguments) => &arguments.common,
             AdminCommand::Create(arguments) => &arguments.common,
+            AdminCommand::Settings(arguments) => &arguments.control.common,
+            AdminCommand::Pause(arguments) => &arguments.control.common,
+            AdminCommand::Resume(arguments) => &arguments.control.common,
+            AdminCommand::Seek(arguments) => &arguments.control.common,
             AdminCommand::Delete(arguments) => &arguments.common,
             AdminCommand::Scale(arguments) => &arguments.common,
             AdminCommand::Rollback(arguments) => &arguments.common,
@@ -131,6 +143,10 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Watch(arguments) => watch::watch(client, screen, arguments).await,
         AdminCommand::Explain(arguments) => explain::explain(client, screen, arguments).await,
         AdminCommand::Create(arguments) => change::create(client, screen, arguments).await,
+        AdminCommand::Settings(arguments) => controls::settings(client, screen, arguments).await,
+        AdminCommand::Pause(arguments) => controls::pause(client, screen, arguments).await,
+        AdminCommand::Resume(arguments) => controls::resume(client, screen, arguments).await,
+        AdminCommand::Seek(arguments) => controls::seek(client, screen, arguments).await,
         AdminCommand::Delete(arguments) => change::delete(client, screen, arguments).await,
         AdminCommand::Scale(arguments) => scale::scale(client, screen, arguments).await,
         AdminCommand::Rollback(arguments) => change::roll_back(client, screen, arguments).await,

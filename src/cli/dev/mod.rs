@@ -178,6 +178,7 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
         requested_by: "rsc dev".to_owned(),
         reason: Some("demo".to_owned()),
         consumer_groups: Some(vec![GROUP.to_owned()]),
+        ..Default::default()
     };
     let deadline = Instant::now() + SETUP_TIMEOUT;
     loop {

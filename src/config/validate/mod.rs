@@ -140,7 +140,24 @@ impl Validator<'_> {
         self.at_most(command, "a third of a lease", lease, lease.1 / 3)?;
         self.at_most(connect, "a third of a lease", lease, lease.1 / 3)?;
         self.below(command, "the mutex TTL", mutex)?;
-        self.below(drain, "the shutdown timeout", stop)
+        self.below(drain, "the shutdown timeout", stop)?;
+        self.group_limits()
+    }
+
+    /// Checks the limits on a group's own timing (protocol: "Group timing").
+    fn group_limits(&self) -> ValidationResult {
+        let coordination = &self.config.coordination;
+        let min = ("coordination.min-group-lease-ttl", coordination.min_group_lease_ttl);
+        let max = ("coordination.max-group-lease-ttl", coordination.max_group_lease_ttl);
+        let rebalance =
+            ("coordination.max-group-rebalance-timeout", coordination.max_group_rebalance_timeout);
+        [min, max, rebalance].into_iter().try_for_each(|(key, value)| self.duration(key, value))?;
+        if max.1 > Duration::from_millis(rsc_protocol::controls::MAX_GROUP_LEASE_MS) {
+            return self
+                .reject(max.0, format!("{} is too long; at most 1h is allowed", format_duration(max.1)));
+        }
+        self.at_least(max, "the shortest group lease", min, min.1)?;
+        self.at_least(rebalance, "the longest group lease", max, max.1)
     }
 
     fn at_least(

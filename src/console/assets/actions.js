@@ -9,7 +9,7 @@ import { chip } from "./map.js";
 const REQUESTER_KEY = "rsc-requested-by";
 const MAX_MEMBERS = 20;
 
-function auditFields(session) {
+export function auditFields(session) {
   const defaultName = session.user || sessionStorage.getItem(REQUESTER_KEY) || "";
   const name = textField("Requested by", defaultName, { required: true, maxlength: 200 });
   const reason = textField("Reason", "", { required: true, maxlength: 1000 });

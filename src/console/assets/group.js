@@ -15,6 +15,7 @@ import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
 import { canWrite } from "./login.js";
 import * as actions from "./actions.js";
+import * as controls from "./controls.js";
 
 /** Minimum time between refreshes. */
 const COALESCE_MS = 500;
@@ -46,7 +47,13 @@ export class GroupPage {
     this.charts = new Charts();
     this.polling = new PollStatus();
     this.memberNote = h("span", { class: "muted" });
+    this.resumeButton = button("Resume", () => controls.resume(this.context()), { "data-key": "resume", hidden: true });
+    this.seekButton = button("Seek", () => (this.summary?.controls?.seek ? controls.cancelSeek : controls.seek)(this.context()), { "data-key": "seek" });
     this.tools = h("div", { class: "tools" }, write ? [
+      button("Pause", () => controls.pause(this.context()), { "data-key": "pause" }),
+      this.resumeButton,
+      this.seekButton,
+      button("Settings", () => controls.settings(this.context(), this.summary?.controls), { "data-key": "settings" }),
       button("Change shard count", () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }), { "data-key": "scale" }),
       button("Delete group", () => actions.removeGroup({ ...this.context(), liveMembers: this.summary?.liveMembers ?? 0, onDone: () => { if (!this.abort.signal.aborted) location.hash = "#/"; } }), { class: "danger-text", "data-key": "delete" }),
     ] : null);
@@ -124,6 +131,8 @@ export class GroupPage {
     if (signal.aborted) return;
     this.summary = summary;
     this.tools.hidden = false;
+    this.resumeButton.hidden = !summary.controls?.pauses;
+    this.seekButton.textContent = summary.controls?.seek ? "Stop seek" : "Seek";
     const blockedState = summary.healthy ? null : await this.readIfBlocked(read);
     if (signal.aborted) return;
     if (!summary.healthy && !blockedState) {
@@ -203,6 +212,7 @@ export class GroupPage {
     const assigned = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
     replace(this.head,
       summary.healthy ? badge(summary.state, `big ${stateKind(summary.state)}`) : badge(summary.errorCode || "UNHEALTHY", "big bad"),
+      controls.controlBadges(summary, "big"),
       summary.metadataSyncInProgress ? badge("metadata correction", "big bad") : null,
       summary.warnings?.length ? badge("needs attention", "big bad") : null,
       summary.activeMigration ? badge("migration running", "big busy") : null,
@@ -210,6 +220,7 @@ export class GroupPage {
         fact("Shards", amount(summary.shardCount)), fact("Assigned", amount(assigned)), fact("Members", amount(summary.liveMembers)),
         fact("Version", h("span", { class: "number", title: `token ${summary.metadataToken}` }, String(summary.metadataVersion))),
         fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),
+        summary.controls?.memberLeaseTtlMs ? fact("Lease", duration(summary.controls.memberLeaseTtlMs)) : null,
         fact("Updated", ago(summary.updatedAt)),
         actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last transaction ${count(actor.lastTurnMs)} ms`}`)) : null,
         actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`) : null,

@@ -30,6 +30,7 @@ function describe(item) {
     case "CORRECTION_ENDED": return ["metadata correction completed"];
     case "HELD": return ["on hold for ", member, `: ${item.shards}`];
     case "MIGRATION_STEP": return [`migration ${item.reshardingId} is ${migrationState(item.state)} after step ${item.step}; producers use ${plural(item.shardCount, "shard")}`];
+    case "CONTROLS_CHANGED": return [item.message];
     case "GROUP_STABLE": return ["rebalance completed"];
     case "WARNING": return [`warning: ${item.message}`];
     case "RESTORED": return ["metadata was restored from a backup"];

@@ -15,7 +15,7 @@ function describe(shard) {
     shard.target !== shard.holder && `target: ${shard.target ?? "none"}`,
     shard.heldFor && `on hold for: ${shard.heldFor}`,
     note(shard),
-    shard.until !== null && `free in at most ${duration(shard.until - storeNow())}`,
+    shard.until !== null && `${shard.state === "PAUSED" ? "resumes in" : "free in at most"} ${duration(shard.until - storeNow())}`,
   ].filter(Boolean).join(", ");
 }
 
@@ -144,7 +144,7 @@ export class ShardMap {
         context.lineTo(x, y + inner);
         context.fill();
       } else {
-        context.strokeStyle = shard.state === "HELD" ? theme.HELD : shard.state === "PENDING" ? colour(shard.target) : theme.alarm;
+        context.strokeStyle = shard.state === "HELD" ? theme.HELD : shard.state === "PENDING" || shard.state === "PAUSED" ? colour(shard.target) : theme.alarm;
         context.lineWidth = 2;
         context.strokeRect(x + 1, y + 1, inner - 2, inner - 2);
       }
@@ -160,7 +160,7 @@ export class ShardMap {
   updateLegend(model) {
     const rows = Object.entries(STATES)
       .filter(([state]) => model.counts[state] > 0 || state === "OWNED")
-      .map(([state, label]) => h("li", {}, h("span", { class: "cell sample", "data-state": state, "data-colour": state === "UNOWNED" ? null : 0, "data-to": state === "DRAINING" ? 1 : null }), `${count(model.counts[state])} ${label}`));
+      .map(([state, label]) => h("li", {}, h("span", { class: "cell sample", "data-state": state, "data-colour": state === "UNOWNED" || state === "PAUSED" ? null : 0, "data-to": state === "DRAINING" ? 1 : null }), `${count(model.counts[state])} ${label}`));
     const text = rows.map((row) => row.textContent).join();
     if (text === this.legendText) return;
     this.legendText = text;
@@ -218,6 +218,7 @@ export class ShardMap {
         row("Owner", member(shard.holder)),
         row("Target owner", member(shard.target)),
         shard.state === "DRAINING" ? [row("In flight", amount(shard.inFlight, { reason: "not reported by the member" })), row("Draining for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)), shard.silentSince === null ? row("Fenced in", countdown(shard.fencedAt, "any moment")) : row("No heartbeat for", duration(storeNow() - shard.silentSince)), row("Free in at most", countdown(shard.until, "any moment"))] : null,
+        shard.reason === "PAUSED" ? row("Resumes", shard.until === null ? "on request" : ["in ", countdown(shard.until, "any moment")]) : null,
         shard.isRemoved ? row("Being removed", "hidden from producers and read until it is drained") : null,
         shard.state === "HELD" ? [row("On hold for", member(shard.heldFor)), row("Cause", CAUSES[shard.cause] || "fenced"), row("Free in", countdown(shard.until, "any moment"))] : null,
         shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null));

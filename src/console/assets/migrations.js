@@ -109,7 +109,7 @@ export class Migrations {
   mergeSimilar(rows, retired) {
     const found = new Map();
     for (const row of rows) {
-      const waits = row.waitsFor.map((wait) => [wait.consumerGroup, wait.reason, wait.stillSince, this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`)]);
+      const waits = row.waitsFor.map((wait) => [wait.consumerGroup, wait.reason, wait.stillSince, wait.paused, this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`)]);
       const key = JSON.stringify([row.owner, row.nextOwner, row.since, row.empty, retired.has(row.shardIndex), waits]);
       const item = found.get(key);
       if (!item) {
@@ -131,6 +131,7 @@ export class Migrations {
     if (wait.reason === "GROUP_MISSING" || wait.reason === "WRONG_TYPE") return null;
     const removal = `run XGROUP DESTROY ${row.streamKey} ${wait.consumerGroup}${row.numbers.length > 1 ? " (repeat for each of these shards)" : ""}`;
     if (!wait.coordinated) return h("small", {}, `Let its consumers finish. If it has none, ${removal}`);
+    if (wait.paused) return h("small", {}, "Paused in this group: the drain continues after a resume.");
     if (this.isStalled(row, wait)) return h("small", { class: "alarm-text" }, "No progress since ", time(wait.stillSince), `: ${this.stallHint(row)}`);
     const isOwn = wait.consumerGroup === this.group.name;
     const isUnowned = isOwn ? row.owner === null && !row.nextOwner : this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`);

@@ -8,6 +8,7 @@ export const STATES = {
   HELD: "on hold",
   PENDING: "pending",
   UNOWNED: "unowned",
+  PAUSED: "paused",
 };
 
 export const REASONS = {
@@ -19,6 +20,8 @@ export const REASONS = {
   HEARTBEAT: "next heartbeat",
   NOT_CONFIRMED: "not confirmed",
   NO_MEMBER: "no member",
+  PAUSED: "paused",
+  SEEK: "seeking",
   SILENT: "missing heartbeats",
   FENCED_AGAIN: "repeatedly fenced",
   ZOMBIE: "fenced but still reading",

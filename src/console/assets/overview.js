@@ -5,6 +5,7 @@ import { get, getAll, monitoringPath, path } from "./api.js";
 import { ago, amount, count, duration, plural, tick } from "./format.js";
 import { totals } from "./model.js";
 import { stateKind } from "./history.js";
+import { controlBadges } from "./controls.js";
 import { PollStatus } from "./live.js";
 
 const PAGE_SIZE = 25;
@@ -183,7 +184,7 @@ export class OverviewPage {
     const owned = Object.values(group.currentAssignmentSummary).reduce((sum, item) => sum + item, 0);
     return [
       h("a", { href: `#/group/${path(group.streamPrefix, group.consumerGroup)}`, class: "group-link", "data-key": `group-${name(group)}` }, h("span", { class: "name" }, group.consumerGroup), h("small", {}, " of ", group.streamPrefix)),
-      group.healthy ? [badge(group.state, stateKind(group.state)), group.metadataSyncInProgress ? badge("metadata correction", "bad") : null, warning(group), this.blocker(group)]
+      group.healthy ? [badge(group.state, stateKind(group.state)), controlBadges(group), group.metadataSyncInProgress ? badge("metadata correction", "bad") : null, warning(group), this.blocker(group)]
         : [badge(group.errorCode || "UNHEALTHY", "bad"), h("p", { class: "error" }, group.message)],
       group.healthy ? [amount(group.shardCount), group.state === "RECONCILING" ? h("small", { title: "shards that members read, of those in the target" }, `${count(owned)} of ${count(wanted)} read`) : null] : unknown(),
       group.healthy ? amount(group.liveMembers) : unknown(),

@@ -49,7 +49,7 @@ export class Reasons {
       if (row.shardIndexes?.length) stats.push(shardsOf(row));
       if (row.silentSince) stats.push(silence(row));
       else if (row.since) stats.push(fact("for", h("span", { "data-since": millis(row.since) }, duration(storeNow() - millis(row.since)))));
-      if (row.until) stats.push(fact("at most", countdown(millis(row.until), "any moment")));
+      if (row.until) stats.push(fact(row.reason === "PAUSED" ? "resumes in" : "at most", countdown(millis(row.until), "any moment")));
     }
     return h("li", { "data-reason": row.reason },
       h("div", { class: "reason-head" }, badge(REASONS[row.reason] || row.reason, KINDS[row.reason] || ""), row.memberId ? [chip(this.tags, row.memberId), h("span", { class: "name" }, row.memberId)] : null),

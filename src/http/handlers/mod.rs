@@ -2,6 +2,7 @@
 
 pub(crate) mod audit;
 pub(crate) mod console;
+pub(crate) mod controls;
 pub(crate) mod events;
 pub(crate) mod grafana;
 pub(crate) mod groups;

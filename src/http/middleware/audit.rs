@@ -22,7 +22,8 @@ use crate::services::audit::AuditLog;
 /// Client-supplied text is truncated to this length.
 pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
 
-const DRY_RUN_ACTIONS: &[&str] = &["scale_stream", "scale_group"];
+const DRY_RUN_ACTIONS: &[&str] =
+    &["scale_stream", "scale_group", "change_settings", "pause", "resume", "seek", "cancel_seek"];
 
 /// A request extension through which a handler reports its change.
 struct Change {
@@ -88,7 +89,7 @@ impl AuditGuard {
         entry.dry_run = fields["dryRun"] == true;
         let wants_dry_run = !matches!(fields["dryRun"], Value::Null | Value::Bool(false));
         if wants_dry_run && !DRY_RUN_ACTIONS.contains(&entry.action.as_str()) {
-            return Err(ApiError::invalid("dryRun is only supported by scale requests; nothing was changed"));
+            return Err(ApiError::invalid("this request does not support dryRun; nothing was changed"));
         }
         Ok(())
     }

@@ -10,6 +10,9 @@ use rsc_protocol::admin::{
 };
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
+use rsc_protocol::controls::{
+    CancelSeekRequest, ControlsResponse, PauseRequest, ResumeRequest, SeekRequest, SettingsRequest,
+};
 use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
@@ -86,6 +89,10 @@ fn mutation(summary: &'static str, request: SchemaOf, status: u16, response: Sch
         responses: vec![(status, Content::Json(response))],
         headers: &[],
     }
+}
+
+fn control(summary: &'static str, request: SchemaOf) -> OperationDoc {
+    mutation(summary, request, 200, schema::<ControlsResponse>)
 }
 
 fn text_response(summary: &'static str, media_types: &'static [&'static str]) -> OperationDoc {
@@ -175,6 +182,17 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             202,
             schema::<MigrationResponse>,
         ),
+        "settings" => read("Get a group's timing, pauses and running seek", schema::<ControlsResponse>),
+        "change_settings" => {
+            control("Change a group's lease and rebalance timeout", schema::<SettingsRequest>)
+        }
+        "pause" => control("Pause a group or some of its shards", schema::<PauseRequest>),
+        "resume" => control("Resume a group or some of its shards", schema::<ResumeRequest>),
+        "seek" => {
+            control("Start a seek (202), or count its effect if `dryRun` is true", schema::<SeekRequest>)
+                .or(202, Content::Json(schema::<ControlsResponse>))
+        }
+        "cancel_seek" => control("Cancel the running seek", schema::<CancelSeekRequest>),
         "group" | "group_summary" => read("Get a group summary", schema::<GroupResponse>),
         "create_group" => mutation(
             "Create a group, and its stream if it does not exist",

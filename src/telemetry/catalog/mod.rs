@@ -120,7 +120,7 @@ const GROUPS: &[Metric] = define! {
         "Members by state: `STARTING`, `ACTIVE`, `LEAVING`, `EXPIRED`, `FENCED`.";
     Gauge rsc_group_routed_shards() "Shard count used by producers.";
     Gauge rsc_group_shards(state)
-        "Shards by state: `OWNED`, `DRAINING`, `HELD`, `PENDING`, `UNOWNED`.";
+        "Shards by state: `OWNED`, `DRAINING`, `HELD`, `PENDING`, `UNOWNED`, `PAUSED`.";
     Gauge rsc_group_holds(cause)
         "Holds, which block a shard while its former owner may still be reading.";
     Gauge rsc_group_hold_remaining_seconds() "Time until the last hold ends, or 0.";

@@ -214,6 +214,19 @@ async fn responses_match_schemas() {
         assert_eq!(again.status, StatusCode::NOT_MODIFIED);
         contract.check(operation, &again);
     }
+    for (operation, action, status, mut body) in [
+        ("change_settings", "settings", 200, json!({"memberLeaseTtlMs": 9_000})),
+        ("pause", "pause", 200, json!({"shards": [0], "durationMs": 60_000})),
+        ("resume", "resume", 200, json!({"dryRun": true})),
+        ("seek", "seek", 200, json!({"to": "latest", "dryRun": true})),
+        ("seek", "seek", 202, json!({"to": "latest"})),
+    ] {
+        (body["requestedBy"], body["reason"]) = (json!("ops"), json!("test"));
+        contract.check_as(operation, status, &api.post(&format!("{path}/{action}"), &body).await);
+    }
+    contract.check_as("cancel_seek", 200, &api.delete(&format!("{path}/seek"), &audit_fields).await);
+    contract.check_as("settings", 200, &api.get(&format!("{path}/settings")).await);
+    contract.read_everything(&api, "s", "s", &id).await;
     contract.check_as("delete_group", 200, &api.delete(&path, &audit_fields).await);
 
     // Groups with corrupt or missing metadata.

@@ -3,6 +3,7 @@
 pub(crate) mod blocked;
 pub(crate) mod changes;
 pub(crate) mod config;
+pub(crate) mod controls;
 pub(crate) mod dev;
 pub(crate) mod exit_codes;
 pub(crate) mod explain;

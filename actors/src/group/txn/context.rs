@@ -206,10 +206,12 @@ impl<'a> Txn<'a> {
     /// `now` is the Redis time that it returned. The cache must already reflect its result.
     pub(super) fn observe_round_trip(&mut self, sent: Instant, received: Instant, now: Timestamp) {
         // Query the watchdog after the reply, to include a pause during the round trip.
-        let pause = self.env.host.last_pause(self.worker);
+        let lease = self.state.lease(self.env.settings);
+        let pause = self.env.host.last_pause(self.worker, lease);
         let ActorState { cache, clock, grace, lost_version, .. } = &mut *self.state;
         let group = cache.valid().map(|loaded| &loaded.group);
         clock.update(now, received, group);
+        grace.set_lease(lease);
         let causes = [
             grace.on_process_pause(pause),
             grace.on_store_reply(received),

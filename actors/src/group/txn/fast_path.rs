@@ -27,7 +27,7 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<
         return None;
     }
 
-    let tolerance = millis(txn.env.settings.lease()) / 100;
+    let tolerance = millis(txn.state.lease(txn.env.settings)) / 100;
     let time_range = estimate.plus(-tolerance)..=estimate.plus(tolerance);
     let sent = txn.now();
     let (outcome, now) = match txn.env.store.try_renew_leases(txn.group, &base, write, time_range).await {
@@ -65,8 +65,8 @@ fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
         // If the supervisor saw a newer version, a match with the cache means Redis lost writes.
         && state.grace.is_last_seen(&cached.store_version)
         // The remaining conditions only avoid attempts that are likely to fail.
-        && !state.has_active_peer(settings.lease(), now)
-        && state.fast_path_declined_at.is_none_or(|at| now - at >= settings.lease() / 15)
+        && !state.has_active_peer(settings, now)
+        && state.fast_path_declined_at.is_none_or(|at| now - at >= state.lease(settings) / 15)
         && batch.requests.iter().all(|envelope| looks_like_renewal(&cached.group, &envelope.request))
 }
 

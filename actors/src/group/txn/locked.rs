@@ -54,14 +54,14 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
     let Some(proposal) = batch.unconfirmed.take() else {
         // A late arrival's lease starts at `lock.now`, possibly before it was sent. Keep that error
         // far below the tenth of a lease by which members stop early (protocol: "Heartbeats").
-        if txn.now() - lock.requested_at <= settings.lease() / 1_000 {
+        if txn.now() - lock.requested_at <= txn.state.lease(settings) / 1_000 {
             txn.stats.batch_size += batch.refill();
         }
         return None;
     };
     // Acquiring the mutex fenced the unconfirmed commit, so it can no longer arrive late.
     let Some(stored) = txn.state.cache.valid().filter(|stored| proposal.matches(stored)) else {
-        batch.drop_superseded_heartbeats(&settings.timing);
+        batch.drop_superseded_heartbeats(&txn.state.timing(settings));
         return None;
     };
     let version = stored.store_version.clone();
@@ -142,8 +142,8 @@ fn must_wait_for_replicas(txn: &Txn<'_>, batch: &Batch<'_>, decision: &mut Decis
 /// Adds storage housekeeping to the decision's write.
 fn finalize_write(txn: &mut Txn<'_>, lock: &GroupLock, decision: &mut Decision, replicate: bool) {
     let settings = txn.env.settings;
-    let peer_needs_changelog = txn.state.has_active_peer(settings.lease(), txn.now())
-        && settings.timing.partial_writes.from_members > 0;
+    let peer_needs_changelog =
+        txn.state.has_active_peer(settings, txn.now()) && settings.timing.partial_writes.from_members > 0;
     let Some(cached) = txn.state.cache.valid_mut() else { return };
     if lock.key_has_ttl {
         metrics::ttl_found();

@@ -82,7 +82,11 @@ async fn run_batch(txn: &mut Txn<'_>, mut batch: Batch<'_>) -> (TxnOutcome, Repl
             // Find the cause of a panic by elimination: first the long polls, then each request.
             Err(TxnError::EnginePanicked) if !txn.state.long_polls.is_empty() => {
                 for envelope in txn.state.long_polls.take_all() {
-                    batch.reply_retry(envelope, "internal error; try again", txn.timing());
+                    batch.reply_retry(
+                        envelope,
+                        "internal error; try again",
+                        &txn.state.timing(txn.env.settings),
+                    );
                 }
             }
             Err(TxnError::EnginePanicked) if batch.requests.len() > 1 => {

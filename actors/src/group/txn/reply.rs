@@ -17,7 +17,7 @@ pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Commi
     let (now, settings, state) = (txn.now(), txn.env.settings, &mut *txn.state);
     log_transitions(&decision);
     state.lost_version = None;
-    state.anomalies.observe(decision.anomalies, &decision.group, &settings.timing);
+    state.anomalies.observe(decision.anomalies, &decision.group, &decision.group.settings(&settings.timing));
 
     let mut replies = std::mem::take(&mut batch.early_replies);
     replies.extend(batch.requests.drain(..).zip(decision.replies.into_iter().map(from_engine)));
@@ -36,9 +36,9 @@ pub(super) fn failure(txn: &mut Txn<'_>, batch: Batch<'_>, error: &TxnError) -> 
         TxnError::Absent(_) => txn.state.long_polls.take_all(),
         _ => txn.state.long_polls.take_due(),
     };
-    let mut replies = batch.early_replies;
+    let (mut replies, timing) = (batch.early_replies, txn.state.timing(txn.env.settings));
     for envelope in batch.requests.into_iter().chain(long_polls) {
-        let reply = envelope.request.error_reply(error, txn.group, txn.timing());
+        let reply = envelope.request.error_reply(error, txn.group, &timing);
         replies.push((envelope, reply));
     }
     replies

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{LAYOUT_VERSION, LiveRevision, SCHEMA_VERSION};
+use rsc_protocol::{LAYOUT_VERSION, LiveRevision};
 
 use super::types::{GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
 use super::version::StoreVersion;
@@ -133,7 +133,7 @@ impl Loaded {
             text.parse::<u64>().ok().filter(|number| *number <= max)
         };
         let store_version = load::read_version(fields).ok()?;
-        number_up_to("schemaVersion", SCHEMA_VERSION)?;
+        number_up_to("schemaVersion", self.group.schema_version())?;
         number_up_to("layoutVersion", LAYOUT_VERSION)?;
         number_up_to("liveRevision", MAX_COUNTER)?;
         // Correction acknowledgements also depend on fields outside the changed members.

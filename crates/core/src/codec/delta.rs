@@ -55,7 +55,8 @@ pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
 
 fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrites) -> Option<WriteKind> {
     let group = modified.group;
-    if !is_large(group.members.len(), settings) {
+    // The snapshot names the schema version, so a new one needs a full write.
+    if !is_large(group.members.len(), settings) || group.schema_version() != before.group.schema_version() {
         return None;
     }
     let empty = Delta::new(before.store_version.revision);
@@ -288,6 +289,7 @@ pub fn catch_up<'w>(
         holds: current.holds.clone(),
         grants_from: current.grants_from,
         longest_lease: current.longest_lease,
+        controls: current.controls.clone(),
         clock_resets: current.clock_resets,
         provisioning_pending: current.provisioning_pending,
         max_routing_cache_ttl_ms: current.max_routing_cache_ttl_ms,

@@ -1,6 +1,6 @@
 //! Errors from decoding stored metadata.
 
-use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, StoreRevision};
+use rsc_protocol::{CONTROLS_SCHEMA_VERSION, LAYOUT_VERSION, SCHEMA_VERSION, StoreRevision};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -15,7 +15,9 @@ pub enum LoadError {
     Collision { stream_prefix: String, consumer_group: String },
     #[error("the key contains the metadata of an unrelated group ({stream_prefix}, {consumer_group})")]
     Foreign { stream_prefix: String, consumer_group: String },
-    #[error("schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}")]
+    #[error(
+        "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, or {CONTROLS_SCHEMA_VERSION} for a group with controls"
+    )]
     Schema { found: String },
     #[error("layoutVersion {found} is not supported; this coordinator reads up to {LAYOUT_VERSION}")]
     Layout { found: u64 },

@@ -3,9 +3,11 @@
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{
-    GroupKey, LAYOUT_VERSION, LiveRevision, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp,
+    CONTROLS_SCHEMA_VERSION, GroupKey, LAYOUT_VERSION, LiveRevision, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION,
+    StoreRevision, Timestamp,
 };
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::delta;
@@ -56,11 +58,14 @@ pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
 /// # Errors
 /// Returns the first failed check. The caller must not overwrite the hash in that case.
 pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result<Loaded, LoadError> {
-    if let Some(schema) = text(fields, "schemaVersion")?
-        && schema.trim() != SCHEMA_VERSION.to_string()
-    {
-        return Err(LoadError::Schema { found: schema.to_owned() });
-    }
+    let schema = text(fields, "schemaVersion")?;
+    let check_schema = |supported: &[u64]| match schema {
+        Some(found) if supported.iter().all(|version| found.trim() != version.to_string()) => {
+            Err(LoadError::Schema { found: found.to_owned() })
+        }
+        _ => Ok(()),
+    };
+    check_schema(&[SCHEMA_VERSION, CONTROLS_SCHEMA_VERSION])?;
     let layout = number(fields, "layoutVersion")?.unwrap_or_default();
     if layout > LAYOUT_VERSION {
         return Err(LoadError::Layout { found: layout });
@@ -68,9 +73,11 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     let snapshot = text(fields, "aggregate")?.ok_or(LoadError::MissingField("aggregate"))?;
     // Check the schema first, because a newer one may not parse.
     let header: Header = parse_field("aggregate", snapshot.as_bytes())?;
-    if header.schema_version != SCHEMA_VERSION {
+    let expected = header.controls.map_or(SCHEMA_VERSION, |_| CONTROLS_SCHEMA_VERSION);
+    if header.schema_version != expected {
         return Err(LoadError::Schema { found: header.schema_version.to_string() });
     }
+    check_schema(&[expected])?;
     check_group_key(group, &header)?;
     let store_version = read_version(fields)?;
     let stored: StoredGroup<'_> = parse_field("aggregate", snapshot.as_bytes())?;
@@ -119,6 +126,7 @@ struct Header {
     stream_prefix: String,
     consumer_group: String,
     schema_version: u64,
+    controls: Option<IgnoredAny>,
 }
 
 fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {

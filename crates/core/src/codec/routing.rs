@@ -1,6 +1,6 @@
 //! The `routing` field, which lets a routing request skip the snapshot (ADR 0036).
 
-use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION};
+use rsc_protocol::{CONTROLS_SCHEMA_VERSION, LAYOUT_VERSION};
 
 use super::types::RawFields;
 use crate::model::group::Group;
@@ -26,7 +26,8 @@ pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<Rou
     let number = |field: &str| std::str::from_utf8(fields.get(field)?).ok()?.parse::<u64>().ok();
     let state: RoutingState = serde_json::from_slice(fields.get(ROUTING_FIELD)?).ok()?;
     let is_current = number("revision")? == state.store_revision.0
-        && number("schemaVersion")? == SCHEMA_VERSION
+        && number("schemaVersion")? == state.schema_version
+        && state.schema_version <= CONTROLS_SCHEMA_VERSION
         && number("layoutVersion")? <= LAYOUT_VERSION
         && snapshot_len.is_none_or(|len| number(SNAPSHOT_LEN_FIELD) == Some(len));
     is_current.then_some(state)

@@ -7,10 +7,9 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::admin::GroupState;
+use rsc_protocol::controls::{Controls, MAX_GROUP_LEASE_MS};
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{
-    Epoch, FencingToken, GroupKey, MetadataVersion, SCHEMA_VERSION, ShardSet, StoreRevision, Timestamp,
-};
+use rsc_protocol::{Epoch, FencingToken, GroupKey, MetadataVersion, ShardSet, StoreRevision, Timestamp};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
 
@@ -55,6 +54,8 @@ pub(crate) struct StoredGroup<'g> {
     grants_from: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     longest_lease: Option<LongestLease>,
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Controls::is_empty")]
+    controls: Controls,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     clock_resets: Option<u32>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
@@ -135,6 +136,11 @@ impl StoredGroup<'_> {
             return Err(out_of_range("shardCount", self.shard_count.into()));
         }
         check_targets(self.target_assignments.values())?;
+        if let Some(lease_ms) = self.controls.member_lease_ttl_ms
+            && !(1..=MAX_GROUP_LEASE_MS).contains(&lease_ms)
+        {
+            return Err(out_of_range("memberLeaseTtlMs", lease_ms));
+        }
         let counters = [
             ("storeRevision", self.store_revision.0),
             ("groupEpoch", self.group_epoch.0),
@@ -168,6 +174,7 @@ impl StoredGroup<'_> {
             fencing_tokens: self.fencing_tokens.into_iter().map(|row| (row.shard_index, row.token)).collect(),
             grants_from: self.grants_from,
             longest_lease: self.longest_lease,
+            controls: self.controls,
             clock_resets: self.clock_resets.unwrap_or(0),
             provisioning_pending: self.provisioning_pending,
             max_routing_cache_ttl_ms: self.max_routing_cache_ttl_ms.unwrap_or(ASSUMED_ROUTING_CACHE_TTL_MS),
@@ -273,7 +280,7 @@ fn group_level_fields<'g>(
     StoredGroup {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
-        schema_version: SCHEMA_VERSION,
+        schema_version: group.schema_version(),
         store_revision: group.store_revision,
         group_epoch: group.group_epoch,
         metadata_version: group.metadata_version,
@@ -289,6 +296,7 @@ fn group_level_fields<'g>(
             .collect(),
         grants_from: group.grants_from,
         longest_lease: group.longest_lease,
+        controls: group.controls.clone(),
         clock_resets: (group.clock_resets > 0).then_some(group.clock_resets),
         provisioning_pending: group.provisioning_pending,
         max_routing_cache_ttl_ms: Some(group.max_routing_cache_ttl_ms),

@@ -43,6 +43,8 @@ pub struct Write {
     pub removed_leases: Vec<String>,
     /// Delta and changelog fields to delete.
     pub obsolete_fields: Vec<String>,
+    /// The field `schemaVersion`.
+    pub schema: u64,
     /// The field `layoutVersion`.
     pub layout: u64,
     /// Whether the write gets a changelog entry.
@@ -71,6 +73,7 @@ impl Write {
             removed_leases: Vec::new(),
             obsolete_fields: delta.filter(|_| clears_delta).into_iter().flat_map(Delta::fields).collect(),
             in_changelog: false,
+            schema: SCHEMA_VERSION,
             layout: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
             updated_at,
             history: None,
@@ -114,7 +117,7 @@ impl Write {
         };
         if let Some(revision) = self.revision() {
             set.push(("revision".into(), revision.to_string().into()));
-            set.push(("schemaVersion".into(), SCHEMA_VERSION.to_string().into()));
+            set.push(("schemaVersion".into(), self.schema.to_string().into()));
         }
         if let Some(routing) = &self.routing {
             set.push((ROUTING_FIELD.into(), routing.into()));

@@ -30,6 +30,10 @@ pub(crate) fn reset_if_behind(txn: &mut GroupTxn<'_>) {
         reset.deadline([&mut hold.until], reset.lease);
     }
     reset.deadline(&mut group.grants_from, reset.lease);
+    for pause in &mut group.controls.pauses {
+        reset.deadline(&mut pause.until, 0);
+        reset.past([&mut pause.since]);
+    }
     group.correction_debt_until = None;
     reset.past([&mut group.updated_at]);
     reset

@@ -9,6 +9,7 @@ use super::error::CommandError;
 use super::event::{DecisionStats, Transition};
 use crate::codec::write::Write;
 use crate::config::Settings;
+use crate::model::controls::ControlChange;
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
 use crate::model::warning::{Anomaly, Warning};
@@ -41,6 +42,8 @@ pub enum Command {
         /// The member.
         member_id: String,
     },
+    /// Changes the group's timing, pauses or seek.
+    Control(Box<ControlChange>),
     /// Applies one migration step.
     Migrate {
         /// The migration.

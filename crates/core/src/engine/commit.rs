@@ -69,6 +69,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
         (txn.version_bumped && has_new_events) || txn.transitions.iter().any(Transition::is_milestone);
     let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
     let mut write = Write {
+        schema: group.schema_version(),
         in_changelog: is_large(group),
         leases: leases.collect(),
         removed_leases: removed.cloned().collect(),

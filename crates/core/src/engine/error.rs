@@ -32,6 +32,26 @@ pub enum CommandError {
     MigrationRunning { stream_prefix: String, migration: Box<Migration> },
     #[error("group {group} rejected step `{step}` of migration {resharding_id}: {cause}")]
     Step { group: GroupKey, resharding_id: String, step: &'static str, cause: Box<StepError> },
+    #[error("cannot change group {group}: {cause}")]
+    Control { group: GroupKey, cause: ControlError },
+}
+
+/// The reason why a group's controls cannot be changed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[expect(missing_docs, reason = "the messages document the variants and their fields")]
+pub enum ControlError {
+    #[error("it is recovering from lost Redis writes")]
+    Correcting,
+    #[error("the rebalance timeout of {timeout_ms} ms is shorter than the lease of {lease_ms} ms")]
+    TimeoutBelowLease { timeout_ms: u64, lease_ms: u64 },
+    #[error("it does not read {}", .0.describe())]
+    UnknownShards(ShardSet),
+    #[error("a seek is in progress")]
+    SeekRunning,
+    #[error("no seek is in progress")]
+    NoSeek,
+    #[error("a seek is not possible while migration {0} is running")]
+    MigrationRunning(String),
 }
 
 /// The precondition of a migration step that was not met.
@@ -93,6 +113,13 @@ impl CommandError {
                 ErrorCode::ActiveMigrationExists
             }
             Self::DeleteWithLiveMembers { .. } => ErrorCode::GroupHasActiveMembers,
+            Self::Control { cause, .. } => match cause {
+                ControlError::Correcting => ErrorCode::MetadataSyncInProgress,
+                ControlError::TimeoutBelowLease { .. } => ErrorCode::InvalidRequest,
+                ControlError::UnknownShards(_) | ControlError::NoSeek => ErrorCode::NotFound,
+                ControlError::SeekRunning => ErrorCode::SeekInProgress,
+                ControlError::MigrationRunning(_) => ErrorCode::ActiveMigrationExists,
+            },
             Self::Step { cause, .. } => match **cause {
                 StepError::Correcting => ErrorCode::MetadataSyncInProgress,
                 StepError::GroupNotReady => ErrorCode::MutexUnavailable,
@@ -123,6 +150,12 @@ impl CommandError {
                 "wait for it to finish, or roll it back"
             }
             Self::MigrationRunning { .. } => "wait for it to finish",
+            Self::Control { cause, .. } => match cause {
+                ControlError::Correcting => "try again after its members have synchronised",
+                ControlError::SeekRunning => "wait for it to finish, or cancel it",
+                ControlError::MigrationRunning(_) => "wait for it to finish",
+                _ => return None,
+            },
             Self::Step { cause, .. } => match **cause {
                 StepError::RollbackAfterFinish => "scale to the former count instead",
                 StepError::RollbackAfterDelete => "scale to the former count once it has finished",

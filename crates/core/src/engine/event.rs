@@ -103,6 +103,11 @@ pub enum Transition {
         /// A description with advice.
         message: String,
     },
+    /// The group's timing, pauses or seek changed.
+    ControlsChanged {
+        /// A description of the change.
+        message: String,
+    },
     /// An operator restored a backup.
     Restored {},
     /// A rebalance completed.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::GroupState;
+use rsc_protocol::controls::Controls;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::{GroupKey, MetadataVersion, Timestamp};
 
@@ -18,6 +19,7 @@ use crate::codec::types::Loaded;
 use crate::codec::version::StoreVersion;
 use crate::codec::write::Write;
 use crate::config::{Settings, millis};
+use crate::model::controls::CURSOR_MOVE_WINDOW_MS;
 use crate::model::group::{Group, LongestLease, RoutingCap};
 use crate::model::member_map::Members;
 use crate::model::migration::Migration;
@@ -33,6 +35,19 @@ pub struct Creation {
     pub group: Group,
     /// The change to persist.
     pub write: Write,
+}
+
+impl Creation {
+    /// Gives a newly created group its own timing, or a seek to its start position.
+    #[must_use]
+    pub fn with_controls(self, controls: Controls) -> Creation {
+        let mut group = Group { controls, ..self.group };
+        if let Some(longest) = &mut group.longest_lease {
+            longest.ttl_ms = group.controls.member_lease_ttl_ms.unwrap_or(longest.ttl_ms);
+        }
+        let write = Write { kind: full_write(&group), schema: group.schema_version(), ..self.write };
+        Creation { group, write }
+    }
 }
 
 /// Creates an empty group, which rejects members until [`crate::Command::Provisioned`].
@@ -100,6 +115,7 @@ pub fn create_in_stream(
         fencing_tokens: Default::default(),
         grants_from: (reading_until > now).then_some(reading_until),
         longest_lease: Some(LongestLease { ttl_ms: settings.member_lease_ttl_ms, since: now }),
+        controls: Controls::default(),
         clock_resets: 0,
         provisioning_pending: true,
         max_routing_cache_ttl_ms: longest_ttl_ms,
@@ -165,6 +181,8 @@ pub fn delete(
     if count > 0 && !force {
         return Err(CommandError::DeleteWithLiveMembers { group: group.key.clone(), count });
     }
+    // A recreated group must also outwait the cursor moves of a seek.
+    let moves_until = group.controls.seek.as_ref().map(|_| now.plus(millis(2 * CURSOR_MOVE_WINDOW_MS)));
     Ok(Tombstone {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
@@ -173,7 +191,7 @@ pub fn delete(
         store_revision: group.store_revision,
         live_revision: store_version.live_revision,
         deleted_at: now.max(group.updated_at),
-        reading_until: reading_until(group),
+        reading_until: reading_until(group).max(moves_until.unwrap_or_default()),
     })
 }
 
@@ -212,6 +230,7 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
             .collect(),
         history: Some(history),
         routing: encode_routing(&decision.group),
+        schema: decision.group.schema_version(),
         ..Write::new(full_write(&decision.group), Some(&loaded), decision.group.updated_at)
     };
     Creation { group: decision.group, write }

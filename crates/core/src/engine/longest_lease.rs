@@ -42,7 +42,8 @@ pub(crate) fn update(txn: &mut GroupTxn<'_>, correction_pending: bool) {
 
 /// Raises the stored value to at least `ttl_ms`.
 pub(crate) fn raise(txn: &mut GroupTxn<'_>, ttl_ms: u64) {
-    if ttl_ms > txn.group.longest_lease_ms(&txn.context.settings) {
+    let own = txn.context.settings.member_lease_ttl_ms;
+    if ttl_ms > txn.group.longest_lease.map_or(own, |stored| stored.ttl_ms) {
         store(txn, ttl_ms);
     }
 }

@@ -12,7 +12,7 @@ use super::correction::claims;
 use super::error::CommandError;
 use super::event::Transition;
 use super::txn::GroupTxn;
-use super::{anomalies, correction, holds, ownership};
+use super::{anomalies, correction, holds, longest_lease, ownership};
 use crate::config::millis;
 use crate::model::group::HoldCause;
 use crate::model::member::{LeaseState, Member, Superseded, Termination};
@@ -224,7 +224,8 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     anomalies::clear_zombie_warning(txn, request);
     let epoch = txn.change_membership();
     let (now, settings) = (txn.now, &txn.context.settings);
-    let (ttl, join_metadata_version) = (settings.member_lease_ttl_ms, txn.group.metadata_version);
+    let ttl = issue_lease(txn, request.instance_id.is_some());
+    let join_metadata_version = txn.group.metadata_version;
     let mut former = txn.member(&request.member_id).cloned();
     if let Some(former) = &mut former {
         txn.returning.insert(request.member_id.clone(), std::mem::take(&mut former.former_target));
@@ -294,9 +295,23 @@ pub(crate) fn busy_workers(request: &HeartbeatRequest) -> u32 {
     capacity.runtime_max_concurrency.saturating_sub(capacity.available_concurrency)
 }
 
+/// Returns the duration of a new lease, in milliseconds (protocol: "Group timing").
+///
+/// A client without an `instanceId` may ignore `assignmentLeaseMs` and keep reading for the
+/// coordinator's lease, so it never gets a shorter one.
+fn issue_lease(txn: &mut GroupTxn<'_>, has_instance_id: bool) -> u64 {
+    let (own, default) = (txn.context.settings.member_lease_ttl_ms, txn.defaults.member_lease_ttl_ms);
+    if has_instance_id || own >= default {
+        return own;
+    }
+    longest_lease::raise(txn, default);
+    default
+}
+
 /// Renews the member's lease, never shortening it.
 pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
-    let (now, ttl) = (txn.now, txn.context.settings.member_lease_ttl_ms);
+    let has_instance_id = txn.member(id).is_some_and(|member| member.instance_id.is_some());
+    let (now, ttl) = (txn.now, issue_lease(txn, has_instance_id));
     if let Some(member) = txn.touch(id) {
         member.lease.last_heartbeat_at = now;
         member.lease.member_lease_ttl_ms = ttl;

@@ -5,7 +5,7 @@
 use rsc_protocol::ShardSet;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 
-use super::error::{CommandError, StepError};
+use super::error::{CommandError, ControlError, StepError};
 use super::event::Transition;
 use super::txn::GroupTxn;
 use crate::config::millis;
@@ -72,8 +72,12 @@ fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
     }
 }
 
-/// Rejects `spec` if another migration is running, unless the group is catching up to a newer one.
+/// Rejects `spec` during a seek, or during another migration unless the group is catching up.
 fn check_running(group: &Group, spec: &MigrationSpec, catch_up: bool) -> Result<(), CommandError> {
+    // The drain check would otherwise see cursors that are about to move back.
+    if group.unmoved_seek().is_some() {
+        return Err(CommandError::Control { group: group.key.clone(), cause: ControlError::SeekRunning });
+    }
     let Some(running) = group.active_migration() else { return Ok(()) };
     if running.resharding_id == spec.resharding_id || (catch_up && is_older(running, spec)) {
         return Ok(());

@@ -10,6 +10,7 @@ pub(crate) mod anomalies;
 mod clock;
 pub(crate) mod command;
 mod commit;
+pub(crate) mod controls;
 mod correction;
 pub(crate) mod error;
 pub(crate) mod event;
@@ -54,7 +55,10 @@ pub fn decide_with_long_polls(
     long_polls: &LongPolls,
     context: &Context,
 ) -> Decision {
-    let mut txn = GroupTxn::new(scratch, context);
+    let group_context = (!scratch.controls.is_empty())
+        .then(|| Context { settings: scratch.settings(&context.settings), ..context.clone() });
+    let mut txn = GroupTxn::new(scratch, group_context.as_ref().unwrap_or(context));
+    txn.defaults = &context.settings;
     txn.touched.reserve(commands.len());
     txn.only_heartbeats = commands.iter().all(|command| matches!(command, Command::Heartbeat { .. }));
     clock::reset_if_behind(&mut txn);
@@ -62,6 +66,7 @@ pub fn decide_with_long_polls(
     longest_lease::update(&mut txn, correction_pending);
     expiry::run(&mut txn, correction_pending);
     let outcomes = commands.iter().map(|command| apply(&mut txn, command)).collect();
+    controls::end_pauses(&mut txn);
     reconcile::reconcile(&mut txn);
     correction::finish_if_complete(&mut txn);
     let (replies, long_poll_responses) = build_replies(&mut txn, commands, outcomes, long_polls);
@@ -81,6 +86,11 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
         }
         Command::Migrate { resharding_id, step } => {
             if let Err(error) = migration::apply(txn, resharding_id, step) {
+                return Outcome::Ready(Reply::Rejected(error));
+            }
+        }
+        Command::Control(change) => {
+            if let Err(error) = controls::apply(txn, change) {
                 return Outcome::Ready(Reply::Rejected(error));
             }
         }

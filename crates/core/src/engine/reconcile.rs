@@ -45,7 +45,7 @@ fn recompute(txn: &mut GroupTxn<'_>) {
         &txn.returning,
         &group.targets,
         &members,
-        group.read_set().to_set(),
+        group.assignable_shards(),
     );
     let members = members.len();
     if !txn.membership_changed && targets != group.targets {

@@ -134,7 +134,12 @@ fn base_response(txn: &GroupTxn<'_>, request: &HeartbeatRequest, status: Status)
     }
     response.group_epoch = txn.group.group_epoch;
     response.assignment_epoch = txn.group.assignment_epoch;
-    response.max_wait_ms = txn.context.settings.max_wait_ms();
+    // Follow the lease that the member has: a long poll can end after the group's lease was raised.
+    let member = txn.member(&request.member_id).filter(|member| member.is_live());
+    let lease_ms = member.map(|member| member.lease.member_lease_ttl_ms).filter(|ms| *ms > 0);
+    let timing = txn.defaults.with_lease(lease_ms.unwrap_or(txn.context.settings.member_lease_ttl_ms));
+    response.heartbeat_interval_ms = timing.heartbeat_interval_ms;
+    response.max_wait_ms = timing.max_wait_ms();
     response
 }
 

@@ -6,7 +6,7 @@ use rsc_protocol::{Epoch, MetadataVersion, Timestamp};
 
 use super::command::Context;
 use super::event::{DecisionStats, Transition};
-use crate::config::millis;
+use crate::config::{Settings, millis};
 use crate::model::group::Group;
 use crate::model::member::Member;
 use crate::model::member_map::{MemberIds, Targets};
@@ -15,7 +15,10 @@ use crate::model::warning::Anomaly;
 /// A group being modified, with tracking of the changes to persist.
 pub(crate) struct GroupTxn<'c> {
     pub(crate) group: Group,
+    /// Its settings include the group's own timing, as it was before this transaction.
     pub(crate) context: &'c Context,
+    /// The instance's settings.
+    pub(crate) defaults: &'c Settings,
     /// `context.now`, clamped to the group's last write.
     pub(crate) now: Timestamp,
     /// The metadata version before this transaction: the newest a client can have seen.
@@ -48,6 +51,7 @@ impl<'c> GroupTxn<'c> {
             stored_token: group.metadata_token.clone(),
             group,
             context,
+            defaults: &context.settings,
             metadata_changed: false,
             version_bumped: false,
             membership_changed: false,

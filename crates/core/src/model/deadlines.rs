@@ -2,6 +2,7 @@
 
 use rsc_protocol::Timestamp;
 
+use super::controls::pause_ends;
 use super::group::{Correction, CorrectionStarter, Group};
 use super::member::Member;
 use super::member_map::with_targets;
@@ -23,6 +24,7 @@ impl Group {
         members: impl Iterator<Item = &'m Member>,
         settings: &Settings,
     ) -> Option<Timestamp> {
+        let settings = &self.settings(settings);
         let retention = millis(settings.stale_member_retention_ms);
         let member_deadlines = members.filter_map(|member| {
             if member.is_live() {
@@ -39,6 +41,7 @@ impl Group {
             .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
             .chain(self.warnings.iter().map(|warning| warning.expires_at(settings)))
             .chain(self.grants_from)
+            .chain(pause_ends(&self.controls))
             .chain(self.longer_routing_leases_end())
             .chain(self.correction_deadlines(settings))
             .min()

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::{GroupResponse, GroupState};
+use rsc_protocol::controls::Controls;
 pub use rsc_protocol::diagnostics::{Correction, CorrectionParty, HoldCause};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{Epoch, FencingToken, GroupKey, MetadataVersion, ShardSet, StoreRevision, Timestamp};
@@ -50,6 +51,8 @@ pub struct Group {
     /// The longest member lease that any instance issues. `None` if another implementation wrote
     /// the group. Read it through [`Group::longest_lease_ms`].
     pub longest_lease: Option<LongestLease>,
+    /// The group's own timing, its pauses and its running seek.
+    pub controls: Controls,
     /// How often the stored times were moved back to follow the Redis clock.
     pub clock_resets: u32,
     /// Whether shard streams are still being created. Members cannot join until then.
@@ -158,7 +161,8 @@ impl Group {
     #[must_use]
     pub fn longest_lease_ms(&self, settings: &Settings) -> u64 {
         let stored = self.longest_lease.filter(|_| !mutant!(LongestLeaseIgnored));
-        stored.map_or(0, |longest| longest.ttl_ms).max(settings.member_lease_ttl_ms)
+        let own = self.controls.member_lease_ttl_ms.unwrap_or(settings.member_lease_ttl_ms);
+        stored.map_or(0, |longest| longest.ttl_ms).max(own)
     }
 
     /// The target of a member; empty when it has none.
@@ -270,6 +274,7 @@ impl Group {
             error_code: None,
             message: None,
             warnings: self.warning_messages(),
+            controls: self.controls.clone(),
             created_at: self.created_at,
             updated_at: self.updated_at,
         }
@@ -280,9 +285,9 @@ impl Group {
         self.metadata_correction.is_some()
     }
 
-    /// Returns whether the targets partition the read set among exactly the assignable members.
+    /// Returns whether the targets partition the unpaused shards among the assignable members.
     pub(crate) fn has_valid_targets(&self) -> bool {
-        let read_set = self.read_set();
+        let (read_set, paused) = (self.read_set(), self.paused_shards());
         // Hot path: use a bitmap instead of a set.
         let mut seen = vec![false; read_set.end()];
         let (mut members, mut shards) = (0, 0);
@@ -294,13 +299,15 @@ impl Group {
             for shard in target.iter() {
                 let slot = usize::try_from(shard).ok().and_then(|shard| seen.get_mut(shard));
                 match slot {
-                    Some(seen) if !*seen && read_set.contains(shard) => *seen = true,
+                    Some(seen) if !*seen && read_set.contains(shard) && !paused.contains(shard) => {
+                        *seen = true
+                    }
                     _ => return false,
                 }
                 shards += 1;
             }
         }
-        targets.next().is_none() && (members == 0 || shards == read_set.len())
+        targets.next().is_none() && (members == 0 || shards + paused.len() == read_set.len())
     }
 
     /// Clears outdated `unconfirmed` markers, which coordinators unaware of the field leave behind.

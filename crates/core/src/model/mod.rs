@@ -1,5 +1,6 @@
 //! The state of a group, and queries on it. The rules that change it are in `engine`.
 
+pub(crate) mod controls;
 pub(crate) mod deadlines;
 pub(crate) mod group;
 pub(crate) mod member;

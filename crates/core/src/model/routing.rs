@@ -19,6 +19,8 @@ pub const MAX_INDEX_AGE: Duration = Duration::from_secs(30);
 pub struct RoutingState {
     pub stream_prefix: String,
     pub consumer_group: String,
+    /// The `schemaVersion` of the metadata.
+    pub schema_version: u64,
     pub store_revision: StoreRevision,
     pub metadata_version: MetadataVersion,
     pub metadata_token: String,
@@ -51,6 +53,7 @@ impl Group {
         RoutingState {
             stream_prefix: self.key.stream_prefix().to_owned(),
             consumer_group: self.key.consumer_group().to_owned(),
+            schema_version: self.schema_version(),
             store_revision: self.store_revision,
             metadata_version: self.metadata_version,
             metadata_token: self.metadata_token.clone(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use rsc_protocol::ShardSet;
 use rsc_protocol::resharding::{GroupPlan, ShardMove};
 
 use crate::assignor::assign_for_group;
@@ -16,8 +17,10 @@ pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let mut during = group.read_set().to_set();
     during.extend(0..target);
     let none = Targets::default();
-    let activated = assign_for_group(group, &none, &group.targets, &members, during.clone());
-    let finished = assign_for_group(group, &none, &activated, &members, 0..target);
+    let paused: ShardSet = during.iter().filter(|shard| group.controls.pause_of(*shard).is_some()).collect();
+    let activated = assign_for_group(group, &none, &group.targets, &members, during.minus(&paused));
+    let finished =
+        assign_for_group(group, &none, &activated, &members, ShardSet::from(0..target).minus(&paused));
     let (before, after, holders) = (owners(&group.targets), owners(&finished), group.owners());
     let moves = during.iter().filter_map(|shard_index| {
         let (before, to) = (before.get(&shard_index), after.get(&shard_index));

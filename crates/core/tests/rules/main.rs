@@ -4,6 +4,7 @@
 //! under test and `m` is another member.
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "test helpers may panic")]
 
+mod controls;
 mod correction;
 mod heartbeat;
 mod invariants;

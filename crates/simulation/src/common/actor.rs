@@ -109,9 +109,13 @@ impl<J> Actor<J> {
         self.requests.iter().map(|(sender, _)| sender)
     }
 
+    fn lease(&self) -> Duration {
+        self.inner.own_lease().unwrap_or(self.lease)
+    }
+
     /// Models the watchdog, which reports a pause of more than a quarter of a lease.
     pub(crate) fn on_pause(&self, length: i64, until: i64) {
-        if length > ceil_millis(self.lease) / 4 {
+        if length > ceil_millis(self.lease()) / 4 {
             let mut exchange = self.inner.host().exchange();
             exchange.last_pause = exchange.last_pause.max(Some(until));
         }
@@ -311,7 +315,7 @@ fn poll_version(world: &mut impl ActorWorld, id: ActorId) {
     if let Some(stored) = stored {
         actor.inner.on_polled(stored);
     }
-    let interval = version_poll_interval(actor.lease) * if actor.inner.has_members() { 1 } else { 2 };
+    let interval = version_poll_interval(actor.lease()) * if actor.inner.has_members() { 1 } else { 2 };
     world.schedule_actor(world.now() + ceil_millis(interval), id, ActorEvent::Poll);
     advance(world, id);
 }

@@ -146,7 +146,7 @@ impl Host for SimHost {
         self.instant(self.started_at)
     }
 
-    fn last_pause(&self, _: usize) -> Option<Instant> {
+    fn last_pause(&self, _: usize, _: Duration) -> Option<Instant> {
         self.exchange().last_pause.map(|at| self.instant(at))
     }
 

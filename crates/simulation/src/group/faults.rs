@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use rsc_core::Command;
+use rsc_core::{Command, ControlChange};
 
 use super::single_reader::{ClockJump, WriteLoss};
 use super::world::{Event, MEMBERS, World};
@@ -65,8 +65,21 @@ impl World {
         if let Some(disruption) = self.rng.weighted(&choices) {
             self.inject(disruption);
         }
+        if self.timing.longest_lease > self.timing.lease && self.plan.seed % 3 == 2 {
+            self.change_group_lease();
+        }
         let pause = self.rng.between(1, self.timing.longest_lease);
         self.schedule(self.now + pause, Event::Disrupt);
+    }
+
+    /// Gives the group one of the run's two leases, or returns it to each coordinator's own.
+    fn change_group_lease(&mut self) {
+        let leases = [None, Some(self.timing.lease), Some(self.timing.longest_lease)];
+        let lease_ms = leases[self.rng.below(leases.len())].map(i64::unsigned_abs);
+        let coordinator = self.rng.below(self.coordinators.len());
+        self.log(|_| format!("an operator sets the lease to {lease_ms:?} through coordinator {coordinator}"));
+        let change = ControlChange::Timing { lease_ms, rebalance_timeout_ms: None, reset: true };
+        self.submit(self.actor_id(coordinator), None, Command::Control(Box::new(change)));
     }
 
     fn random_process(&mut self) -> Option<usize> {

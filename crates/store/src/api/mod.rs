@@ -1,6 +1,7 @@
 //! The storage traits and the types that they exchange.
 
 pub(crate) mod audit;
+pub(crate) mod cursors;
 pub(crate) mod drain;
 pub(crate) mod stream_reads;
 pub(crate) mod traits;

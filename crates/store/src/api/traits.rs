@@ -11,6 +11,7 @@ use async_trait::async_trait;
 use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write};
 use rsc_protocol::{GroupKey, Timestamp};
 
+use crate::api::cursors::Cursors;
 use crate::api::drain::{DrainStatus, ShardDeletion};
 use crate::api::stream_reads::StreamReads;
 use crate::api::types::{
@@ -19,9 +20,9 @@ use crate::api::types::{
 };
 
 /// A complete storage backend for the coordinator.
-pub trait GroupStore: MetadataStore + GroupIndex + StreamAdmin + StreamReads + HealthCheck {}
+pub trait GroupStore: MetadataStore + GroupIndex + StreamAdmin + StreamReads + Cursors + HealthCheck {}
 
-impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamReads + HealthCheck> GroupStore for T {}
+impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamReads + Cursors + HealthCheck> GroupStore for T {}
 
 /// Group metadata and the mutex that protects it.
 #[async_trait]

@@ -10,8 +10,11 @@ use rsc_protocol::monitoring::EntryId;
 
 use super::MemoryStore;
 use super::keyspace::Content;
+use crate::api::cursors::Cursors;
 use crate::api::stream_reads::{HistoryPage, MessagePage, MessageRange, ShardView, StreamReads};
 use crate::api::types::StoreError;
+
+impl Cursors for MemoryStore {}
 
 #[async_trait]
 impl StreamReads for MemoryStore {

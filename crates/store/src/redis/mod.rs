@@ -10,6 +10,7 @@
 mod admin;
 mod audit;
 mod commit;
+mod cursors;
 mod drain;
 mod preflight;
 mod provision;

@@ -30,6 +30,8 @@ pub(super) struct Scripts {
     pub(super) lock: Script,
     pub(super) unlock: Script,
     pub(super) extend_lock: Script,
+    pub(super) count_range: Script,
+    pub(super) move_cursor: Script,
     pub(super) check_drained: Script,
     pub(super) delete_shard: Script,
     pub(super) shard_time: Script,
@@ -40,7 +42,7 @@ pub(super) struct Scripts {
 }
 
 impl Scripts {
-    pub(super) fn all(&self) -> [&Script; 16] {
+    pub(super) fn all(&self) -> [&Script; 18] {
         [
             &self.lock_and_load,
             &self.commit,
@@ -51,6 +53,8 @@ impl Scripts {
             &self.lock,
             &self.unlock,
             &self.extend_lock,
+            &self.count_range,
+            &self.move_cursor,
             &self.check_drained,
             &self.delete_shard,
             &self.shard_time,
@@ -79,6 +83,8 @@ pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     lock: script!("lock", ["common", "lock"]),
     unlock: script!("unlock", ["common", "unlock"]),
     extend_lock: script!("extend_lock", ["common", "extend_lock"]),
+    count_range: script!("count_range", ["count_range"]),
+    move_cursor: script!("move_cursor", ["move_cursor"]),
     check_drained: script!("check_drained", ["common", "drain", "check_drained"]),
     delete_shard: script!("delete_shard", ["common", "drain", "delete_shard"]),
     shard_time: script!("shard_time", ["common", "shard_time"]),

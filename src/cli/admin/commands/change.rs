@@ -4,10 +4,12 @@ use clap::Args;
 use reqwest::Method;
 use rsc_core::ShardSet;
 use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
+use rsc_protocol::controls::Position;
 use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
+use super::controls::TimingArguments;
 use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
@@ -32,6 +34,11 @@ pub(crate) struct CreateArguments {
     /// Shard count [default: the stream's count, or the coordinator's default]
     #[arg(long, value_name = "N")]
     shards: Option<i64>,
+    /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID
+    #[arg(long, value_name = "POSITION")]
+    start: Option<Position>,
+    #[command(flatten)]
+    timing: TimingArguments,
     /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
@@ -133,9 +140,21 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
         let requester =
             Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
         let plan = dry_run::preflight(client, &requester, dry_run::plan_creation(client, &creation));
-        return dry_run::show(screen, plan.await);
+        let TimingArguments { lease, rebalance_timeout } = arguments.timing;
+        let mut plan = plan.await;
+        if let Ok(Plan::Accepted(text)) = &mut plan
+            && (lease.or(rebalance_timeout).is_some() || arguments.start.is_some())
+        {
+            text.push_str("; its timing and start position are checked only when it is created");
+        }
+        return dry_run::show(screen, plan);
     }
-    let mut body = json!({"requestedBy": requested_by});
+    let mut body = json!({
+        "requestedBy": requested_by,
+        "startPosition": arguments.start,
+        "memberLeaseTtlMs": arguments.timing.lease,
+        "rebalanceTimeoutMs": arguments.timing.rebalance_timeout,
+    });
     if let Some(shards) = arguments.shards {
         body["initialShardCount"] = json!(shards);
     }

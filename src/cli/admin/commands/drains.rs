@@ -55,13 +55,20 @@ pub(crate) struct DrainSummary<'r> {
     positions: BTreeMap<LineKey<'r>, usize>,
 }
 
-/// Shards share a line if reader, drain start, consumer group, reason and stall time all match.
-type LineKey<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>);
+/// Shards share a line if reader, drain start, consumer group, reason, stall and pause all match.
+type LineKey<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>, bool);
 
 impl<'r> DrainSummary<'r> {
     /// Adds one consumer group's backlog on `shard`. `reader` is printed after the shard names.
     pub(crate) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
-        let key = (reader, shard.since, wait.consumer_group.as_str(), wait.reason.as_str(), wait.still_since);
+        let key = (
+            reader,
+            shard.since,
+            wait.consumer_group.as_str(),
+            wait.reason.as_str(),
+            wait.still_since,
+            wait.paused,
+        );
         let next = self.lines.len();
         let at = *self.positions.entry(key).or_insert(next);
         match self.lines.get_mut(at) {
@@ -112,7 +119,8 @@ fn line(
         .still_since
         .map(|since| format!("; no progress since {}", past_time(since, now)))
         .unwrap_or_default();
-    format!("  {}{reader} {drains}: {}{stalled}", keys.named(), describe_backlog(wait, keys))
+    let paused = if wait.paused { "; paused in that group, so the drain waits for rsc resume" } else { "" };
+    format!("  {}{reader} {drains}: {}{stalled}{paused}", keys.named(), describe_backlog(wait, keys))
 }
 
 pub(crate) fn describe_reader(shard: &DrainRow) -> String {

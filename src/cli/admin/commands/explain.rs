@@ -143,8 +143,10 @@ impl GroupDetails {
         let mut lines = vec![if assignments.state == GroupState::Stable {
             let attention = if assignments.warnings().next().is_some() { " but needs attention" } else { "" };
             let read = if live == 1 { "reads" } else { "read" };
-            let shards = pluralize(assignments.shards.len() as u64, "shard");
-            format!("{name} is stable{attention}: {} {read} {shards}", pluralize(live, "member"))
+            let paused = assignments.shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
+            let shards = pluralize((assignments.shards.len() - paused) as u64, "shard");
+            let paused = if paused > 0 { format!(", with {paused} paused") } else { String::new() };
+            format!("{name} is stable{attention}: {} {read} {shards}{paused}", pluralize(live, "member"))
         } else {
             format!("{name} is not stable: it is {state}")
         }];

@@ -1,6 +1,7 @@
 //! Implementations of the admin commands.
 
 pub(crate) mod change;
+pub(crate) mod controls;
 pub(crate) mod drains;
 pub(crate) mod dry_run;
 pub(crate) mod explain;

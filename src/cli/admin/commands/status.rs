@@ -4,7 +4,7 @@ use std::fmt;
 
 use clap::Args;
 use rsc_core::ShardSet;
-use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{
     Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState, Termination,
 };
@@ -12,6 +12,7 @@ use rsc_protocol::monitoring::OffsetsResponse;
 use rsc_protocol::resharding::MigrationsResponse;
 use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
 
+use super::controls::format_millis;
 use super::migrations::describe_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
@@ -44,6 +45,19 @@ pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
     group.healthy || group.metadata_version > MetadataVersion(0)
 }
 
+/// Names the group's state, and says whether it is paused or seeking.
+fn describe_state(GroupResponse { controls, .. }: &GroupResponse, state: GroupState) -> String {
+    let note = match controls.pauses.as_slice() {
+        _ if controls.seek.is_some() => " (seeking)",
+        [] => "",
+        pauses if pauses.iter().any(|pause| pause.shards.is_none() && pause.resumed.is_empty()) => {
+            " (paused)"
+        }
+        _ => " (partly paused)",
+    };
+    wire_name(state) + note
+}
+
 fn health(group: &GroupResponse) -> &'static str {
     match (group.healthy, group.warnings.is_empty()) {
         (false, _) => "no",
@@ -68,7 +82,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
         table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
-            if has_metadata { state(&wire_name(group.state)) } else { or_unknown(None::<u32>) },
+            if has_metadata { state(&describe_state(group, group.state)) } else { or_unknown(None::<u32>) },
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
             group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
@@ -109,7 +123,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
     let title = escaped(&format!("{stream}/{name}"));
     let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
-    table.row([plain("state"), state(&wire_name(assignments.state))]);
+    table.row([plain("state"), state(&describe_state(&group, assignments.state))]);
     table.row([plain("healthy"), state(health(&group))]);
     let total = assignments.shards.len();
     let shards = match total == assignments.shard_count as usize {
@@ -120,6 +134,14 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     };
     table.row([plain("shards"), plain(shards)]);
     table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
+    let own = &group.controls;
+    for (name, millis) in
+        [("lease", own.member_lease_ttl_ms), ("rebalance timeout", own.rebalance_timeout_ms)]
+    {
+        if let Some(millis) = millis {
+            table.row([plain(name), plain(format_millis(millis))]);
+        }
+    }
     table.row([plain("group epoch"), plain(group.group_epoch)]);
     table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
     table.row([plain("metadata version"), plain(group.metadata_version)]);
@@ -310,6 +332,8 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
 fn waits_for(shard: &ShardRow) -> Option<String> {
     Some(match shard.reason? {
         Reason::NoMember => "a member".to_owned(),
+        Reason::Paused => "resume".to_owned(),
+        Reason::Seek => "seek".to_owned(),
         Reason::Draining => "release".to_owned(),
         Reason::Hold => format!("hold on {}", shard.held_by.as_ref()?),
         Reason::Heartbeat => "heartbeat".to_owned(),

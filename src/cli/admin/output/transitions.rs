@@ -67,6 +67,7 @@ fn describe_transition(transition: &Value) -> String {
             text("step"),
             count_of("shardCount", "shard")
         ),
+        "CONTROLS_CHANGED" => text("message").to_owned(),
         "GROUP_STABLE" => "rebalance completed".to_owned(),
         "WARNING" => format!("warning: {}", text("message")),
         "RESTORED" => "metadata was restored from a backup".to_owned(),

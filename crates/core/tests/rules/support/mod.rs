@@ -94,11 +94,8 @@ impl Fixture {
         write.apply(&mut self.fields, &before, &format!("write-{}", self.txn_count));
     }
 
-    /// Runs one transaction: load, decide, check all invariants, store.
-    pub fn run(&mut self, commands: &[Command]) -> Vec<Reply> {
-        self.txn_count += 1;
-        let loaded = load(&self.key, &self.fields, &self.settings).expect("written metadata loads");
-        let context = Context {
+    pub fn context(&self) -> Context {
+        Context {
             now: self.now,
             settings: self.settings.clone(),
             may_expire: self.may_expire,
@@ -107,7 +104,14 @@ impl Fixture {
             metadata_token: format!("token-{}", self.txn_count),
             routing_ttl_age_ms: self.routing_ttl_age_ms,
             idle_until: None,
-        };
+        }
+    }
+
+    /// Runs one transaction: load, decide, check all invariants, store.
+    pub fn run(&mut self, commands: &[Command]) -> Vec<Reply> {
+        self.txn_count += 1;
+        let loaded = load(&self.key, &self.fields, &self.settings).expect("written metadata loads");
+        let context = self.context();
         let before = loaded.group.clone();
         let decision = decide(&loaded, commands, &context);
         assert_eq!(decision.group.validate(), [], "after {commands:#?}");

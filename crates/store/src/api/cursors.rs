@@ -1,0 +1,66 @@
+//! Counts messages and moves consumer group cursors (protocol: "Seek").
+
+use std::time::Instant;
+
+use async_trait::async_trait;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{GroupKey, Timestamp};
+
+use crate::api::types::StoreError;
+
+/// The operations of a seek. The default methods are for stores without shard streams.
+#[async_trait]
+pub trait Cursors: Send + Sync + 'static {
+    /// Counts the entries of `range` in a shard, in bounded steps.
+    ///
+    /// Also returns whether the count is complete. It is not if `deadline` passed first.
+    async fn count(
+        &self,
+        _group: &GroupKey,
+        _shard: u32,
+        _range: CountRange,
+        _deadline: Instant,
+    ) -> Result<(u64, bool), StoreError> {
+        Ok((0, true))
+    }
+
+    /// Returns whether the Redis user may run `XGROUP SETID` on the stream's shards.
+    async fn may_move_cursors(&self, _group: &GroupKey) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+
+    /// Sets the group's cursor on a shard and removes pending entries. Idempotent.
+    ///
+    /// Returns `false` if `not_after`, a time of the shard's server, passed before it was done.
+    async fn move_cursor(
+        &self,
+        _group: &GroupKey,
+        _shard: u32,
+        _to: CursorMove,
+        _not_after: Timestamp,
+    ) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+}
+
+/// The entries with an ID above `after`, up to and including `until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CountRange {
+    /// The exclusive start.
+    pub after: EntryId,
+    /// The inclusive end.
+    pub until: EntryId,
+    /// Count the group's pending entries instead of messages.
+    pub pending: bool,
+}
+
+/// The new state of a consumer group on one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CursorMove {
+    /// The new `last-delivered-id`.
+    pub cursor: EntryId,
+    /// The new `entries-read`, from which Redis computes `lag`. Requires Redis 7.
+    pub entries_read: Option<u64>,
+    /// Pending entries up to and including this ID are removed.
+    pub settle_until: EntryId,
+}

@@ -1,0 +1,25 @@
+-- Counts some of the messages, or pending entries, in an ID range.
+-- KEYS: 1 shard stream
+-- ARGV: 1 exclusive start, 2 inclusive end, 3 group whose pending entries to count, or ''
+-- Returns the count and the ID up to which it is complete.
+local MAX_ENTRIES = 2000
+-- XRANGE returns payloads, so the batches start small and their total size is limited.
+local MAX_BYTES = 4194304
+local last, counted, bytes, batch_size = ARGV[1], 0, 0, 1
+while last ~= ARGV[2] and counted < MAX_ENTRIES and bytes < MAX_BYTES do
+  local entries
+  if ARGV[3] == '' then
+    entries = redis.call('XRANGE', KEYS[1], '(' .. last, ARGV[2], 'COUNT', batch_size)
+    for _, message in ipairs(entries) do
+      for _, text in ipairs(message[2]) do
+        bytes = bytes + #text
+      end
+    end
+  else
+    entries = redis.call('XPENDING', KEYS[1], ARGV[3], '(' .. last, ARGV[2], batch_size)
+  end
+  counted = counted + #entries
+  last = #entries < batch_size and ARGV[2] or entries[#entries][1]
+  batch_size = math.min(batch_size * 2, 128)
+end
+return { counted, last }

@@ -1,0 +1,243 @@
+//! `rsc settings`, `pause`, `resume` and `seek`, and the options of `rsc create`.
+
+use std::collections::HashMap;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use redis::streams::StreamReadReply;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{
+    ChildGuard, Cli, Daemon, Member, Proxy, RedisServer, Stream, group_path, heartbeat_until_stable,
+    monitoring_path, wait_until,
+};
+use serde_json::json;
+
+/// Runs `rsc` and checks its exit code and a part of its output.
+async fn expect(cli: &Cli, line: &str, code: i32, text: &str) {
+    let run = cli.run(&line.split(' ').collect::<Vec<_>>()).await;
+    assert!(run.code == code && (run.stdout.contains(text) || run.stderr.contains(text)), "{line}: {run:?}");
+}
+
+/// Adds the messages `1-0` to `{count}-0`.
+fn publish(redis: &RedisServer, key: &str, count: u32) {
+    let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end";
+    redis.exec(&["EVAL", script, "1", key, &count.to_string()]);
+}
+
+/// Reads new messages of `orders:0` as group `g`, leaving them pending.
+fn read(redis: &RedisServer, count: &str) -> Vec<String> {
+    let reply: StreamReadReply =
+        redis.query(&["XREADGROUP", "GROUP", "g", "c", "COUNT", count, "STREAMS", "orders:0", ">"]);
+    reply.keys.into_iter().flat_map(|key| key.ids).map(|message| message.id).collect()
+}
+
+/// Checks the only Redis group on `key`. `lag` is ignored on servers that do not report it.
+fn expect_group(redis: &RedisServer, key: &str, cursor: &str, pending: i64, lag: i64) {
+    let groups: Vec<HashMap<String, redis::Value>> = redis.query(&["XINFO", "GROUPS", key]);
+    let group = &groups[0];
+    assert_eq!(group["last-delivered-id"], redis::Value::BulkString(cursor.into()));
+    assert_eq!(group["pending"], redis::Value::Int(pending));
+    assert!(group.get("lag").is_none_or(|found| *found == redis::Value::Int(lag)), "{group:?}");
+}
+
+#[tokio::test]
+async fn group_with_short_lease_recovers_from_kill_in_about_three_seconds() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let (api, cli, group) = (daemon.api(), Cli::for_daemon(&daemon), GroupKey::new("orders", "g").unwrap());
+    expect(&cli, "create orders g --shards 2 --lease 3s", 0, "created").await;
+    let consume = || {
+        let arguments = ["consume", "orders", "g", "--redis-url", &redis.url()];
+        let mut command = cli.command(&[env!("CARGO_BIN_EXE_rsc")], &arguments);
+        ChildGuard::new(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+    };
+    let owned = async || api.group(&group).await.current_assignment_summary.into_values().collect::<Vec<_>>();
+    let (victim, _survivor) = (consume(), consume());
+    wait_until("both consumers read", async || owned().await == [1, 1]).await;
+    wait_until("the grace period ends", async || api.expiry_enabled(&group).await).await;
+    drop(victim);
+    let killed = Instant::now();
+    wait_until("the survivor reads both shards", async || owned().await == [2]).await;
+    let recovery = killed.elapsed();
+    eprintln!("recovered after {recovery:?}");
+    // A loaded machine can add a grace period. The default lease takes at least 12 s.
+    assert!(recovery < Duration::from_secs(8), "{recovery:?}");
+}
+
+#[tokio::test]
+async fn settings_are_validated_and_audited() {
+    let daemon = Daemon::memory().start();
+    let cli = Cli::for_daemon(&daemon);
+    for (line, code, text) in [
+        ("create orders g --lease 1s", 2, "memberLeaseTtlMs is 1000: 2000 to 300000 are allowed"),
+        ("create orders g --rebalance-timeout 5s", 2, "shorter than the lease of 15000 ms"),
+        ("create orders g", 0, "created"),
+        ("settings orders g --lease 3s --dry-run", 0, "nothing was changed: lease 3s"),
+        ("settings orders g", 0, "lease 15s (default), rebalance timeout 1m (default)"),
+        (
+            "settings orders g --lease 2m",
+            0,
+            "lease 2m, rebalance timeout 2m (default), heartbeat interval 3s",
+        ),
+        ("settings orders g --lease 3s --rebalance-timeout 5s", 0, "5s, heartbeat interval 600ms"),
+        ("settings orders g --lease 6s", 2, "5000 ms is shorter than the lease of 6000 ms"),
+        ("settings orders g --rebalance-timeout 2h", 2, "to 3600000 are allowed"),
+        ("group orders g", 0, "rebalance timeout"),
+        ("settings orders g --reset", 0, "lease 15s (default), rebalance timeout 1m (default)"),
+        ("history orders g", 0, "the lease is now 3000 ms"),
+        ("audit", 0, "change_settings"),
+        ("pause orders g --for 0s", 2, "durationMs is 0"),
+        ("pause orders g --shard 12", 3, "does not read shard 12"),
+        ("seek orders g --to 2999-01-01T00:00:00Z --reason r", 2, "is in the future"),
+        ("seek orders g --to earliest", 2, "--reason"),
+    ] {
+        expect(&cli, line, code, text).await;
+    }
+    for body in [json!({"requestedBy": "ops", "shard": [1]}), json!({"requestedBy": "ops", "shards": []})] {
+        let response = daemon.api().post("/coord/v1/streams/orders/groups/g/pause", &body).await;
+        response.expect_error(ErrorCode::InvalidRequest);
+    }
+}
+
+#[tokio::test]
+async fn paused_shard_is_reported_as_paused_and_delays_a_scale_in() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    let mut members = [Member::without_instance_id(&api, stream.group(), "old")];
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
+    publish(&redis, "orders:1", 1);
+    expect(&cli, "pause orders g --shard 1 --for 1h --reason poison", 0, "shard 1 is paused until 2").await;
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
+    let assignments = api.checked_assignments(stream.group()).await;
+    let (shard, reasons) = (&assignments["shards"][1], assignments["reasons"].as_array().unwrap());
+    assert_eq!((&shard["state"], reasons.len()), (&json!("PAUSED"), 1), "{assignments}");
+    assert!(shard["until"].is_string() && shard["until"] == reasons[0]["until"], "{assignments}");
+    expect(&cli, "groups", 0, "STABLE (partly paused)").await;
+    expect(&cli, "explain orders g", 0, "1 member reads 1 shard, with 1 paused").await;
+    let id = stream.scale(1).await;
+    stream.wait_for(&id, MigrationState::Draining).await;
+    expect(&cli, "explain orders g", 0, "the drain waits for rsc resume").await;
+    expect(&cli, "resume orders g", 0, "no shard is paused").await;
+    assert_eq!(members[0].heartbeat().await.assignment.assigned_shards.len(), 2);
+}
+
+#[tokio::test]
+async fn seek_counts_and_replays_in_order_after_a_coordinator_crash() {
+    let redis = RedisServer::start();
+    let start = || Daemon::redis(&redis).set("coordination", "member-lease-ttl", "1m").start();
+    let mut daemon = start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 1, &["g"]).await;
+    let (group, mut members) = (stream.group(), [Member::new(&api, stream.group(), "m")]);
+    heartbeat_until_stable(&api, group, &mut members).await;
+    publish(&redis, "orders:0", 5_000);
+    redis.exec(&["XTRIM", "orders:0", "MINID", "11"]);
+    read(&redis, "2490");
+    redis.exec(&["XACK", "orders:0", "g", "11-0", "2000-0"]);
+    for (to, effect) in [
+        ("earliest", "skips 0 messages and replays 2490"),
+        ("latest", "skips 4988 messages and replays 0"),
+        ("3001-0", "skips 2988 messages and replays 0"),
+        ("1970-01-01T00:00:00.021Z", "skips 9 messages and replays 2480"),
+    ] {
+        expect(&cli, &format!("seek orders g --to {to} --reason r --dry-run"), 0, effect).await;
+    }
+    expect(&cli, "seek orders g --to 21-0 --reason r --no-wait", 0, "replays 2480").await;
+    expect(&cli, "explain orders g", 0, "waiting until no member can be reading").await;
+    expect(&cli, "scale orders 2 --reason r --dry-run", 4, "SEEK_IN_PROGRESS").await;
+    daemon.kill();
+    expect_group(&redis, "orders:0", "2500-0", 2_488, 2_500);
+
+    let daemon = start();
+    members[0].connect_to(&daemon.api());
+    wait_until("the shard is granted again", async || {
+        !members[0].heartbeat().await.assignment.assigned_shards.is_empty()
+    })
+    .await;
+    expect_group(&redis, "orders:0", "20-18446744073709551615", 0, 4_980);
+    assert_eq!(read(&redis, "3"), ["21-0", "22-0", "23-0"]);
+    expect_group(&redis, "orders:0", "23-0", 3, 4_977);
+}
+
+#[tokio::test]
+async fn latest_is_resolved_when_requested_and_never_moves_back() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    let mut members = [Member::new(&api, stream.group(), "m")];
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
+    publish(&redis, "orders:0", 3);
+    publish(&redis, "orders:1", 3);
+    expect(&cli, "seek orders g --to latest --reason r --no-wait", 0, "skips 6 messages").await;
+    for key in ["orders:0", "orders:1"] {
+        redis.exec(&["XADD", key, "4-0", "n", "4"]);
+    }
+    read(&redis, "4");
+    members[0].leave().await;
+    wait_until("the seek ends", async || api.group(stream.group()).await.controls.is_empty()).await;
+    expect_group(&redis, "orders:0", "4-0", 1, 0);
+    expect_group(&redis, "orders:1", "3-0", 0, 1);
+}
+
+#[tokio::test]
+async fn seek_needs_the_permission_and_the_redis_group_and_can_be_cancelled() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    let mut members = [Member::new(&api, stream.group(), "m")];
+    heartbeat_until_stable(&api, stream.group(), &mut members).await;
+    publish(&redis, "orders:0", 1);
+    redis.exec(&["XGROUP", "DESTROY", "orders:1", "g"]);
+    expect(&cli, "seek orders g --to latest --reason r", 3, "no consumer group g on orders:1").await;
+    expect(&cli, "seek orders g --to latest --reason r --shard 0 --no-wait", 0, "skips 1 message ").await;
+    expect(&cli, "seek orders g --cancel", 0, "the seek has ended").await;
+    expect_group(&redis, "orders:0", "0-0", 0, 1);
+    redis.exec(&["ACL", "SETUSER", "default", "-xgroup", "+xgroup|create"]);
+    let body = json!({"to": "latest", "shards": [0], "requestedBy": "ops", "reason": "r"});
+    let response = api.post(&format!("{}/seek", group_path(stream.group())), &body).await;
+    assert!(response.expect_error(ErrorCode::RedisUnavailable).contains("+xgroup|setid"));
+    assert!(api.get(&monitoring_path(stream.group())).await.json()["controls"].is_null());
+}
+
+#[tokio::test]
+async fn start_position_applies_only_to_existing_shards() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let cli = Cli::for_daemon(&daemon);
+    for key in ["orders:0", "orders:2"] {
+        publish(&redis, key, 3);
+    }
+    expect(&cli, "create orders g --shards 2 --start latest", 0, "created").await;
+    expect_group(&redis, "orders:0", "3-0", 0, 0);
+    expect(&cli, "scale orders 3 --reason r --output json", 0, "reshard-").await;
+    expect_group(&redis, "orders:2", "0-0", 0, 3);
+}
+
+#[tokio::test]
+async fn delayed_move_of_another_coordinator_has_no_effect_after_the_grant() {
+    let redis = RedisServer::start();
+    let proxy = Proxy::start(redis.port());
+    let slow = Daemon::builder(&["--redis-url", &proxy.redis_url()]).long_lease().start();
+    let group = Stream::create(&slow.api(), "orders", 1, &["g"]).await.group().clone();
+    publish(&redis, "orders:0", 3);
+    // Only a cursor move contains the highest ID.
+    let mut delayed = proxy.delay_next(&EntryId::MAX.to_string());
+    expect(&Cli::for_daemon(&slow), "seek orders g --to 2-0 --reason r --no-wait", 0, "skips 1").await;
+    delayed.reached().await;
+    let other = Daemon::redis(&redis).long_lease().start();
+    let mut member = Member::new(&other.api(), &group, "m");
+    wait_until("the shard is granted", async || {
+        !member.heartbeat().await.assignment.assigned_shards.is_empty()
+    })
+    .await;
+    assert_eq!(read(&redis, "1"), ["2-0"]);
+    delayed.release();
+    slow.wait_for_log("cursor move missed its deadline").await;
+    expect_group(&redis, "orders:0", "2-0", 1, 1);
+}
