@@ -112,6 +112,7 @@ mod tests {
              redis.tls.server-name redis.connect-timeout \
              redis.command-timeout redis.node-mappings redis.wait-replicas coordination.heartbeat-interval \
              coordination.member-lease-ttl coordination.rebalance-timeout coordination.tick-interval \
+             coordination.min-group-lease-ttl coordination.max-group-lease-ttl coordination.max-group-rebalance-timeout \
              coordination.stale-member-retention coordination.mutex-ttl coordination.mutex-acquire-timeout \
              coordination.index-refresh-interval coordination.max-members-per-group coordination.mailbox-capacity \
              streams.provisioning-enabled streams.default-shard-count streams.max-shard-count \

@@ -79,6 +79,18 @@ fn drain_delay_must_be_below_shutdown_timeout() {
 }
 
 #[test]
+fn group_limits_must_be_ordered() {
+    for (name, value, allowed) in [
+        ("RSC_COORDINATION__MAX_GROUP_LEASE_TTL", "61m", "at most 1h"),
+        ("RSC_COORDINATION__MAX_GROUP_LEASE_TTL", "1s", "at least 2s"),
+        ("RSC_COORDINATION__MAX_GROUP_REBALANCE_TIMEOUT", "4m", "at least 5m"),
+    ] {
+        let message = load_error(&[(name, value)]);
+        assert!(message.contains(name) && message.contains(allowed), "{message}");
+    }
+}
+
+#[test]
 fn rejects_out_of_range_durations() {
     let mut seen = 0;
     for key in keys::leaves() {
@@ -105,7 +117,7 @@ fn rejects_out_of_range_durations() {
             assert!(message.contains("expected a duration such as 500ms, 3s or 10m"), "{message}");
         }
     }
-    assert_eq!(seen, 14, "every duration was tried");
+    assert_eq!(seen, 17, "every duration was tried");
 }
 
 #[test]
