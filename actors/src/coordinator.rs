@@ -1,5 +1,7 @@
 //! The crate's public API.
 
+mod data;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -85,6 +87,8 @@ impl Coordinator {
                 () = scanned.runtime.shutdown.terminating() => {}
             }
         });
+        let trimmed = Arc::clone(&services);
+        services.runtime.background.spawn(move || crate::data::worker::run(trimmed));
         Coordinator { services, resharder, streams: Arc::default(), ping: Arc::default() }
     }
 

@@ -96,6 +96,11 @@ impl CoordinatorError {
             .with_hint("create it first, or check its name")
     }
 
+    pub(crate) fn deleting(prefix: &str) -> Self {
+        Self::new(ErrorCode::StreamDeletionInProgress, format!("stream {prefix} is being deleted"))
+            .with_hint("wait for the deletion to finish")
+    }
+
     pub(crate) fn not_found(group: &GroupKey) -> Self {
         Self::new(ErrorCode::GroupNotFound, format!("group {group} does not exist"))
             .with_hint("create it first, or check its name")
@@ -232,9 +237,26 @@ pub enum InDoubt {
     /// Rolling back the migration with this ID.
     #[error("the rollback of migration {0} may have started; check its status")]
     Rollback(String),
+    /// Changing the retention of the stream with this prefix.
+    #[error("the retention of stream {0} may have changed; check it")]
+    Retention(String),
+    /// Deleting the stream with this prefix.
+    #[error(
+        "the deletion of stream {0} may have started, and then continues in the background; list the streams"
+    )]
+    StreamDeletion(String),
+    /// Redriving or purging the dead letters of this group.
+    #[error("some dead letters of group {0} may have been processed; list the remaining ones")]
+    DeadLetters(GroupKey),
 }
 
 impl InDoubt {
+    /// Wraps the error of the write that starts this operation.
+    pub(crate) fn unless_rejected(self, error: &StoreError) -> CoordinatorError {
+        let in_doubt = may_have_executed(error).then_some(self);
+        CoordinatorError::store_logged(error, "write stream settings", "").with_in_doubt(in_doubt)
+    }
+
     /// Describes the creation of `groups`, which share a stream. Returns `None` if there are none.
     pub(crate) fn creation(groups: &[GroupKey]) -> Option<Self> {
         match groups {

@@ -45,6 +45,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `coordinator` | The public API |
+//! | `data` | Retention, stream deletion and dead letters |
 //! | `resharding` | Changing a stream's shard count |
 //! | `admin` | Creating streams and groups |
 //! | `dispatch` | Routing requests to group actors |
@@ -65,6 +66,7 @@ mod admin;
 mod catalog;
 mod config;
 mod coordinator;
+mod data;
 mod dispatch;
 mod error;
 mod group;
@@ -86,6 +88,7 @@ pub use admin::controls::ControlRequest;
 pub use admin::validate::{check_reason, check_request};
 pub use config::CoordinatorSettings;
 pub use coordinator::Coordinator;
+pub use data::dead_letters::DeadLetterAction;
 pub use error::{CoordinatorError, InDoubt};
 #[doc(hidden)]
 pub use group::manual;

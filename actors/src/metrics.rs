@@ -177,6 +177,10 @@ pub(crate) fn lifecycle(operation: &'static str, outcome: &'static str) {
     counter!("rsc_lifecycle_total", "operation" => operation, "outcome" => outcome).increment(1);
 }
 
+pub(crate) fn trimmed(messages: u64) {
+    counter!("rsc_trimmed_messages_total").increment(messages);
+}
+
 pub(crate) fn provisioned(succeeded: bool) {
     let outcome = if succeeded { "done" } else { "failed" };
     counter!("rsc_provision_total", "outcome" => outcome).increment(1);

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use actix::Recipient;
 use rsc_store::GroupStore;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 
 use crate::catalog::Catalog;
 use crate::catalog::index::IndexCache;
@@ -28,6 +28,8 @@ pub(crate) struct Services {
     /// Set by the supervisor when it is started.
     pub(crate) supervisor: OnceLock<Recipient<ActorEnded>>,
     pub(crate) resharder: mpsc::UnboundedSender<WatchStream>,
+    /// Wakes the worker that applies retention.
+    pub(crate) data_changed: Notify,
     #[cfg(test)]
     pub(crate) hooks: crate::tests::Hooks,
 }
@@ -51,6 +53,7 @@ impl Services {
             registry,
             supervisor: OnceLock::new(),
             resharder,
+            data_changed: Notify::new(),
             #[cfg(test)]
             hooks: crate::tests::Hooks::default(),
         })

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-const SECTIONS: [(&str, &[&str]); 6] = [
+const SECTIONS: [(&str, &[&str]); 7] = [
     ("Run a coordinator", &["dev", "serve", "config"]),
     (
         "Inspect groups",
@@ -13,6 +13,7 @@ const SECTIONS: [(&str, &[&str]); 6] = [
         &["create", "settings", "pause", "resume", "seek", "scale", "rollback", "evict", "delete"],
     ),
     ("Produce and consume messages", &["produce", "consume"]),
+    ("Manage stream data", &["streams", "tail", "dlq", "retention", "delete-stream"]),
     ("Diagnose and recover", &["health", "doctor", "repair", "backup", "restore"]),
     ("Authentication and shell setup", &["login", "logout", "hash-password", "completions", "man-pages"]),
 ];

@@ -10,6 +10,7 @@ pub(crate) const UNKNOWN: &str = "unknown";
 pub(crate) const HEARTBEAT: &str = "heartbeat";
 /// Errors on this route never echo the request, which may contain a password.
 pub(crate) const LOGIN: &str = "login";
+pub(crate) const REDRIVE: &str = "redrive_dead_letters";
 
 /// Describes a route. Attached to its actix resource as app data.
 #[derive(Clone)]
@@ -43,6 +44,8 @@ impl RouteSpec {
             ("seek", &Method::DELETE) => "cancel_seek",
             ("group", &Method::POST) => "create_group",
             ("group", &Method::DELETE) => "delete_group",
+            ("create_stream", &Method::DELETE) => "delete_stream",
+            ("retention", &Method::POST) => "set_retention",
             (name, _) => name,
         }
     }

@@ -9,11 +9,11 @@ use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, See
 use super::error::ApiError;
 use super::handlers::{
     audit, console, controls, events, grafana, groups, heartbeat, login, migrations, monitoring, probes,
-    producer_routing, stream_reads,
+    producer_routing, stream_reads, streams,
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
-use super::route_spec::{Access, HEARTBEAT, LOGIN, RouteSpec, Scope};
+use super::route_spec::{Access, HEARTBEAT, LOGIN, REDRIVE, RouteSpec, Scope};
 
 const STREAM: &str = "/coord/v1/streams/{p}";
 const GROUP: &str = "/coord/v1/streams/{p}/groups/{g}";
@@ -50,7 +50,16 @@ pub(super) fn table() -> Vec<Route> {
         public("console", "/console").get(console::page),
         public("console_asset", "/console/{asset}").get(console::asset),
         public(LOGIN, "/coord/v1/auth/login").post(login::login),
-        data("create_stream", STREAM).post(groups::create_stream),
+        data("create_stream", STREAM).post(groups::create_stream).delete(streams::delete),
+        data("retention", &format!("{STREAM}/retention"))
+            .get(streams::retention)
+            .post(streams::set_retention),
+        data(REDRIVE, &group("/dead-letters/redrive")).post(streams::change_dead_letters),
+        data("purge_dead_letters", &group("/dead-letters/purge")).post(streams::change_dead_letters),
+        Route::new("dead_letters", &monitored("/dead-letters"), Access::Messages)
+            .query(&["deadLetterKey", "after", "limit"])
+            .get(streams::dead_letters),
+        monitoring("streams", "/streams").filtered().query(&["after", "limit"]).get(streams::list),
         data("scale_stream", &format!("{STREAM}/scale")).post(migrations::scale_stream),
         data("scale_group", &group("/scale")).post(migrations::scale_group),
         data("migration", &group("/migrations/{id}")).get(migrations::read),
@@ -84,7 +93,7 @@ pub(super) fn table() -> Vec<Route> {
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
         data("consumption", &monitored("/consumption")).get(stream_reads::consumption),
         Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)
-            .query(&["from", "to", "limit", "order", "id"])
+            .query(&["from", "to", "limit", "order", "id", "key"])
             .get(stream_reads::messages),
         data("history", &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
         data("actor", &monitored("/actor")).get(monitoring::actor),

@@ -111,6 +111,13 @@ async fn configures_pauses_and_seeks() {
 }
 
 #[tokio::test]
+async fn manages_stream_data() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    run("stream_data", &daemon.url(), async |command| redis.exec(&Vec::from_iter(command.split(' ')))).await;
+}
+
+#[tokio::test]
 async fn shows_owner_of_removed_shard() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();

@@ -12,7 +12,7 @@ use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamR
 use rsc_protocol::controls::{Controls, Position};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::MutexToken;
+use rsc_store::{MutexToken, StreamSettings};
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation};
@@ -165,6 +165,12 @@ async fn create_locked(
     plan: &CreatePlan,
     stream_token: &MutexToken,
 ) -> Result<Vec<Group>> {
+    // A failed read does not block creation: a deletion stops when it finds a newer group.
+    if let Ok(Some(StreamSettings { deletion: Some(_), .. })) =
+        services.store.stream_settings(&plan.prefix).await
+    {
+        return Err(CoordinatorError::deleting(&plan.prefix));
+    }
     let others = existing_groups(services, plan).await?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(services.settings.default_shard_count);

@@ -188,28 +188,36 @@ pub struct MessagesQuery {
     pub limit: usize,
 }
 
-/// Inspects the shards in the metadata, and scans for streams beyond them.
+async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
+    let key = &group.key;
+    let shards =
+        with_unlisted_shards(services, key.stream_prefix(), group.known_shards(), group.shard_count).await?;
+    let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
+    services.store.shard_views(key.stream_prefix(), key.consumer_group(), &shards, &unrouted).await
+}
+
+/// Adds the streams that exist at index `from` or above to the `shards` in the metadata.
 ///
 /// Such streams exist if Redis lost a scale-out (protocol: "Metadata correction") or an old
 /// migration was pruned.
-async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
-    let key = &group.key;
-    let mut shards = group.known_shards();
+pub(crate) async fn with_unlisted_shards(
+    services: &Services,
+    prefix: &str,
+    mut shards: ShardSet,
+    mut from: u32,
+) -> Result<ShardSet, StoreError> {
     let highest = shards.last();
-    let mut from = group.shard_count;
     loop {
         let to = from.saturating_add(SCAN_WINDOW);
-        let found = services.store.existing_streams(key.stream_prefix(), from..to).await?;
+        let found = services.store.existing_streams(prefix, from..to).await?;
         shards.extend(found.iter());
         let is_beyond = highest.is_none_or(|highest| from > highest);
         if (is_beyond && found.is_empty()) || to > services.settings.max_shard_count.max(highest.unwrap_or(0))
         {
-            break;
+            return Ok(shards);
         }
         from = to;
     }
-    let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
-    services.store.shard_views(key.stream_prefix(), key.consumer_group(), &shards, &unrouted).await
 }
 
 fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) -> MessagesResponse {
@@ -227,7 +235,7 @@ fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) 
     }
 }
 
-fn to_api_message(message: &rsc_store::StreamMessage) -> Message {
+pub(crate) fn to_api_message(message: &rsc_store::StreamMessage) -> Message {
     let text = rsc_protocol::monitoring::FieldText;
     let pair = |(name, value): &(Vec<u8>, Vec<u8>)| (text(name.clone()), text(value.clone()));
     Message { id: message.id, fields: message.fields.iter().map(pair).collect() }

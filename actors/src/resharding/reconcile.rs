@@ -15,7 +15,6 @@ use crate::dispatch::submit;
 use crate::error::{CoordinatorError, Result};
 use crate::message::Request;
 use crate::metrics;
-use crate::runtime::time::millis;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::provision::provision;
@@ -82,17 +81,7 @@ async fn run_steps(
                     checks.extend(planner_checks(&drains.check(prefix, &shards, &groups).await?))
                 }
                 Action::Delete(shards) => {
-                    // Read each shard server's clock before renewing the mutex. A deletion that
-                    // runs within one TTL of that time then runs while the mutex is held.
-                    let times = services.store.shard_times(prefix, &shards).await;
-                    let failed = |error| {
-                        CoordinatorError::store_logged(&error, "read the time of shard servers", prefix)
-                    };
-                    let deadlines = times.map_err(failed)?;
-                    let ttl = millis(services.settings.mutex_ttl);
-                    let deadlines =
-                        deadlines.into_iter().map(|(shard, time)| (shard, time.plus(ttl))).collect();
-                    stream_lock::renew(services, prefix, token).await?;
+                    let deadlines = stream_lock::shard_deadlines(services, prefix, token, &shards).await?;
                     checks.extend(delete(services, prefix, deadlines, &groups).await?);
                 }
                 Action::Provision { group, shards } => {

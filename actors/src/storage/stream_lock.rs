@@ -1,14 +1,16 @@
 //! The stream mutex, which serializes group creation and resharding on one stream prefix.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
 use rsc_store::MutexToken;
 
 use super::unlock::{HeldMutex, release, release_in_background};
 use crate::error::{CoordinatorError, Result, may_have_executed};
 use crate::runtime::backoff::Backoff;
+use crate::runtime::time::millis;
 use crate::services::Services;
 
 /// Acquires the stream mutex, waiting up to the mutex acquire timeout.
@@ -20,7 +22,7 @@ pub(crate) async fn lock(services: &Arc<Services>, prefix: &str) -> Result<Mutex
             Some(token) => return Ok(token),
             None if backoff.wait(deadline).await => {}
             None => {
-                let message = format!("stream {prefix} is locked by another creation or migration step");
+                let message = format!("stream {prefix} is locked by another operation");
                 return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message).with_retry_hint());
             }
         }
@@ -56,6 +58,22 @@ pub(crate) async fn renew(services: &Services, prefix: &str, token: &MutexToken)
         }
         Err(error) => Err(CoordinatorError::store_logged(&error, "renew a stream mutex", prefix)),
     }
+}
+
+/// Returns the time, on each shard server's clock, until which `token` certainly holds the mutex.
+///
+/// The clocks are read before the mutex is renewed, so the mutex lasts one TTL beyond them.
+pub(crate) async fn shard_deadlines(
+    services: &Services,
+    prefix: &str,
+    token: &MutexToken,
+    shards: &ShardSet,
+) -> Result<BTreeMap<u32, Timestamp>> {
+    let failed = |error| CoordinatorError::store_logged(&error, "read the time of shard servers", prefix);
+    let times = services.store.shard_times(prefix, shards).await.map_err(failed)?;
+    renew(services, prefix, token).await?;
+    let ttl = millis(services.settings.mutex_ttl);
+    Ok(times.into_iter().map(|(shard, time)| (shard, time.plus(ttl))).collect())
 }
 
 /// Keeps mutexes from expiring during a long operation.

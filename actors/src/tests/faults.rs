@@ -12,7 +12,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{
     Cursors, DrainStatus, GroupIndex, GroupStore, HealthCheck, HistoryPage, LockResult, MessagePage,
     MessageRange, MetadataStore, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
-    ShardDeletion, ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
+    ShardDeletion, ShardView, StoreError, StreamAdmin, StreamData, StreamReads, StreamSettings, WriteOutcome,
 };
 use tokio::sync::watch;
 
@@ -326,6 +326,21 @@ impl HealthCheck for FaultyStore {
 
     fn kind(&self) -> &'static str {
         self.inner.kind()
+    }
+}
+
+#[async_trait]
+impl StreamData for FaultyStore {
+    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
+        self.inner.all_stream_settings().await
+    }
+
+    async fn set_stream_settings(
+        &self,
+        prefix: &str,
+        settings: Option<&StreamSettings>,
+    ) -> Result<(), StoreError> {
+        self.intercept("set_stream_settings", self.inner.set_stream_settings(prefix, settings)).await
     }
 }
 

@@ -77,7 +77,7 @@ error_codes! {
     ///
     /// For a missing role, the message lists the user's roles and those that would be sufficient.
     Forbidden = ("FORBIDDEN", 403, Authenticate),
-    /// The route, shard or member does not exist.
+    /// The route, shard, member or dead letter does not exist.
     ///
     /// Check the path. Names must be percent-encoded: write `/` as `%2F`.
     NotFound = ("NOT_FOUND", 404, FixRequest),
@@ -124,6 +124,11 @@ error_codes! {
     /// Until then it cannot start another seek, and its stream cannot be scaled. `rsc explain` shows
     /// what the seek is waiting for, and `rsc seek --cancel` ends it.
     SeekInProgress = ("SEEK_IN_PROGRESS", 409, Reread),
+    /// The stream is being deleted.
+    ///
+    /// Retry when `rsc streams` no longer lists it. If the deletion does not finish, the
+    /// coordinator's log names the cause.
+    StreamDeletionInProgress = ("STREAM_DELETION_IN_PROGRESS", 409, Reread),
     /// Redis lost writes, and the group's metadata is being corrected.
     ///
     /// Retry after one or two leases. Find the cause of the loss: a failover, a restore, or a

@@ -68,6 +68,12 @@ impl Keys {
         format!("{}:groups", self.prefix)
     }
 
+    /// The hash of stream settings, with one field per stream prefix (ADR 0035).
+    #[must_use]
+    pub fn streams(&self) -> String {
+        format!("{}:streams", self.prefix)
+    }
+
     /// The capped audit stream, used when `audit.sink` is `redis`.
     #[must_use]
     pub fn audit(&self) -> String {

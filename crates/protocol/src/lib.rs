@@ -23,6 +23,7 @@ mod openapi;
 pub mod resharding;
 pub mod routing;
 mod shard_set;
+pub mod streams;
 pub mod time;
 
 pub use counters::{Epoch, FencingToken, HeartbeatEpoch, LiveRevision, MetadataVersion, StoreRevision};

@@ -13,7 +13,9 @@ use clap::Subcommand;
 
 use api::client::Client;
 use args::CommonArguments;
-use commands::{change, controls, explain, health, history, login, migrations, scale, status, watch};
+use commands::{
+    change, controls, dlq, explain, health, history, login, migrations, scale, status, streams, tail, watch,
+};
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
 use output::screen::Screen;
@@ -72,6 +74,17 @@ pub(crate) enum AdminCommand {
     Login(login::LoginArguments),
     #[command(after_long_help = EXIT_CODES)]
     Logout(login::LogoutArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Streams(streams::StreamsArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Retention(streams::RetentionArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    DeleteStream(streams::DeleteStreamArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Tail(tail::TailArguments),
+    /// List, redrive or purge dead letters
+    #[command(subcommand)]
+    Dlq(dlq::DlqCommand),
 }
 
 impl AdminCommand {
@@ -97,6 +110,11 @@ impl AdminCommand {
             AdminCommand::Evict(arguments) => &arguments.common,
             AdminCommand::Health(arguments) => &arguments.common,
             AdminCommand::Login(_) | AdminCommand::Logout(_) => return None,
+            AdminCommand::Streams(arguments) => &arguments.common,
+            AdminCommand::Retention(arguments) => &arguments.common,
+            AdminCommand::DeleteStream(arguments) => &arguments.common,
+            AdminCommand::Tail(arguments) => &arguments.common,
+            AdminCommand::Dlq(command) => command.common(),
         })
     }
 }
@@ -153,5 +171,10 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Evict(arguments) => change::evict(client, screen, arguments).await,
         AdminCommand::Health(arguments) => health::health(client, screen, arguments).await,
         AdminCommand::Login(_) | AdminCommand::Logout(_) => Ok(()),
+        AdminCommand::Streams(_) => streams::streams(client, screen).await,
+        AdminCommand::Retention(arguments) => streams::retention(client, screen, arguments).await,
+        AdminCommand::DeleteStream(arguments) => streams::delete(client, screen, arguments).await,
+        AdminCommand::Tail(arguments) => tail::tail(client, screen, arguments).await,
+        AdminCommand::Dlq(command) => dlq::dlq(client, screen, command).await,
     }
 }

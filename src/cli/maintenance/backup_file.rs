@@ -52,6 +52,9 @@ pub(super) struct SavedGroup {
     pub(super) unusable: Option<String>,
     /// All hash fields. Binary values are encoded as `{"base64": "..."}`.
     fields: BTreeMap<String, FieldText>,
+    /// The replay window of the group's stream in milliseconds, if retention is on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) retention_window_ms: Option<u64>,
     /// Oldest first. Empty without `--history`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) history: Vec<HistoryLine>,
@@ -77,6 +80,7 @@ impl SavedGroup {
             read_at,
             unusable: None,
             fields,
+            retention_window_ms: None,
             history: Vec::new(),
         }
     }

@@ -20,6 +20,36 @@ export function auditFields(session) {
   return { fields: [name.element, reason.element], reason: reason.input, body };
 }
 
+/** Opens a dialog that shows a server-side dry run, and sends the change only after that. */
+export function confirmPlan({ title, text, fields, action, session, send, show, onDone }) {
+  const audit = auditFields(session);
+  const plan = h("div", { class: "plan", "aria-live": "polite" });
+  let edits = 0;
+  const dialog = new Dialog(title, [h("p", {}, text), fields.map((item) => item.element), audit.fields, plan], [
+    { text: "Show plan", run: async () => {
+      const planned = edits;
+      const result = await send({ ...audit.body(), dryRun: true });
+      if (planned !== edits) return;
+      replace(plan, show(result), result.refusal ? h("p", { class: "error" }, `The request would be rejected: ${result.refusal.message}`) : null);
+      confirm.hidden = Boolean(result.refusal);
+    } },
+    { text: action, danger: true, run: async () => {
+      const result = await send(audit.body());
+      dialog.close();
+      onDone(result);
+    } },
+  ]);
+  const confirm = dialog.buttons[1];
+  confirm.hidden = true;
+  for (const { input } of fields) {
+    input.addEventListener("input", () => {
+      edits += 1;
+      confirm.hidden = true;
+      replace(plan);
+    });
+  }
+}
+
 /** Opens the scale dialog. The user must preview the plan before confirming. */
 export function scale({ group, shardCount, session, tags, onDone }) {
   const target = field("New shard count", (id) => h("input", { id, type: "number", min: 1, step: 1, value: shardCount, required: true, inputmode: "numeric" }), ["The stream ", isolated(group.stream), ` has ${plural(shardCount, "shard")} now. All of its groups change together.`]);

@@ -7,6 +7,7 @@ import { EventStream } from "./live.js";
 import { LoginPage, readSession, renderUser } from "./login.js";
 import { OverviewPage } from "./overview.js";
 import { GroupPage } from "./group.js";
+import { StreamsPage } from "./streams.js";
 import { AuditPage } from "./audit.js";
 
 const byId = (id) => document.getElementById(id);
@@ -43,7 +44,7 @@ function route() {
     decoded = [];
   }
   const isGroup = pageName === "group" && decoded.length === 2;
-  const next = isGroup ? new GroupPage({ stream: decoded[0], name: decoded[1], session }) : pageName === "audit" ? new AuditPage() : new OverviewPage();
+  const next = isGroup ? new GroupPage({ stream: decoded[0], name: decoded[1], session }) : pageName === "audit" ? new AuditPage() : pageName === "streams" ? new StreamsPage({ session }) : new OverviewPage();
   for (const link of document.querySelectorAll("nav a")) setAttribute(link, "aria-current", link.dataset.page === (isGroup ? "" : pageName || "overview") ? "page" : null);
   const moved = currentHash !== "" && currentHash !== location.hash;
   currentHash = location.hash || "#/";

@@ -13,6 +13,7 @@ import { Migrations } from "./migrations.js";
 import { Charts } from "./charts.js";
 import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
+import { DeadLetters } from "./dead-letters.js";
 import { canWrite } from "./login.js";
 import * as actions from "./actions.js";
 import * as controls from "./controls.js";
@@ -63,6 +64,7 @@ export class GroupPage {
       h("div", { class: "watch" }, panel("Members", this.members.element, [this.memberNote, this.members.search], { class: "panel members-panel" }), panel("History", this.history.element, null, { class: "panel history" })),
       panel("Lag and throughput", this.charts.element),
       panel("Migrations", this.migrations.element),
+      panel("Dead letters", new DeadLetters(this.group, session).element),
       panel("Messages", this.messages.element));
     this.element = h("div", { class: "group-page" },
       h("div", { class: "page-head" }, h("h1", {}, h("span", { class: "name" }, name), h("small", {}, " of ", stream)), this.tools),

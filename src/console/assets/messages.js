@@ -1,10 +1,14 @@
-// A paginated browser for the messages of one shard.
+// A paginated browser for the messages of one or all shards, with the filters of `rsc tail`.
 
 import { h, button, replace, setText, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { time } from "./format.js";
 
 const LIMIT = 20;
+const FOLLOW_MS = 1_000;
+/** Following keeps this many of the newest messages on the page. */
+const FOLLOW_LIMIT = 200;
+const UNIT_MS = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 const PREVIEW_LENGTH = 400;
 
 function text(part) {
@@ -23,16 +27,40 @@ function value(part) {
   return [element, " ", more];
 }
 
+export function messageCells(message) {
+  return [
+    [h("span", { class: "name" }, message.id), message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null],
+    time(Number(message.id.split("-")[0])),
+    h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
+  ];
+}
+
+function compareIds(one, other) {
+  const [a, b] = [one, other].map((id) => id.split("-").reduce((sum, part) => (sum << 64n) + BigInt(part), 0n));
+  return Number(a - b);
+}
+
+/** Converts an age such as `10m`, or a time, to milliseconds. The API checks any other text. */
+function bound(input) {
+  const age = /^(\d+)([smhd])$/.exec(input);
+  if (age) return String(Math.max(0, Date.now() - age[1] * UNIT_MS[age[2]]));
+  return /^\d{4}-\d\d-\d\d/.test(input) && Date.parse(input) >= 0 ? String(Date.parse(input)) : input;
+}
+
 export class Messages {
   constructor(group) {
     this.group = group;
-    this.shard = h("input", { id: "messages-shard", type: "number", min: 0, step: 1, value: 0, required: true });
+    this.shard = h("input", { id: "messages-shard", type: "number", min: 0, step: 1, placeholder: "all" });
     this.order = h("select", { id: "messages-order" }, h("option", { value: "desc" }, "newest first"), h("option", { value: "asc" }, "oldest first"));
-    this.from = h("input", { id: "messages-from", type: "text", placeholder: "id or milliseconds", autocomplete: "off" });
-    this.result = h("div", { "aria-live": "polite" }, h("p", { class: "placeholder" }, "Choose a shard."));
+    const input = (name, placeholder) => h("input", { id: `messages-${name}`, type: "text", placeholder, autocomplete: "off" });
+    this.since = input("since", "10m, a time or an id");
+    this.until = input("until", "10m, a time or an id");
+    this.key = input("key", "rsc-key");
+    this.follow = h("input", { id: "messages-follow", type: "checkbox", on: { change: () => this.load() } });
+    this.result = h("div", { "aria-live": "polite" }, h("p", { class: "placeholder" }, "Choose a shard, or show all of them."));
     const form = h("form", { class: "line" },
-      h("label", {}, "Shard ", this.shard), h("label", {}, "Order ", this.order), h("label", {}, "From ", this.from),
-      h("button", { type: "submit" }, "Show"));
+      h("label", {}, "Shard ", this.shard), h("label", {}, "Order ", this.order), h("label", {}, "Since ", this.since), h("label", {}, "Until ", this.until),
+      h("label", {}, "Key ", this.key), h("label", {}, this.follow, " Follow"), h("button", { type: "submit" }, "Show"));
     form.addEventListener("submit", (event) => {
       event.preventDefault();
       this.load();
@@ -42,34 +70,69 @@ export class Messages {
 
   open(shard) {
     this.shard.value = shard;
-    this.from.value = "";
+    this.since.value = this.until.value = "";
     this.load();
     this.element.scrollIntoView({ block: "nearest" });
     this.shard.focus({ preventScroll: true });
   }
 
-  async load(next) {
-    const order = this.order.value;
-    const query = new URLSearchParams({ limit: LIMIT, order });
-    const start = next ?? this.from.value.trim();
-    if (start) query.set(order === "asc" ? "from" : "to", start);
-    try {
-      const page = await get(`${monitoringPath(this.group, "shards", this.shard.value, "messages")}?${query}`);
-      this.show(page);
-    } catch (error) {
-      replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
-    }
+  /** Starts a search with the form's values, which ends the previous one. */
+  async load() {
+    const follow = this.follow.checked;
+    const search = { follow, shard: this.shard.value, order: follow ? "desc" : this.order.value, key: this.key.value, from: bound(this.since.value.trim()), to: follow ? "" : bound(this.until.value.trim()), ranges: new Map(), shown: [] };
+    this.search = search;
+    do {
+      await this.nextPage(search);
+      if (follow) await new Promise((resolve) => setTimeout(resolve, FOLLOW_MS));
+    } while (follow && this.search === search && this.element.isConnected);
   }
 
-  show(page) {
-    const rows = page.messages.map((message) => [
-      h("span", { class: "name" }, message.id), time(Number(message.id.split("-")[0])),
-      h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
-    ]);
-    const emptyText = page.exists ? page.keyType === "stream" ? "No messages." : `The key holds a ${page.keyType}, not a stream.` : `The key ${page.streamKey} does not exist.`;
+  /** Returns up to `limit` messages of a shard from `range`, in the order of the search. */
+  async read(search, shard, range, limit) {
+    const found = [];
+    for (let rest = range; rest && found.length < limit && this.search === search;) {
+      const query = Object.entries({ limit, order: search.order, key: search.key, ...rest }).filter(([, item]) => item);
+      const page = await get(`${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`);
+      found.push(...page.messages.map((message) => ({ ...message, shard, streamKey: search.shard ? null : page.streamKey })));
+      search.page = page;
+      rest = page.next && { ...rest, [search.order === "asc" ? "from" : "to"]: page.next };
+    }
+    return found;
+  }
+
+  async nextPage(search) {
+    const { follow, order } = search;
+    const [limit, ranges, found] = [follow ? FOLLOW_LIMIT : LIMIT, new Map(search.ranges), follow ? [...search.shown] : []];
+    const range = (shard) => ranges.get(shard) ?? { from: search.from, to: search.to };
+    try {
+      // The offsets list added and removed shards too.
+      const all = search.shard && !follow ? [] : (await get(monitoringPath(this.group, "offsets"))).shards;
+      const shards = search.shard && !follow ? [{ shardIndex: search.shard }] : all.filter((item) => item.lastId && (!search.shard || item.shardIndex === Number(search.shard)));
+      for (const { shardIndex, lastId } of shards) {
+        if (!follow) found.push(...await this.read(search, shardIndex, range(shardIndex), limit + 1));
+        else if (range(shardIndex).from !== `(${lastId}`) {
+          found.push(...await this.read(search, shardIndex, { ...range(shardIndex), to: lastId }, limit));
+          ranges.set(shardIndex, { from: `(${lastId}` });
+        }
+      }
+    } catch (error) {
+      search.isCurrent = false;
+      if (this.search === search) replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
+      return;
+    }
+    if (this.search !== search || (follow && search.isCurrent && found.length === search.shown.length)) return;
+    found.sort((one, other) => compareIds(one.id, other.id) * (order === "asc" ? 1 : -1));
+    Object.assign(search, { ranges, shown: found.slice(0, limit), isCurrent: true });
+    if (!follow) for (const { shard, id } of search.shown) ranges.set(shard, { ...range(shard), [order === "asc" ? "from" : "to"]: `(${id}` });
+    this.show(search, !follow && found.length > limit);
+  }
+
+  show(search, hasMore) {
+    const page = search.shard ? search.page : null;
+    const emptyText = !page || page.keyType === "stream" ? "No messages." : page.exists ? `The key holds a ${page.keyType}, not a stream.` : `The key ${page.streamKey} does not exist.`;
     replace(this.result,
-      h("p", { class: "muted" }, "key ", h("span", { class: "name" }, page.streamKey)),
-      rows.length ? table("Messages", ["Id", "Time", "Fields"], rows, { class: "cards messages" }) : h("p", { class: "placeholder" }, emptyText),
-      page.next ? h("div", { class: "pager" }, button("Next page", () => this.load(page.next), { "data-key": "messages-next" })) : null);
+      page ? h("p", { class: "muted" }, "key ", h("span", { class: "name" }, page.streamKey)) : null,
+      search.shown.length ? table("Messages", ["Id", "Time", "Fields"], search.shown.map(messageCells), { class: "cards messages" }) : h("p", { class: "placeholder" }, emptyText),
+      hasMore ? h("div", { class: "pager" }, button("Next page", () => this.nextPage(search), { "data-key": "messages-next" })) : null);
   }
 }

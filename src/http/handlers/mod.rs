@@ -13,3 +13,4 @@ pub(crate) mod monitoring;
 pub(crate) mod probes;
 pub(crate) mod producer_routing;
 pub(crate) mod stream_reads;
+pub(crate) mod streams;

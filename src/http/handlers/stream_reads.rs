@@ -3,11 +3,12 @@
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_actors::MessagesQuery;
+use rsc_protocol::envelope;
 use rsc_protocol::monitoring::{EntryId, RecordOrder};
 
 use crate::http::error::ApiError;
 use crate::http::extract::names::{GroupPath, ShardPath};
-use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
+use crate::http::extract::query::{MAX_LIMIT, Query, invalid_parameter, parse_unsigned};
 use crate::http::response::json_response;
 use crate::http::state::AppState;
 
@@ -34,8 +35,21 @@ pub(crate) async fn messages(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let query = messages_query(shard_index, &query)?;
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.messages(&group, &query).await?))
+    let range = messages_query(shard_index, &query)?;
+    let Some(key) = query.get("key") else {
+        return Ok(json_response(HttpResponse::Ok(), &state.coordinator.messages(&group, &range).await?));
+    };
+    // Search one page of the largest size, so that the work per request stays bounded.
+    let mut page = state.coordinator.messages(&group, &MessagesQuery { limit: MAX_LIMIT, ..range }).await?;
+    page.messages.retain(|message| {
+        let found = message.fields.iter().find(|(name, _)| name.0 == envelope::KEY.as_bytes());
+        found.is_some_and(|(_, value)| value.0 == key.as_bytes())
+    });
+    if page.messages.len() > range.limit {
+        page.messages.truncate(range.limit);
+        page.next = page.messages.last().map(|last| format!("({}", last.id));
+    }
+    Ok(json_response(HttpResponse::Ok(), &page))
 }
 
 /// `GET …/history`.
@@ -52,7 +66,7 @@ pub(crate) async fn history(
 fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiError> {
     if let Some(id) = query.entry_id("id")? {
         if let Some(other) =
-            ["from", "to", "limit", "order"].into_iter().find(|name| query.get(name).is_some())
+            ["from", "to", "limit", "order", "key"].into_iter().find(|name| query.get(name).is_some())
         {
             return Err(ApiError::invalid(format!("id cannot be combined with {other}")));
         }

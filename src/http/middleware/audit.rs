@@ -22,8 +22,19 @@ use crate::services::audit::AuditLog;
 /// Client-supplied text is truncated to this length.
 pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
 
-const DRY_RUN_ACTIONS: &[&str] =
-    &["scale_stream", "scale_group", "change_settings", "pause", "resume", "seek", "cancel_seek"];
+const DRY_RUN_ACTIONS: &[&str] = &[
+    "scale_stream",
+    "scale_group",
+    "change_settings",
+    "pause",
+    "resume",
+    "seek",
+    "cancel_seek",
+    "set_retention",
+    "delete_stream",
+    "redrive_dead_letters",
+    "purge_dead_letters",
+];
 
 /// A request extension through which a handler reports its change.
 struct Change {

@@ -20,6 +20,10 @@ use rsc_protocol::resharding::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::streams::{
+    DeadLetterList, DeadLetterRequest, DeadLetterResponse, DeleteStreamRequest, DeleteStreamResponse,
+    RetentionRequest, RetentionResponse, StreamList,
+};
 use rsc_protocol::{ErrorBody, HeartbeatRequest, HeartbeatResponse};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
@@ -159,6 +163,32 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             201,
             schema::<CreateStreamResponse>,
         ),
+        "delete_stream" => mutation(
+            "Delete a stream's groups, and its messages if `deleteData` is true",
+            schema::<DeleteStreamRequest>,
+            200,
+            schema::<DeleteStreamResponse>,
+        ),
+        "streams" => read("List streams", schema::<StreamList>),
+        "retention" => {
+            read("Get a stream's retention and the groups that hold it back", schema::<RetentionResponse>)
+        }
+        "set_retention" => mutation(
+            "Set a stream's replay window, or turn retention off",
+            schema::<RetentionRequest>,
+            200,
+            schema::<RetentionResponse>,
+        ),
+        "dead_letters" => read("List a group's dead letters, oldest first", schema::<DeadLetterList>),
+        "redrive_dead_letters" => mutation(
+            "Return dead letters to the stream, for this group only",
+            schema::<DeadLetterRequest>,
+            200,
+            schema::<DeadLetterResponse>,
+        ),
+        "purge_dead_letters" => {
+            mutation("Delete dead letters", schema::<DeadLetterRequest>, 200, schema::<DeadLetterResponse>)
+        }
         "scale_stream" => mutation(
             "Change a stream's shard count, or return a plan (200) if `dryRun` is true",
             schema::<ScaleRequest>,
@@ -265,10 +295,15 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
 fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
     let text = json!({"type": "string"});
     match name {
-        "limit" if route.query.is_some_and(|names| names.contains(&"after")) => (
-            "Page size. Without it, the whole list is returned.",
-            json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
-        ),
+        "limit"
+            if route.query.is_some_and(|names| names.contains(&"after"))
+                && !matches!(route.name, "streams" | "dead_letters") =>
+        {
+            (
+                "Page size. Without it, the whole list is returned.",
+                json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
+            )
+        }
         "after" => ("Continue a list. Pass `next` of the previous page.", text),
         "limit" => (
             "Page size.",
@@ -283,6 +318,8 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
             "Range bound: a message ID, `(` plus an ID for an exclusive bound, or milliseconds.",
             json!({"type": "string", "pattern": r"^(\(?[0-9]+-[0-9]+|[0-9]+)$"}),
         ),
+        "key" => ("Return only messages with this `rsc-key`. A page can be empty and have a `next`.", text),
+        "deadLetterKey" => ("Redis key, if it is not the group's default dead-letter stream.", text),
         "shard" => ("Shard index.", json!({"type": "integer", "minimum": 0})),
         "stream" => ("Filter by stream prefix.", text),
         "group" => ("Filter by consumer group.", text),

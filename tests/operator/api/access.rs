@@ -77,6 +77,10 @@ async fn enforces_roles() {
         (Method::DELETE, format!("{path}/seek")),
         (Method::POST, path.clone()),
         (Method::DELETE, path.clone()),
+        (Method::DELETE, "/coord/v1/streams/orders".to_owned()),
+        (Method::POST, "/coord/v1/streams/orders/retention".to_owned()),
+        (Method::POST, format!("{path}/dead-letters/redrive")),
+        (Method::POST, format!("{path}/dead-letters/purge")),
         (Method::DELETE, format!("{path}/members/m")),
     ];
     for (user, can_read, can_write, can_heartbeat) in [
@@ -136,7 +140,11 @@ async fn payloads_require_messages_role() {
     let daemon = Daemon::memory().secure(&config).start();
     let api = daemon.api();
     as_user(&api, Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
-    for path in ["streams/s/groups/s/shards/0/messages", "grafana/messages?stream=s&group=s&shard=0"] {
+    for path in [
+        "streams/s/groups/s/shards/0/messages",
+        "streams/s/groups/s/dead-letters",
+        "grafana/messages?stream=s&group=s&shard=0",
+    ] {
         let path = format!("/coord/v1/monitoring/{path}");
         for user in ["prom", "reader", "ops"] {
             let response = as_user(&api, Method::GET, &path, user, None).await;

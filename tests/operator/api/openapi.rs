@@ -227,7 +227,15 @@ async fn responses_match_schemas() {
     contract.check_as("cancel_seek", 200, &api.delete(&format!("{path}/seek"), &audit_fields).await);
     contract.check_as("settings", 200, &api.get(&format!("{path}/settings")).await);
     contract.read_everything(&api, "s", "s", &id).await;
+    redis.exec(&["XADD", "s:s:dlq", "1-1", "a", "b"]);
+    let all = json!({"requestedBy": "t", "reason": "r", "all": true});
+    for (id, action) in [("redrive_dead_letters", "redrive"), ("purge_dead_letters", "purge")] {
+        contract.check_as(id, 200, &api.post(&format!("{path}/dead-letters/{action}"), &all).await);
+    }
+    let window = json!({"requestedBy": "t", "reason": "r", "windowMs": 0});
+    contract.check_as("set_retention", 200, &api.post(&format!("{stream_path}/retention"), &window).await);
     contract.check_as("delete_group", 200, &api.delete(&path, &audit_fields).await);
+    contract.check_as("delete_stream", 200, &api.delete(stream_path, &audit_fields).await);
 
     // Groups with corrupt or missing metadata.
     for name in ["broken", "gone"] {

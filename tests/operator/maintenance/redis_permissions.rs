@@ -92,6 +92,20 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     let change = json!({"requestedBy": "test", "reason": "test", "force": true});
     api.delete(&format!("{}/members/b", rsc_testkit::group_path(group)), &change).await.success();
     api.delete(&rsc_testkit::group_path(group), &change).await.success();
+    let (mail, root) = (rsc_testkit::group_path(&stream.groups[1]), "/coord/v1/streams/orders");
+    redis.exec(&["XADD", "orders:mail:dlq", "*", "rsc-stream", "orders:0", "n", "2"]);
+    let all = json!({"requestedBy": "test", "reason": "test", "all": true});
+    api.post(&format!("{mail}/dead-letters/redrive"), &all).await.success();
+    let window = json!({"requestedBy": "test", "reason": "test", "windowMs": 0});
+    api.post(&format!("{root}/retention"), &window).await.success();
+    for member in &mut memberships[1].1 {
+        member.leave().await;
+    }
+    let seek = json!({"requestedBy": "test", "reason": "test", "to": "earliest"});
+    api.post(&format!("{mail}/seek"), &seek).await.success();
+    wait_until("the cursor is moved", async || redis.call_count("xgroup|setid") > 0).await;
+    let deletion = json!({"requestedBy": "test", "reason": "test", "force": true, "deleteData": true});
+    api.delete(root, &deletion).await.success();
     let audit = api.get("/coord/v1/monitoring/audit").await.success();
     assert!(audit["entries"].as_array().unwrap().len() >= 6, "{audit}");
     assert_eq!(api.get("/coord/v1/monitoring/health").await.success()["status"], "UP");

@@ -13,6 +13,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::cursors::Cursors;
 use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::stream_data::StreamData;
 use crate::api::stream_reads::StreamReads;
 use crate::api::types::{
     AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
@@ -20,9 +21,15 @@ use crate::api::types::{
 };
 
 /// A complete storage backend for the coordinator.
-pub trait GroupStore: MetadataStore + GroupIndex + StreamAdmin + StreamReads + Cursors + HealthCheck {}
+pub trait GroupStore:
+    MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + HealthCheck
+{
+}
 
-impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamReads + Cursors + HealthCheck> GroupStore for T {}
+impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + HealthCheck>
+    GroupStore for T
+{
+}
 
 /// Group metadata and the mutex that protects it.
 #[async_trait]

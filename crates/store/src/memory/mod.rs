@@ -5,6 +5,7 @@
 
 mod clock;
 mod keyspace;
+mod stream_data;
 mod stream_reads;
 
 use std::collections::{BTreeMap, BTreeSet};

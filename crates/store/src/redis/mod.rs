@@ -18,6 +18,7 @@ mod reply;
 mod routing;
 mod scripts;
 mod settings;
+mod stream_data;
 mod stream_reads;
 
 use std::collections::BTreeMap;

@@ -37,12 +37,15 @@ pub(super) struct Scripts {
     pub(super) shard_time: Script,
     pub(super) view: Script,
     pub(super) write_when_full: Script,
+    pub(super) trim: Script,
+    pub(super) delete_stream_key: Script,
+    pub(super) length: Script,
     pub(super) acl_probe: Script,
     pub(super) acl_check: Script,
 }
 
 impl Scripts {
-    pub(super) fn all(&self) -> [&Script; 18] {
+    pub(super) fn all(&self) -> [&Script; 21] {
         [
             &self.lock_and_load,
             &self.commit,
@@ -60,6 +63,9 @@ impl Scripts {
             &self.shard_time,
             &self.view,
             &self.write_when_full,
+            &self.trim,
+            &self.delete_stream_key,
+            &self.length,
             &self.acl_probe,
             &self.acl_check,
         ]
@@ -90,6 +96,9 @@ pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     shard_time: script!("shard_time", ["common", "shard_time"]),
     view: script!("view", ["common", "drain", "view"]),
     write_when_full: script!("write_when_full", ["common", "write_when_full"]),
+    trim: script!("trim", ["common", "drain", "trim"]),
+    delete_stream_key: script!("delete_stream_key", ["common", "drain", "delete_stream_key"]),
+    length: script!("length", ["common", "drain", "length"]),
     acl_probe: script!("acl_probe", ["common", "acl_probe"]),
     acl_check: script!("acl_check", ["common", "acl_check"]),
 });

@@ -212,7 +212,7 @@ impl RedisStore {
         Ok(HistoryPage { entries: entry_texts(page.messages), more: page.more })
     }
 
-    async fn monitoring_pipeline(
+    pub(super) async fn monitoring_pipeline(
         &self,
         name: &'static str,
         commands: &[(String, Cmd)],
@@ -226,7 +226,7 @@ impl RedisStore {
 
     /// Reads a page in batches that grow while the messages are small. A single request for 1,000
     /// messages could return a gigabyte.
-    async fn page(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
+    pub(super) async fn page(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
         let mut page = MessagePage::default();
         let (mut bytes, mut fetch_size) = (0, INITIAL_FETCH_SIZE);
         let mut rest = Some(*range);
@@ -370,11 +370,11 @@ fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
     Ok(StreamMessage { id: parse_id(id)?, fields: pairs })
 }
 
-fn parse_id(value: Value) -> Result<EntryId, StoreError> {
+pub(super) fn parse_id(value: Value) -> Result<EntryId, StoreError> {
     text(value)?.parse().map_err(|error| unexpected(&format!("{error}")))
 }
 
-fn optional<T>(
+pub(super) fn optional<T>(
     value: Value,
     read: impl FnOnce(Value) -> Result<T, StoreError>,
 ) -> Result<Option<T>, StoreError> {

@@ -16,4 +16,5 @@ mod shard_deletion;
 mod stream_reads;
 mod suite;
 mod support;
+mod trim;
 mod write_outcomes;

@@ -2,6 +2,7 @@
 
 pub(crate) mod change;
 pub(crate) mod controls;
+pub(crate) mod dlq;
 pub(crate) mod drains;
 pub(crate) mod dry_run;
 pub(crate) mod explain;
@@ -9,6 +10,9 @@ pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod login;
 pub(crate) mod migrations;
+mod mutation;
 pub(crate) mod scale;
 pub(crate) mod status;
+pub(crate) mod streams;
+pub(crate) mod tail;
 pub(crate) mod watch;

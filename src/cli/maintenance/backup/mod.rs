@@ -2,7 +2,7 @@
 
 mod temp_file;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use clap::Args;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, pluralize};
-use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamReads};
+use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamData, StreamReads};
 
 use super::backup_file::{HistoryLine, SavedGroup, Writer};
 use super::lookup::{KeyState, lookup};
@@ -174,10 +174,16 @@ async fn write_to<W: Write>(
     };
     let is_metadata = |key: &&String| redis.keys.metadata_hash_tag(key).is_some();
     let keys: BTreeSet<&String> = indexed.iter().chain(scanned.iter().filter(is_metadata)).collect();
+    let settings = redis.store.all_stream_settings().await.unwrap_or_else(|error| {
+        warnings.push(Warning::incomplete(format!("retention settings were not saved: {error}")));
+        BTreeMap::new()
+    });
     let mut writer = Writer::new(out, started, redis.keys.prefix())?;
     for key in keys {
         let is_indexed = indexed.contains(key);
-        if let Some(group) = read_group(redis, arguments, key, is_indexed, &mut warnings).await? {
+        if let Some(mut group) = read_group(redis, arguments, key, is_indexed, &mut warnings).await? {
+            group.retention_window_ms =
+                settings.get(&group.stream_prefix).and_then(|it| it.retention_window_ms);
             writer.group(group)?;
         }
     }

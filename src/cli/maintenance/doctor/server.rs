@@ -203,7 +203,8 @@ mod tests {
             .filter(|word| {
                 // Optional, or required only in some configurations.
                 let optional = ["CLIENT", "COMMAND", "INFO", "ROLE", "MEMORY", "SCRIPT", "UNLINK"];
-                !optional.contains(word) && !["CLUSTER", "ASKING", "WAIT"].contains(word)
+                !optional.contains(word)
+                    && !["CLUSTER", "ASKING", "WAIT", "XTRIM", "XDEL", "HSTRLEN"].contains(word)
             })
             .collect();
         assert_eq!(documented, BTreeSet::from(REQUIRED_COMMANDS));

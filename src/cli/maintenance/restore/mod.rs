@@ -2,9 +2,11 @@
 
 mod decision;
 mod result;
+mod retention;
 mod validate;
 mod write;
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -70,17 +72,28 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
             return Err(error.into());
         }
         let mut results = Vec::new();
+        let mut report = |result: Option<GroupResult>| {
+            let text = result.as_ref().filter(|_| arguments.output == Output::Text).map(line);
+            results.extend(result);
+            stdio::print(&text.unwrap_or_default())
+        };
+        let mut windows = BTreeMap::new();
         for saved in file.entries() {
-            let result = match saved? {
-                Entry::Group(saved) => restore(redis, arguments, &saved).await,
+            report(match saved? {
+                Entry::Group(saved) => restore(redis, arguments, &saved).await.inspect(|result| {
+                    if let Some(window_ms) =
+                        saved.retention_window_ms.filter(|_| !result.outcome.is_failure())
+                        && let Ok(group) = GroupKey::new(&saved.stream_prefix, &saved.consumer_group)
+                    {
+                        windows.insert(saved.stream_prefix.clone(), (group, window_ms));
+                    }
+                }),
                 Entry::Tombstone(tombstone) => restore_tombstone(redis, arguments, &tombstone).await,
-            };
-            if let Some(result) = result {
-                if arguments.output == Output::Text {
-                    stdio::print(&line(&result))?;
-                }
-                results.push(result);
-            }
+            })?;
+        }
+        // Retention comes last, so that it cannot trim what a group later in the file needs.
+        for (group, window_ms) in windows.values() {
+            report(retention::restore(redis, arguments, group, *window_ms).await)?;
         }
         if arguments.output == Output::Json {
             let document = json!({

@@ -33,12 +33,28 @@ local function to_table(list)
   return fields
 end
 
--- Returns the number of messages after an ID, 1 if that is a lower bound, and the oldest ID.
-local function count_after(key, id)
+local function time_ms()
+  local time = redis.call('TIME')
+  return time[1] * 1000 + math.floor(time[2] / 1000)
+end
+
+-- Deletes a key, and returns nil or an error. DEL blocks while freeing a large stream, so it is
+-- only the fallback.
+local function unlink(key)
+  local unlinked = redis.pcall('UNLINK', key)
+  if is_error(unlinked) and is_error(redis.pcall('DEL', key)) then
+    return unlinked
+  end
+end
+
+-- Returns the number of messages after an ID, 1 if that is a lower bound, and the oldest ID. The
+-- end of the range and the limit are optional.
+local function count_after(key, id, stop, limit)
+  stop, limit = stop or '+', limit or MAX_COUNT
   local start, counted, bytes, oldest = after(id), 0, 0, ''
   local batch_size = 1
   while start do
-    local messages = redis.call('XRANGE', key, start, '+', 'COUNT', batch_size)
+    local messages = redis.call('XRANGE', key, start, stop, 'COUNT', batch_size)
     if counted == 0 and #messages > 0 then
       oldest = messages[1][1]
     end
@@ -51,11 +67,11 @@ local function count_after(key, id)
         bytes = bytes + #text
       end
     end
-    if counted >= MAX_COUNT or bytes >= MAX_COUNT_BYTES then
+    if counted >= limit or bytes >= MAX_COUNT_BYTES then
       return counted, 1, oldest
     end
     start = after(messages[#messages][1])
-    batch_size = math.min(batch_size * 2, MAX_COUNT - counted)
+    batch_size = math.min(batch_size * 2, limit - counted)
   end
   return counted, 0, oldest
 end

@@ -48,6 +48,8 @@ const HISTORY: &[Call] =
 const TOMBSTONE: &[Call] =
     &[SCRIPT, ("TYPE", &[]), ("HGETALL", &[]), ("HSET", &["f", "v"]), ("PEXPIRE", &["1"]), ("DEL", &[])];
 const INDEX: &[Call] = &[("SMEMBERS", &[]), ("SISMEMBER", &["m"]), ("SADD", &["m"]), ("SREM", &["m"])];
+const STREAMS: &[Call] =
+    &[SCRIPT, ("HGETALL", &[]), ("HMGET", &["f"]), ("HSET", &["f", "v"]), ("HDEL", &["f"])];
 const AUDIT: &[Call] = &[("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"])];
 
 /// A key and the commands that the coordinator runs on it.
@@ -117,6 +119,7 @@ impl RedisStore {
             "history" => HISTORY,
             "tombstone" => TOMBSTONE,
             "groups" => INDEX,
+            "streams" => STREAMS,
             "audit" => AUDIT,
             _ => MUTEX,
         };

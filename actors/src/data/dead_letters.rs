@@ -1,0 +1,255 @@
+//! Lists, redrives and purges a group's dead letters (protocol: "Dead letters").
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::hash::shard_of;
+use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::names::check_dead_letter_key;
+use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::{MessagePage, MessageRange, NewMessage, StreamMessage};
+
+use super::stream::{failed, locked};
+use crate::admin::task::run_detached;
+use crate::admin::validate::check_reason;
+use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::metrics;
+use crate::query::streams::to_api_message;
+use crate::query::{group, routing};
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+
+/// Dead letters read per acquisition of the stream mutex.
+const BATCH_SIZE: usize = 500;
+const HEADER_FIELDS: [&str; 5] =
+    [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
+
+/// A change to the selected dead letters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadLetterAction {
+    /// Append them to the stream for their group, then delete them.
+    Redrive,
+    /// Delete them.
+    Purge,
+}
+
+/// The dead letters of one group, in a Redis stream that other groups may share.
+struct Queue {
+    services: Arc<Services>,
+    group: GroupKey,
+    key: String,
+}
+
+/// Implements [`Coordinator::dead_letters`](crate::Coordinator::dead_letters).
+pub(crate) async fn list(
+    services: &Arc<Services>,
+    group: &GroupKey,
+    key: Option<String>,
+    after: Option<EntryId>,
+    limit: usize,
+) -> Result<DeadLetterList> {
+    let queue = Queue::open(services, group, key).await?;
+    let lowest = after.map_or(EntryId::MIN, |id| id.next().unwrap_or(id));
+    let page = queue.read(MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit }).await?;
+    Ok(DeadLetterList {
+        next: page.messages.last().filter(|_| page.more).map(|message| message.id),
+        messages: page.messages.iter().filter(|message| queue.owns(message)).map(to_api_message).collect(),
+        dead_letter_key: queue.key,
+    })
+}
+
+/// Implements [`Coordinator::change_dead_letters`](crate::Coordinator::change_dead_letters).
+pub(crate) async fn change(
+    services: &Arc<Services>,
+    group: &GroupKey,
+    action: DeadLetterAction,
+    request: DeadLetterRequest,
+) -> Result<DeadLetterResponse> {
+    let DeadLetterRequest { requested_by, reason, all, ids, dead_letter_key, dry_run } = request;
+    check_reason(&requested_by, &reason, "the dead letters are changed")?;
+    if all != ids.is_empty() {
+        return Err(CoordinatorError::invalid("exactly one of all and ids is required"));
+    }
+    let queue = Queue::open(services, group, dead_letter_key).await?;
+    run_detached(services, (!dry_run).then(|| InDoubt::DeadLetters(group.clone())), async move {
+        let result = queue.change(action, &ids.into_iter().collect(), dry_run).await;
+        if !dry_run {
+            metrics::admin_operation(
+                if action == DeadLetterAction::Purge { "purge" } else { "redrive" },
+                &result,
+            );
+        }
+        Ok(DeadLetterResponse { count: result?, dead_letter_key: queue.key, dry_run })
+    })
+    .await
+}
+
+impl Queue {
+    async fn open(services: &Arc<Services>, group: &GroupKey, key: Option<String>) -> Result<Self> {
+        if let Some(key) = key.as_deref().filter(|key| *key != dead_letter_key(group)) {
+            check_dead_letter_key(key).map_err(CoordinatorError::from_validation)?;
+            if shard_index(group, key.as_bytes()).is_some() {
+                return Err(CoordinatorError::invalid(format!(
+                    "deadLetterKey {key} is a shard of the stream"
+                )));
+            }
+        }
+        group::metadata(services, group).await?;
+        let key = key.unwrap_or_else(|| dead_letter_key(group));
+        Ok(Queue { services: Arc::clone(services), group: group.clone(), key })
+    }
+
+    async fn read(&self, range: MessageRange) -> Result<MessagePage> {
+        let page = self.services.store.read_stream(&self.key, &range).await;
+        let page = page.map_err(failed("read dead letters", &self.key))?;
+        report_progress();
+        match page.key_type.as_deref() {
+            None | Some("stream") => Ok(page),
+            Some(found) => {
+                Err(CoordinatorError::invalid(format!("key {} holds a {found}, not a stream", self.key)))
+            }
+        }
+    }
+
+    /// Returns whether an entry is a dead letter of this group. No other entry is shown or changed.
+    fn owns(&self, message: &StreamMessage) -> bool {
+        let header = split(message).0;
+        let is_own_stream = match field(header, dead_letter::STREAM) {
+            Some(source) => shard_index(&self.group, source).is_some(),
+            None => self.key == dead_letter_key(&self.group),
+        };
+        let name = self.group.consumer_group().as_bytes();
+        is_own_stream && field(header, dead_letter::GROUP).is_none_or(|group| group == name)
+    }
+
+    /// Applies `action` to `ids`, or to all dead letters if there are none, and returns their number.
+    async fn change(&self, action: DeadLetterAction, ids: &BTreeSet<EntryId>, dry_run: bool) -> Result<u64> {
+        // Fix the end first, so that messages that fail again are not redriven again.
+        let newest =
+            MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
+        let end = self.read(newest).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
+        let (lowest, highest) = (*ids.first().unwrap_or(&EntryId::MIN), *ids.last().unwrap_or(&end));
+        let range = MessageRange { lowest, highest, newest_first: false, limit: BATCH_SIZE };
+        let mut count = 0;
+        if dry_run || !ids.is_empty() {
+            let (mut missing, mut rest) = (ids.clone(), Some(range));
+            while let Some(range) = rest {
+                let selected;
+                (selected, rest) = self.select(range, ids).await?;
+                count += selected.len() as u64;
+                for message in selected {
+                    missing.remove(&message.id);
+                }
+            }
+            if let Some(id) = missing.first() {
+                let message = format!("group {} has no dead letter {id} in {}", self.group, self.key);
+                return Err(CoordinatorError::new(ErrorCode::NotFound, message));
+            }
+        }
+        if dry_run {
+            return Ok(count);
+        }
+        let (mut count, mut rest) = (0, Some(range));
+        while let Some(range) = rest {
+            let batch = self.change_batch(action, range, ids, &mut count);
+            let result = locked(&self.services, self.group.stream_prefix(), |_| batch).await;
+            rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
+        }
+        Ok(count)
+    }
+
+    fn in_doubt(&self, error: CoordinatorError) -> CoordinatorError {
+        error.with_in_doubt(InDoubt::DeadLetters(self.group.clone()))
+    }
+
+    /// Returns the selected dead letters of the first page of `range`, and the rest of the range.
+    async fn select(
+        &self,
+        range: MessageRange,
+        ids: &BTreeSet<EntryId>,
+    ) -> Result<(Vec<StreamMessage>, Option<MessageRange>)> {
+        if self.services.runtime.shutdown.is_terminating() {
+            return Err(CoordinatorError::terminating());
+        }
+        let MessagePage { mut messages, more, .. } = self.read(range).await?;
+        let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
+        messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
+        Ok((messages, lowest.map(|lowest| MessageRange { lowest, ..range })))
+    }
+
+    /// Changes one page and returns the rest of the range.
+    async fn change_batch(
+        &self,
+        action: DeadLetterAction,
+        range: MessageRange,
+        ids: &BTreeSet<EntryId>,
+        count: &mut u64,
+    ) -> Result<Option<MessageRange>> {
+        let (selected, rest) = self.select(range, ids).await?;
+        let results = match action {
+            DeadLetterAction::Redrive if !selected.is_empty() => self.append(&selected).await?,
+            _ => vec![Ok(()); selected.len()],
+        };
+        // A dead letter is deleted only after Redis has confirmed its copy.
+        let done = selected.iter().zip(&results).filter(|(_, result)| result.is_ok());
+        let done: Vec<EntryId> = done.map(|(message, _)| message.id).collect();
+        if !done.is_empty() {
+            *count += done.len() as u64;
+            let deleted = self.services.store.delete_messages(&self.key, &done).await;
+            deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
+        }
+        results.into_iter().collect::<Result<()>>().map(|()| rest)
+    }
+
+    /// Appends the original messages to the shards that producers use now.
+    async fn append(&self, dead_letters: &[StreamMessage]) -> Result<Vec<Result<()>>> {
+        let prefix = self.group.stream_prefix();
+        let shard_count = routing::of_stream(&self.services, prefix).await?.shard_count;
+        let messages = dead_letters.iter().map(|message| redriven(&self.group, message, shard_count));
+        let messages: Vec<NewMessage> = messages.collect::<Option<_>>().ok_or_else(|| {
+            CoordinatorError::invalid(format!("stream {prefix} has no shards")).with_hint("scale it first")
+        })?;
+        let failed = failed("append messages with XADD", prefix);
+        let results = self.services.store.append(&messages).await.map_err(|it| self.in_doubt(failed(it)))?;
+        let check = |(result, (key, _)): (Result<bool, _>, NewMessage)| {
+            let missing =
+                || CoordinatorError::new(ErrorCode::NotFound, format!("shard key {key} does not exist"));
+            result.map_err(&failed)?.then_some(()).ok_or_else(missing)
+        };
+        Ok(results.into_iter().zip(messages).map(check).collect())
+    }
+}
+
+type Fields = [(Vec<u8>, Vec<u8>)];
+
+fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
+    fields.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
+}
+
+/// Splits a dead letter into its header and the original fields, which may reuse the header's names.
+fn split(message: &StreamMessage) -> (&Fields, &Fields) {
+    let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
+    message.fields.split_at(message.fields.iter().take_while(|(name, _)| unseen.remove(&name[..])).count())
+}
+
+/// Returns the index of `key` if it is a shard of the group's stream.
+fn shard_index(group: &GroupKey, key: &[u8]) -> Option<u32> {
+    std::str::from_utf8(key).ok()?.strip_prefix(group.stream_prefix())?.strip_prefix(':')?.parse().ok()
+}
+
+/// Returns the message to append for a dead letter, or `None` if there are no shards.
+fn redriven(group: &GroupKey, message: &StreamMessage, shard_count: u32) -> Option<NewMessage> {
+    let (header, original) = split(message);
+    let source = field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key));
+    let shard = match field(original, envelope::KEY) {
+        Some(key) => shard_of(key, shard_count)?,
+        None => source.unwrap_or(0).checked_rem(shard_count)?,
+    };
+    let mut fields = original.to_vec();
+    fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes());
+    fields.push((envelope::ONLY_GROUP.into(), group.consumer_group().into()));
+    Some((shard_key(group.stream_prefix(), shard), fields))
+}

@@ -1,0 +1,173 @@
+//! Trims acknowledged messages (protocol: "Retention").
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse};
+use rsc_protocol::{ShardRef, Timestamp};
+use rsc_store::{MutexToken, StreamSettings, Trim};
+
+use super::stream::{MAX_IN_FLIGHT, Stream, failed, locked};
+use crate::admin::task::run_detached;
+use crate::admin::validate::check_reason;
+use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::metrics;
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+use crate::storage::stream_lock;
+
+/// 100 years.
+const MAX_WINDOW_MS: u64 = 36_525 * 24 * 60 * 60 * 1_000;
+/// Shards trimmed per acquisition of the stream mutex.
+const SHARDS_PER_BATCH: usize = 256;
+/// Limits how long one stream delays the others. The next pass continues the work.
+const MAX_BATCHES: usize = 200;
+/// Lets a waiting admin operation take the stream mutex.
+const BATCH_PAUSE: Duration = Duration::from_millis(50);
+
+/// Implements [`Coordinator::retention`](crate::Coordinator::retention).
+pub(crate) async fn status(services: &Services, prefix: &str) -> Result<RetentionResponse> {
+    let stream = Stream::load_existing(services, prefix).await?;
+    preview(services, prefix, &stream, stream.settings.retention_window_ms).await
+}
+
+/// Implements [`Coordinator::set_retention`](crate::Coordinator::set_retention).
+pub(crate) async fn set(
+    services: &Arc<Services>,
+    prefix: &str,
+    request: RetentionRequest,
+) -> Result<(Option<u64>, RetentionResponse)> {
+    let RetentionRequest { window_ms, requested_by, reason, dry_run } = request;
+    check_reason(&requested_by, &reason, "the retention is changed")?;
+    if let Some(window_ms) = window_ms.filter(|window_ms| *window_ms > MAX_WINDOW_MS) {
+        let message = format!("windowMs is {window_ms}: at most {MAX_WINDOW_MS} (100 years) is allowed");
+        return Err(CoordinatorError::invalid(message));
+    }
+    let (this, prefix) = (Arc::clone(services), prefix.to_owned());
+    run_detached(services, (!dry_run).then(|| InDoubt::Retention(prefix.clone())), async move {
+        let (services, prefix) = (&this, prefix.as_str());
+        let stream = load_changeable(services, prefix).await?;
+        let response = RetentionResponse { dry_run, ..preview(services, prefix, &stream, window_ms).await? };
+        if dry_run {
+            return Ok((stream.settings.retention_window_ms, response));
+        }
+        let result = locked(services, prefix, |_| store(services, prefix, window_ms)).await;
+        metrics::admin_operation("retention", &result);
+        let previous =
+            result.inspect_err(|error| error.log_admin_failure("retention", prefix, &requested_by))?;
+        tracing::info!(prefix, window_ms, requested_by, reason, "retention changed");
+        services.data_changed.notify_one();
+        Ok((previous, response))
+    })
+    .await
+}
+
+async fn load_changeable(services: &Services, prefix: &str) -> Result<Stream> {
+    let stream = Stream::load_existing(services, prefix).await?;
+    stream.settings.deletion.is_none().then_some(stream).ok_or_else(|| CoordinatorError::deleting(prefix))
+}
+
+/// Stores the window and returns the previous one.
+async fn store(services: &Services, prefix: &str, retention_window_ms: Option<u64>) -> Result<Option<u64>> {
+    let previous = load_changeable(services, prefix).await?.settings.retention_window_ms;
+    // "Off" is stored too, so that `rsc restore` can tell it from a lost setting.
+    let settings = StreamSettings { retention_window_ms, deletion: None };
+    let stored = services.store.set_stream_settings(prefix, Some(&settings)).await;
+    stored.map_err(|error| InDoubt::Retention(prefix.to_owned()).unless_rejected(&error))?;
+    Ok(previous)
+}
+
+/// Reports what a window would trim now.
+async fn preview(
+    services: &Services,
+    prefix: &str,
+    stream: &Stream,
+    window_ms: Option<u64>,
+) -> Result<RetentionResponse> {
+    let mut response = RetentionResponse { window_ms, ..RetentionResponse::default() };
+    let Some(window_ms) = window_ms else { return Ok(response) };
+    let shards = stream.shards().iter().map(|shard| (shard, None)).collect();
+    let mut holders = BTreeMap::new();
+    for (shard_index, trim) in trim_shards(services, prefix, stream, window_ms, shards).await? {
+        response.trimmable += trim.count;
+        response.trimmable_is_at_least |= trim.more;
+        let Some((consumer_group, reason, oldest_id)) = trim.holder else { continue };
+        let holder = holders.entry((consumer_group.clone(), reason.clone()));
+        let holder =
+            holder.or_insert(RetentionHolder { consumer_group, reason, oldest_id, shards: Vec::new() });
+        holder.oldest_id = holder.oldest_id.min(oldest_id);
+        holder.shards.push(ShardRef { shard_index });
+    }
+    response.held_by = holders.into_values().collect();
+    response.held_by.sort_by_key(|holder| holder.oldest_id);
+    Ok(response)
+}
+
+/// Trims every shard of a stream, releasing the stream mutex between batches.
+pub(super) async fn trim(services: &Arc<Services>, prefix: &str) -> Result<()> {
+    let mut calls = Calls::default();
+    for _ in 0..MAX_BATCHES {
+        let Some(_guard) = services.runtime.shutdown.try_guard() else { break };
+        if locked(services, prefix, |token| trim_batch(services, prefix, token, &mut calls)).await? {
+            break;
+        }
+        tokio::time::sleep(BATCH_PAUSE).await;
+    }
+    Ok(())
+}
+
+/// The script calls of one pass by shard, or `None` for a shard that needs no more.
+type Calls = BTreeMap<u32, Option<usize>>;
+
+/// Trims the unfinished shards that have had the fewest calls. Returns whether all are finished.
+async fn trim_batch(services: &Services, prefix: &str, token: MutexToken, calls: &mut Calls) -> Result<bool> {
+    let stream = Stream::load(services, prefix).await?;
+    let Some(window_ms) = stream.settings.retention_window_ms else { return Ok(true) };
+    let made = |shard| Some((calls.get(&shard).copied().unwrap_or(Some(0))?, shard));
+    let mut unfinished: Vec<(usize, u32)> = stream.shards().iter().filter_map(made).collect();
+    unfinished.sort_unstable();
+    let batch: ShardSet = unfinished.iter().take(SHARDS_PER_BATCH).map(|(_, shard)| *shard).collect();
+    let deadlines = stream_lock::shard_deadlines(services, prefix, &token, &batch).await?;
+    let shards = deadlines.into_iter().map(|(shard, deadline)| (shard, Some(deadline))).collect();
+    let mut is_finished = unfinished.len() <= SHARDS_PER_BATCH;
+    for (shard, trim) in trim_shards(services, prefix, &stream, window_ms, shards).await? {
+        metrics::trimmed(trim.count);
+        is_finished &= !trim.more;
+        let made = calls.entry(shard).or_insert(Some(0));
+        *made = made.filter(|_| trim.more).map(|made| made + 1);
+    }
+    Ok(is_finished)
+}
+
+/// Runs the trim script once per shard. A shard without a deadline is only counted.
+async fn trim_shards(
+    services: &Services,
+    prefix: &str,
+    stream: &Stream,
+    window_ms: u64,
+    shards: Vec<(u32, Option<Timestamp>)>,
+) -> Result<BTreeMap<u32, Trim>> {
+    let trims = shards.into_iter().map(|(shard, not_after)| async move {
+        // A seek may be about to move a cursor back to messages that it has promised to replay.
+        let seeking = |group: &Group| {
+            let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
+            Some((group.key.consumer_group().to_owned(), "SEEKING".to_owned(), cursor))
+        };
+        if let holder @ Some(_) = stream.readable_groups().find_map(seeking) {
+            return Ok((shard, Trim { holder, ..Trim::default() }));
+        }
+        // A group never reads a shard that was retired before it was created.
+        let may_read =
+            |group: &Group| group.read_set().contains(shard) || group.active_resharding_id.is_some();
+        let required = stream.groups.iter().filter(|(_, group)| group.as_ref().map_or(true, may_read));
+        let required: Vec<String> = required.map(|(name, _)| name.clone()).collect();
+        let trim = services.store.trim(&shard_key(prefix, shard), window_ms, &required, not_after).await;
+        report_progress();
+        Ok((shard, trim.map_err(failed("trim shards with XTRIM", prefix))?))
+    });
+    stream::iter(trims).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+}

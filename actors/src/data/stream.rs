@@ -1,0 +1,98 @@
+//! A stream's stored state, and the helpers that the data operations share.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::ErrorCode;
+use rsc_store::{MutexToken, StoreError, StreamSettings};
+
+use crate::error::{CoordinatorError, Result};
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+use crate::storage::stream_lock::MutexKeepAlive;
+use crate::storage::{index, stream_lock};
+
+/// Number of shards processed concurrently.
+pub(super) const MAX_IN_FLIGHT: usize = 16;
+
+/// A stream's settings and groups.
+pub(super) struct Stream {
+    pub(super) settings: StreamSettings,
+    /// The metadata of each group by name, or the reason why it is unusable.
+    pub(super) groups: BTreeMap<String, Result<Group>>,
+}
+
+impl Stream {
+    /// Reads a stream, which may not exist.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`, or a metadata error if an unusable key may belong to another stream.
+    pub(super) async fn load(services: &Services, prefix: &str) -> Result<Self> {
+        let failed = failed("read a stream", prefix);
+        let settings = services.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
+        let mut groups = BTreeMap::new();
+        for candidates in index::candidates_for_stream(services, prefix).await.map_err(&failed)? {
+            let unambiguous =
+                candidates.first().filter(|key| key.hash_tag().matches(':').count() == 1).cloned();
+            let entry = index::resolve(services, candidates).await.map_err(&failed)?;
+            report_progress();
+            match (entry.into_group_of(prefix), unambiguous) {
+                (Ok(None), _) => None,
+                (Ok(Some(group)), _) => groups.insert(group.key.consumer_group().to_owned(), Ok(group)),
+                (Err(error), Some(key)) => groups.insert(key.consumer_group().to_owned(), Err(error)),
+                (Err(error), None) => return Err(error),
+            };
+        }
+        Ok(Stream { settings, groups })
+    }
+
+    /// Like [`Self::load`], but fails with `STREAM_NOT_FOUND` for an unknown stream.
+    pub(super) async fn load_existing(services: &Services, prefix: &str) -> Result<Self> {
+        let stream = Self::load(services, prefix).await?;
+        let exists = !stream.groups.is_empty() || stream.settings != StreamSettings::default();
+        exists.then_some(stream).ok_or_else(|| CoordinatorError::no_stream(prefix))
+    }
+
+    pub(super) fn readable_groups(&self) -> impl Iterator<Item = &Group> {
+        self.groups.values().flatten()
+    }
+
+    /// Returns the current and removed shards that the metadata lists.
+    pub(super) fn shards(&self) -> ShardSet {
+        let mut shards = ShardSet::new();
+        self.readable_groups().for_each(|group| shards.extend(group.known_shards().iter()));
+        shards
+    }
+}
+
+/// Runs the future that `work` returns while holding the stream mutex.
+pub(super) async fn locked<T, F: Future<Output = Result<T>>>(
+    services: &Arc<Services>,
+    prefix: &str,
+    work: impl FnOnce(MutexToken) -> F,
+) -> Result<T> {
+    let token = stream_lock::lock(services, prefix).await?;
+    let mutexes = MutexKeepAlive { stream: (prefix, &token), groups: Vec::new() };
+    let result = mutexes.run(services, work(token.clone())).await;
+    stream_lock::unlock(services, prefix, token).await;
+    result
+}
+
+/// Returns a function that logs and wraps a store error, naming the causes an operator can fix.
+pub(super) fn failed(operation: &'static str, name: &str) -> impl Fn(StoreError) -> CoordinatorError {
+    move |error| {
+        let logged = CoordinatorError::store_logged(&error, operation, name);
+        let (cause, hint) = match error.server_error() {
+            Some(error) if error.is_out_of_memory() => {
+                ("Redis is full", "free memory, for example with retention")
+            }
+            Some(error) if error.is_permission_denied() => {
+                ("the Redis user lacks a permission", "compare its ACL with deploy/redis/users.acl")
+            }
+            _ => return logged,
+        };
+        let message = format!("failed to {operation} ({name}): {cause}");
+        CoordinatorError::new(ErrorCode::RedisUnavailable, message).with_hint(hint).with_source(error)
+    }
+}

@@ -1,0 +1,195 @@
+//! Requests and responses for streams and their messages (protocol: "Stream data").
+//!
+//! The requests reject unknown fields, because a misspelled `dryRun` would destroy data.
+
+use serde::{Deserialize, Serialize};
+
+use crate::monitoring::{EntryId, Message};
+use crate::{ErrorBody, ShardRef};
+
+/// Response of `GET /monitoring/streams`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StreamList {
+    /// The streams, sorted by prefix.
+    pub streams: Vec<StreamSummary>,
+    /// The `after` value for the next page, or `null`.
+    pub next: Option<String>,
+}
+
+/// A stream that has groups, a retention setting or an unfinished deletion.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct StreamSummary {
+    /// The stream prefix.
+    pub stream_prefix: String,
+    /// The shard count, or `null` if no group has readable metadata.
+    pub shard_count: Option<u32>,
+    /// The stream's groups, sorted.
+    pub consumer_groups: Vec<String>,
+    /// The replay window in milliseconds, or `null` if retention is off.
+    pub retention_window_ms: Option<u64>,
+    /// Whether a deletion has started and not finished.
+    pub deleting: bool,
+}
+
+/// Body of `POST /streams/{p}/retention`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct RetentionRequest {
+    /// The replay window in milliseconds, at most 100 years. `null` turns retention off.
+    #[serde(deserialize_with = "Option::deserialize")]
+    #[cfg_attr(feature = "openapi", schema(required = true))]
+    pub window_ms: Option<u64>,
+    /// The requester, for the audit log. Must not be blank.
+    pub requested_by: String,
+    /// The reason, for the audit log. Must not be blank.
+    pub reason: String,
+    /// Report what would be trimmed, and change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// A stream's retention setting and its current effect.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RetentionResponse {
+    /// The replay window in milliseconds, or `null` if retention is off.
+    pub window_ms: Option<u64>,
+    /// Whether the setting is only proposed.
+    pub dry_run: bool,
+    /// Messages that can be trimmed now.
+    pub trimmable: u64,
+    /// Whether `trimmable` is a lower bound.
+    pub trimmable_is_at_least: bool,
+    /// The Redis consumer groups that keep messages older than the window, oldest message first.
+    pub held_by: Vec<RetentionHolder>,
+}
+
+/// A Redis consumer group that needs the oldest message of some shards.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RetentionHolder {
+    /// The group, which may be unknown to the coordinator.
+    pub consumer_group: String,
+    /// `UNDELIVERED`, `PENDING`, `GROUP_MISSING` or `SEEKING`.
+    pub reason: String,
+    /// The oldest message that it needs, or the target of its seek.
+    pub oldest_id: EntryId,
+    /// The shards that it holds back.
+    pub shards: Vec<ShardRef>,
+}
+
+/// Body of `DELETE /streams/{p}`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct DeleteStreamRequest {
+    /// The requester, for the audit log. Must not be blank.
+    pub requested_by: String,
+    /// The reason, for the audit log. Must not be blank.
+    pub reason: String,
+    /// Also delete the shards and the groups' default dead-letter streams.
+    #[serde(default)]
+    pub delete_data: bool,
+    /// Delete the stream even if it has active members, a migration or unreadable metadata.
+    #[serde(default)]
+    pub force: bool,
+    /// Report what would be deleted, and change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Response of `DELETE /streams/{p}`: the stream before its deletion.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeleteStreamResponse {
+    /// Whether the deletion is only proposed.
+    pub dry_run: bool,
+    /// Whether the messages are deleted too.
+    pub delete_data: bool,
+    /// The stream's groups.
+    pub consumer_groups: Vec<String>,
+    /// Active members of all groups.
+    pub live_members: u64,
+    /// Number of shard keys, including those of removed shards.
+    pub shard_keys: u64,
+    /// Messages in all shards.
+    pub messages: u64,
+    /// Messages in the groups' default dead-letter streams.
+    pub dead_letters: u64,
+    /// The Redis consumer groups, coordinated or not, that have not finished reading.
+    pub unread: Vec<UnreadMessages>,
+    /// In a dry run, the error that the deletion would get.
+    pub refusal: Option<ErrorBody>,
+}
+
+/// The messages that a Redis consumer group has not acknowledged, over all shards.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct UnreadMessages {
+    /// The group.
+    pub consumer_group: String,
+    /// Messages not yet delivered.
+    pub undelivered: u64,
+    /// Whether `undelivered` is a lower bound.
+    pub undelivered_is_at_least: bool,
+    /// Messages delivered and not acknowledged.
+    pub pending: u64,
+}
+
+/// Response of `GET …/dead-letters`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeadLetterList {
+    /// The Redis key that was read.
+    pub dead_letter_key: String,
+    /// The group's dead letters, oldest first. A page can be empty and still have a `next`.
+    pub messages: Vec<Message>,
+    /// The `after` value for the next page, or `null`.
+    pub next: Option<EntryId>,
+}
+
+/// Body of `POST …/dead-letters/redrive` and `…/purge`. Exactly one of `all` and `ids` is required.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct DeadLetterRequest {
+    /// The requester, for the audit log. Must not be blank.
+    pub requested_by: String,
+    /// The reason, for the audit log. Must not be blank.
+    pub reason: String,
+    /// Select every dead letter that exists when the request starts.
+    #[serde(default)]
+    pub all: bool,
+    /// Select these IDs of the dead-letter stream. All of them must exist.
+    #[serde(default)]
+    pub ids: Vec<EntryId>,
+    /// The Redis key, if it is not the group's default dead-letter stream.
+    #[serde(default)]
+    pub dead_letter_key: Option<String>,
+    /// Count the selected dead letters, and change nothing.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The result of a redrive or purge.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DeadLetterResponse {
+    /// The Redis key of the dead-letter stream.
+    pub dead_letter_key: String,
+    /// Whether the change is only proposed.
+    pub dry_run: bool,
+    /// Number of dead letters redriven or purged.
+    pub count: u64,
+}

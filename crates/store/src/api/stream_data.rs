@@ -1,0 +1,130 @@
+//! Stream settings, and operations that change messages (protocol: "Stream data").
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use rsc_protocol::Timestamp;
+use rsc_protocol::monitoring::EntryId;
+use serde::{Deserialize, Serialize};
+
+use crate::api::stream_reads::{MessagePage, MessageRange};
+use crate::api::types::StoreError;
+
+/// Stores stream settings, and trims, moves and deletes messages.
+///
+/// Methods fail with a [`StoreError`] if Redis is unavailable or rejects a command. A write that
+/// fails may have been applied. All but [`Self::append`] work while Redis is at `maxmemory`.
+///
+/// The default implementations are those of a store that holds no messages.
+#[async_trait]
+pub trait StreamData: Send + Sync + 'static {
+    /// Returns the settings of every stream that has any, by stream prefix.
+    async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError>;
+
+    /// Returns the settings of one stream.
+    async fn stream_settings(&self, prefix: &str) -> Result<Option<StreamSettings>, StoreError> {
+        Ok(self.all_stream_settings().await?.remove(prefix))
+    }
+
+    /// Replaces or removes the settings of a stream.
+    async fn set_stream_settings(
+        &self,
+        prefix: &str,
+        settings: Option<&StreamSettings>,
+    ) -> Result<(), StoreError>;
+
+    /// Atomically trims the messages of the shard at `key` that are older than `window_ms` and that
+    /// every Redis consumer group has acknowledged. Removes about 10,000 at most.
+    ///
+    /// Nothing is trimmed if one of the `required` groups is missing, or after `not_after` on the
+    /// shard server's clock. Without `not_after`, the messages are only counted.
+    async fn trim(
+        &self,
+        _key: &str,
+        _window_ms: u64,
+        _required: &[String],
+        _not_after: Option<Timestamp>,
+    ) -> Result<Trim, StoreError> {
+        Ok(Trim::default())
+    }
+
+    /// Deletes `key` if it is a stream. Returns `false`, and keeps it, after `not_after` on its
+    /// server's clock.
+    async fn delete_stream_key(&self, _key: &str, _not_after: Timestamp) -> Result<bool, StoreError> {
+        Ok(true)
+    }
+
+    /// Returns the time of the server that owns `key`, and the key's length if it is a stream.
+    async fn time_and_length(&self, _key: &str) -> Result<(Timestamp, u64), StoreError> {
+        Ok((Timestamp::MIN, 0))
+    }
+
+    /// Reads messages from the stream at `key`. A page ends early at about 4 MiB.
+    async fn read_stream(&self, _key: &str, _range: &MessageRange) -> Result<MessagePage, StoreError> {
+        Ok(MessagePage::default())
+    }
+
+    /// Appends messages in order, and returns a result for each: `false` if its stream is missing.
+    async fn append(&self, _messages: &[NewMessage]) -> Result<Vec<Result<bool, StoreError>>, StoreError> {
+        Ok(Vec::new())
+    }
+
+    /// Deletes messages from the stream at `key`. `ids` must not be empty.
+    async fn delete_messages(&self, _key: &str, _ids: &[EntryId]) -> Result<(), StoreError> {
+        Ok(())
+    }
+}
+
+/// The key of a stream, and the fields of a message to append to it.
+pub type NewMessage = (String, Vec<(Vec<u8>, Vec<u8>)>);
+
+/// The state that belongs to a stream rather than to one of its groups (ADR 0035).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct StreamSettings {
+    /// The replay window in milliseconds, or `None` if retention is off.
+    pub retention_window_ms: Option<u64>,
+    /// A deletion that has started and not finished.
+    pub deletion: Option<StreamDeletion>,
+}
+
+/// The remaining work of a stream deletion.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct StreamDeletion {
+    /// The groups to delete, with their creation time if their metadata was readable.
+    pub groups: BTreeMap<String, Option<Timestamp>>,
+    /// The indexes of the stream's shard keys.
+    pub shards: Vec<u32>,
+    /// Whether to delete those keys and the groups' dead letters.
+    pub delete_data: bool,
+    /// The requester.
+    pub requested_by: String,
+    /// The requester's reason.
+    pub reason: String,
+}
+
+impl StreamSettings {
+    pub(crate) fn encode(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+
+    /// Ignores damaged settings and those of a newer version, so that they remove no data.
+    pub(crate) fn decode(prefix: &str, json: &[u8]) -> Option<Self> {
+        let settings = serde_json::from_slice(json);
+        settings
+            .inspect_err(|error| tracing::warn!(prefix, %error, "ignoring unreadable stream settings"))
+            .ok()
+    }
+}
+
+/// The result of [`StreamData::trim`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Trim {
+    /// Messages trimmed or counted.
+    pub count: u64,
+    /// Whether more messages may be trimmable.
+    pub more: bool,
+    /// The group that needs the oldest message outside the window, the reason, and that message.
+    pub holder: Option<(String, String, EntryId)>,
+}

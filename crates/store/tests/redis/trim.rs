@@ -1,0 +1,76 @@
+//! The retention script removes exactly the old, acknowledged messages.
+
+use rsc_protocol::Timestamp;
+use rsc_store::{RedisStore, StreamData, Trim};
+use rsc_testkit::RedisServer;
+
+use crate::support::stores::store;
+
+const KEY: &str = "orders:0";
+
+/// Starts a server whose shard has the messages `1-1` to `1-{count}`.
+fn shard(count: u32) -> (RedisServer, RedisStore) {
+    let server = RedisServer::start();
+    let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '1-' .. i, 'n', i) end";
+    server.exec(&["EVAL", script, "1", KEY, &count.to_string()]);
+    let store = store(server.url());
+    (server, store)
+}
+
+async fn trim(store: &RedisStore, window_ms: u64, required: &[&str]) -> (u64, String) {
+    let required: Vec<String> = required.iter().map(|name| (*name).to_owned()).collect();
+    let counted = store.trim(KEY, window_ms, &required, None).await.unwrap();
+    let trimmed = store.trim(KEY, window_ms, &required, Some(Timestamp::MAX)).await.unwrap();
+    assert_eq!(counted, trimmed);
+    let holder = trimmed.holder.map(|(group, reason, id)| format!("{group} {reason} {id}"));
+    (trimmed.count, holder.unwrap_or_default())
+}
+
+#[tokio::test]
+async fn keeps_what_any_group_needs() {
+    let (server, store) = shard(300);
+    assert_eq!(trim(&store, 0, &[]).await, (0, String::new()), "no group has read anything");
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "$"]);
+    assert_eq!(trim(&store, 0, &["billing", "new"]).await, (0, "new GROUP_MISSING 1-1".into()));
+    server.exec(&["XGROUP", "CREATE", KEY, "foreign", "1-9"]);
+    assert_eq!(trim(&store, 0, &["billing"]).await, (9, "foreign UNDELIVERED 1-10".into()));
+    server.exec(&["XGROUP", "SETID", KEY, "foreign", "1-149"]);
+    server.exec(&["XREADGROUP", "GROUP", "foreign", "c", "COUNT", "3", "STREAMS", KEY, ">"]);
+    server.exec(&["XACK", KEY, "foreign", "1-150", "1-152"]);
+    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+    assert_eq!(trim(&store, 0, &["billing"]).await, (141, "foreign PENDING 1-151".into()));
+    server.exec(&["XDEL", KEY, "1-151"]);
+    assert_eq!(trim(&store, 0, &["billing"]).await, (1, "foreign UNDELIVERED 1-153".into()));
+    server.exec(&["XGROUP", "DESTROY", KEY, "foreign"]);
+    assert_eq!(trim(&store, 0, &["billing"]).await, (148, String::new()));
+    assert_eq!((server.query::<u64>(&["XLEN", KEY]), server.exists(KEY)), (0, true));
+}
+
+/// The IDs share one node and are far apart, which breaks an exact `MINID` on Redis 6.2.6.
+#[tokio::test]
+async fn keeps_the_replay_window() {
+    let (server, store) = shard(0);
+    let now = store.time_and_length(KEY).await.unwrap().0.as_millis();
+    const DAY: i64 = 86_400_000;
+    for age in [90, 60, 30, 0, -40] {
+        server.exec(&["XADD", KEY, &format!("{}-0", now - age * DAY), "n", "1"]);
+    }
+    server.exec(&["XADD", KEY, &format!("{0}-{0}", u64::MAX), "n", "1"]);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "$"]);
+    for (days, expected) in [(30_000, 0), (45, 2), (1, 1)] {
+        assert_eq!(trim(&store, days * DAY.unsigned_abs(), &[]).await, (expected, String::new()), "{days}");
+    }
+}
+
+#[tokio::test]
+async fn limits_its_work_and_obeys_the_deadline() {
+    let (server, store) = shard(15_000);
+    server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
+    let late = store.trim(KEY, 0, &[], Some(Timestamp::MIN)).await.unwrap();
+    assert_eq!(late, Trim { count: 0, more: true, holder: None });
+    assert!(!store.delete_stream_key(KEY, Timestamp::MIN).await.unwrap());
+    for expected in [(10_100, true), (4_899, false)] {
+        let trimmed = store.trim(KEY, 0, &[], Some(Timestamp::MAX)).await.unwrap();
+        assert_eq!((trimmed.count, trimmed.more), expected);
+    }
+}

@@ -1,0 +1,43 @@
+//! Restores a stream's retention setting, which a backup stores with each of its groups.
+
+use rsc_protocol::GroupKey;
+use rsc_store::{StoreError, StreamData, StreamSettings};
+
+use super::result::{GroupResult, Outcome};
+use super::{RedisContext, RestoreArguments};
+
+/// Restores the replay window of the stream of `group`. Returns `None` if it is already stored.
+pub(super) async fn restore(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    group: &GroupKey,
+    window_ms: u64,
+) -> Option<GroupResult> {
+    let result = try_restore(redis, arguments, group.stream_prefix(), window_ms).await.transpose()?;
+    let (outcome, message) =
+        result.map_or_else(|error| (Outcome::Failed, error.to_string()), |(it, text)| (it, text.into()));
+    Some(GroupResult::new(group, outcome, format!("retention of the stream ({window_ms} ms): {message}")))
+}
+
+async fn try_restore(
+    redis: &RedisContext,
+    arguments: &RestoreArguments,
+    prefix: &str,
+    window_ms: u64,
+) -> Result<Option<(Outcome, &'static str)>, StoreError> {
+    let saved = StreamSettings { retention_window_ms: Some(window_ms), deletion: None };
+    let reason = match redis.store.stream_settings(prefix).await? {
+        None => "it was missing",
+        Some(stored) if stored == saved => return Ok(None),
+        Some(stored) if stored.deletion.is_some() => {
+            return Ok(Some((Outcome::Refused, "the stream is being deleted")));
+        }
+        Some(_) if arguments.force => "it replaces another setting",
+        Some(_) => return Ok(Some((Outcome::Skipped, "it has changed since; use --force to restore it"))),
+    };
+    if arguments.dry_run {
+        return Ok(Some((Outcome::WouldBeRestored, reason)));
+    }
+    redis.store.set_stream_settings(prefix, Some(&saved)).await?;
+    Ok(Some((Outcome::Restored, reason)))
+}

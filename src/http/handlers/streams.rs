@@ -1,0 +1,92 @@
+//! Handlers for the stream list, retention, stream deletion and dead letters.
+
+use actix_web::web::Data;
+use actix_web::{HttpRequest, HttpResponse};
+use rsc_actors::DeadLetterAction;
+use rsc_protocol::streams::{DeadLetterRequest, DeleteStreamRequest, RetentionRequest};
+use serde_json::json;
+
+use crate::auth::Streams;
+use crate::http::error::ApiError;
+use crate::http::extract::body::JsonBody;
+use crate::http::extract::names::{GroupPath, StreamPath};
+use crate::http::extract::query::Query;
+use crate::http::middleware::audit::record_change;
+use crate::http::middleware::scope::{check_dead_letter_key, streams_of};
+use crate::http::response::json_response;
+use crate::http::route_spec::{REDRIVE, RouteSpec};
+use crate::http::state::AppState;
+
+/// `GET /monitoring/streams`.
+pub(crate) async fn list(
+    http: HttpRequest,
+    streams: Streams,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let query = Query::of(&http)?;
+    let (after, limit) = (query.get("after").unwrap_or_default().to_owned(), query.limit()?);
+    let include = move |prefix: &str| *prefix > *after && streams.allows(prefix);
+    let list = state.coordinator.in_background(async move |it| it.streams(include, limit).await);
+    Ok(json_response(HttpResponse::Ok(), &list.await??))
+}
+
+/// `GET /streams/{p}/retention`.
+pub(crate) async fn retention(
+    StreamPath(prefix): StreamPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.retention(&prefix).await?))
+}
+
+/// `POST /streams/{p}/retention`.
+pub(crate) async fn set_retention(
+    http: HttpRequest,
+    StreamPath(prefix): StreamPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<RetentionRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let (previous, response) = state.coordinator.set_retention(&prefix, request).await?;
+    record_change(&http, json!({"windowMs": previous}), json!({"windowMs": response.window_ms}));
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// `DELETE /streams/{p}`.
+pub(crate) async fn delete(
+    http: HttpRequest,
+    StreamPath(prefix): StreamPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<DeleteStreamRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let response = state.coordinator.delete_stream(&prefix, request).await?;
+    record_change(&http, &response, ());
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// `GET …/dead-letters`.
+pub(crate) async fn dead_letters(
+    http: HttpRequest,
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    let query = Query::of(&http)?;
+    let key = query.get("deadLetterKey");
+    check_dead_letter_key(&group, key, &streams_of(&http))?;
+    let (key, after) = (key.map(str::to_owned), query.entry_id("after")?);
+    let list = state.coordinator.dead_letters(&group, key, after, query.limit()?).await?;
+    Ok(json_response(HttpResponse::Ok(), &list))
+}
+
+/// `POST …/dead-letters/redrive` and `POST …/dead-letters/purge`.
+pub(crate) async fn change_dead_letters(
+    http: HttpRequest,
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<DeadLetterRequest>,
+) -> Result<HttpResponse, ApiError> {
+    check_dead_letter_key(&group, request.dead_letter_key.as_deref(), &streams_of(&http))?;
+    let is_redrive = RouteSpec::name_of(&http) == REDRIVE;
+    let action = if is_redrive { DeadLetterAction::Redrive } else { DeadLetterAction::Purge };
+    let response = state.coordinator.change_dead_letters(&group, action, request).await?;
+    record_change(&http, (), &response);
+    Ok(json_response(HttpResponse::Ok(), &response))
+}

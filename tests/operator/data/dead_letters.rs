@@ -1,0 +1,90 @@
+//! `rsc dlq`.
+
+use rsc_protocol::hash::shard_of;
+use rsc_testkit::wait_until;
+
+use super::Fixture;
+
+const DLQ: &str = "orders:billing:dlq";
+
+impl Fixture {
+    /// Returns the fields of each message, with binary values escaped.
+    fn messages(&self, key: &str) -> Vec<String> {
+        let messages: Vec<(String, Vec<Vec<u8>>)> = self.redis.query(&["XRANGE", key, "-", "+"]);
+        messages.iter().map(|(_, fields)| fields.join(&b' ').escape_ascii().to_string()).collect()
+    }
+}
+
+#[tokio::test]
+async fn redrives_original_fields_to_the_current_shard() {
+    let fixture = Fixture::new().await;
+    let key = ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(1)).unwrap();
+    let script = "redis.call('XADD', KEYS[1], '1-1', 'rsc-stream', 'orders:0', 'rsc-id', '1-0', \
+        'rsc-deliveries', 5, 'rsc-group', 'billing', 'rsc-error', 'failed', 'rsc-key', ARGV[1], \
+        'rsc-only-group', 'billing', 'rsc-id', '\\255\\0')";
+    fixture.redis.exec(&["EVAL", script, "1", DLQ, key]);
+    fixture.exec("XADD orders:billing:dlq 1-2 rsc-stream orders:1 rsc-id 1-0 rsc-deliveries 5 n old");
+    fixture.exec("XADD orders:billing:dlq 1-3 rsc-stream orders:8 rsc-id 1-0 rsc-deliveries 5 n removed");
+    fixture.expect("dlq list orders billing --limit 1", 0, &["rsc-id=\"\\xff\\x00\"", "--after 1-1"]).await;
+    fixture
+        .expect("dlq redrive orders billing --all --reason r --dry-run", 0, &["3 dead letters would"])
+        .await;
+    fixture.expect("dlq redrive orders billing 1-1 1-9 --reason r", 3, &["no dead letter 1-9"]).await;
+    assert_eq!(fixture.length(DLQ), 3);
+
+    fixture.expect("dlq redrive orders billing 1-3 1-1 --reason r", 0, &["2 dead letters redriven"]).await;
+    assert_eq!(fixture.messages("orders:0"), ["n removed rsc-only-group billing"]);
+    fixture.expect("dlq redrive orders billing --all --reason r", 0, &["1 dead letter redriven"]).await;
+    let first = format!("rsc-key {key} rsc-id \\xff\\x00 rsc-only-group billing");
+    assert_eq!(fixture.messages("orders:1"), [&first, "n old rsc-only-group billing"]);
+    assert_eq!(fixture.length(DLQ), 0);
+}
+
+#[tokio::test]
+async fn keeps_dead_letters_that_were_not_appended() {
+    let fixture = Fixture::new().await;
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:1 n 1");
+    fixture.exec("XADD orders:billing:dlq * rsc-stream orders:0 n 2");
+    fixture.exec("DEL orders:1");
+    fixture.expect("dlq redrive orders billing --all --reason r", 3, &["orders:1 does not exist"]).await;
+    fixture.exec("CONFIG SET maxmemory 1");
+    fixture.expect("dlq redrive orders billing --all --reason r", 5, &["Redis is full"]).await;
+    assert_eq!(fixture.messages(DLQ), ["rsc-stream orders:1 n 1"]);
+    fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
+}
+
+#[tokio::test]
+async fn ignores_dead_letters_that_arrive_during_a_redrive() {
+    let fixture = Fixture::new().await;
+    fixture.fill(DLQ, 1_200);
+    // The mutex holds the redrive back after it has started.
+    let mutex = "redis-stream:coord:{orders}:stream-mutex";
+    fixture.redis.exec(&["SET", mutex, "other"]);
+    fixture.exec("CONFIG SET slowlog-log-slower-than 0");
+    fixture.exec("SLOWLOG RESET");
+    let (redrive, ()) = tokio::join!(fixture.rsc("dlq redrive orders billing --all --reason r"), async {
+        let commands = || format!("{:?}", fixture.redis.query::<redis::Value>(&["SLOWLOG", "GET", "128"]));
+        wait_until("the redrive has read the last ID", async || commands().contains(DLQ)).await;
+        fixture.exec("XADD orders:billing:dlq * n again");
+        fixture.redis.exec(&["DEL", mutex]);
+    });
+    assert!(redrive.stdout.contains("1200 dead letters"), "{redrive:?}");
+    assert_eq!((fixture.length("orders:0"), fixture.length(DLQ)), (1_200, 1));
+}
+
+#[tokio::test]
+async fn touches_only_own_entries_of_another_key() {
+    let fixture = Fixture::new().await;
+    for fields in
+        ["n 1", "rsc-stream orders:x:0", "rsc-stream orders:0 rsc-group mail", "rsc-stream orders:0 n own"]
+    {
+        fixture.exec(&format!("XADD dead * {fields}"));
+    }
+    fixture.expect("dlq list orders billing --dead-letter-key dead --limit 1", 0, &["n=own"]).await;
+    let purge = "dlq purge orders billing --all --reason r --dead-letter-key";
+    fixture.expect(&format!("{purge} dead"), 0, &["1 dead letter purged"]).await;
+    assert_eq!(fixture.length("dead"), 3);
+    for key in ["orders:0", "redis-stream:coord:groups", "redis-stream:coord:{orders:mail}:history"] {
+        fixture.expect(&format!("{purge} {key}"), 2, &["INVALID_REQUEST"]).await;
+    }
+}
