@@ -10,7 +10,11 @@ import yaml
 
 # The oldest supported version and the newest with available schemas.
 VERSIONS = ["1.25", kubernetes_validate.latest_version()]
-CRD_SCHEMAS = {"ServiceMonitor": "service-monitor.json", "PrometheusRule": "prometheus-rule.json"}
+CRD_SCHEMAS = {
+    "ServiceMonitor": "service-monitor.json",
+    "PrometheusRule": "prometheus-rule.json",
+    "ScaledObject": "scaled-object.json",
+}
 SCHEMAS = pathlib.Path("deploy/kubernetes/schemas")
 
 problems = []

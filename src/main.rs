@@ -18,6 +18,8 @@ use std::process::ExitCode;
 
 use rsc_store::{SettingsError, StoreError};
 
+use cli::admin::AdminCommand;
+use cli::maintenance::repair::RepairCommand;
 use cli::stdio::{print, print_error};
 use cli::{Command, ConfigCommand};
 
@@ -51,9 +53,14 @@ fn main() -> ExitCode {
             cli::maintenance::doctor::run(loaded, &arguments)
         }),
         Command::Produce(arguments) => finish(cli::stream::produce::run(&arguments)),
-        Command::Repair { command } => with_configuration(command.config().sources(), |loaded| {
-            cli::maintenance::repair::run(loaded, &command)
-        }),
+        Command::Repair { command: RepairCommand::Index(arguments) } => {
+            with_configuration(arguments.config.sources(), |loaded| {
+                cli::maintenance::repair::run(loaded, &arguments)
+            })
+        }
+        Command::Repair { command: RepairCommand::Shards(arguments) } => {
+            cli::admin::run(&AdminCommand::RepairShards(*arguments))
+        }
         Command::Backup(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::backup::run(loaded, &arguments)
         }),

@@ -42,6 +42,29 @@ pub struct CoordinatorSettings {
     pub max_shard_count: u32,
     /// Whether commits wait for replicas. If so, grants are withheld until they are replicated.
     pub waits_for_replicas: bool,
+    /// Settings of the lag sampler.
+    pub lag: LagSettings,
+}
+
+/// Settings of the lag sampler (protocol: "Lag and message flow").
+#[derive(Clone, Copy, Debug)]
+pub struct LagSettings {
+    /// Minimum time between two samples of a shard. Zero disables sampling.
+    pub sample_interval: Duration,
+    /// How long a backlog may go without progress before its group is degraded.
+    pub stall_timeout: Duration,
+    /// The Redis budget. One read is about the work of sampling one idle shard for one group.
+    pub max_reads_per_second: u32,
+}
+
+impl Default for LagSettings {
+    fn default() -> Self {
+        LagSettings {
+            sample_interval: Duration::from_secs(5),
+            stall_timeout: Duration::from_secs(30),
+            max_reads_per_second: 5_000,
+        }
+    }
 }
 
 impl CoordinatorSettings {
@@ -63,6 +86,7 @@ impl CoordinatorSettings {
             default_shard_count: 12,
             max_shard_count: 10_000,
             waits_for_replicas: false,
+            lag: LagSettings::default(),
         }
     }
 
@@ -73,6 +97,8 @@ impl CoordinatorSettings {
             &mut self.mutex_ttl,
             &mut self.mutex_acquire_timeout,
             &mut self.index_refresh_interval,
+            &mut self.lag.sample_interval,
+            &mut self.lag.stall_timeout,
         ] {
             *duration = (*duration).min(MAX_DURATION);
         }

@@ -12,6 +12,7 @@ use rsc_protocol::admin::{
     EvictResponse, GroupResponse,
 };
 use rsc_protocol::controls::{Controls, ControlsResponse};
+use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{
     ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, MessagesResponse, OffsetsResponse,
 };
@@ -31,6 +32,8 @@ use crate::handle::inbox;
 use crate::handle::status::ActorStatus;
 use crate::health::access::AccessProblem;
 use crate::health::write_errors::Scope;
+use crate::lag::sampler::Sampler;
+use crate::lag::{repair, warnings};
 use crate::message::{Reply, Request, Response};
 use crate::query::group::GroupSnapshot;
 use crate::query::list::{GroupList, GroupQuery};
@@ -53,6 +56,7 @@ const PING_CACHE_TTL: Duration = Duration::from_millis(500);
 pub struct Coordinator {
     services: Arc<Services>,
     resharder: Arc<Resharder>,
+    sampler: Arc<Sampler>,
     streams: Arc<StreamReader>,
     ping: Arc<Mutex<Option<Ping>>>,
 }
@@ -89,7 +93,8 @@ impl Coordinator {
         });
         let trimmed = Arc::clone(&services);
         services.runtime.background.spawn(move || crate::data::worker::run(trimmed));
-        Coordinator { services, resharder, streams: Arc::default(), ping: Arc::default() }
+        let sampler = Sampler::start(&services, &resharder);
+        Coordinator { services, resharder, sampler, streams: Arc::default(), ping: Arc::default() }
     }
 
     /// Returns the latest unresolved write error that Redis reported within the last lease period.
@@ -176,7 +181,11 @@ impl Coordinator {
     ) -> Result<CreateStreamResponse> {
         let plan = CreatePlan::stream(&self.services, stream_prefix, request)?;
         let groups = create::create(&self.services, plan).await?;
-        Ok(create::stream_response(stream_prefix, &groups))
+        Ok(create::stream_response(
+            stream_prefix,
+            &groups,
+            warnings::of_creation(&self.services, &groups).await,
+        ))
     }
 
     /// Creates a group, and its stream if this is the stream's first group.
@@ -186,7 +195,7 @@ impl Coordinator {
     pub async fn create_group(&self, group: &GroupKey, request: CreateGroupRequest) -> Result<GroupResponse> {
         let plan = CreatePlan::group(&self.services, group, request)?;
         let groups = create::create(&self.services, plan).await?;
-        create::group_response(&groups)
+        create::group_response(&groups, warnings::of_creation(&self.services, &groups).await)
     }
 
     /// Deletes a group and returns its final state.
@@ -197,7 +206,13 @@ impl Coordinator {
     pub async fn delete_group(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
         check_reason(&request.requested_by, &request.reason, "the group is deleted")?;
         match self.submit_admin(group, Request::Delete(request)).await? {
-            Response::Deleted(response) => Ok(*response),
+            Response::Deleted(mut response) => {
+                self.sampler.forget(group);
+                response
+                    .warnings
+                    .extend(warnings::of_deletion(&self.services, group, response.shard_count).await);
+                Ok(*response)
+            }
             _ => Err(CoordinatorError::internal()),
         }
     }
@@ -278,7 +293,14 @@ impl Coordinator {
         only_group: Option<&GroupKey>,
         request: ScaleRequest,
     ) -> Result<ScaleOutcome> {
-        resharding::commands::scale(&self.resharder, stream_prefix, only_group, request).await
+        let mut outcome =
+            resharding::commands::scale(&self.resharder, stream_prefix, only_group, request).await?;
+        let (target, is_plan, found) = match &mut outcome {
+            ScaleOutcome::Done(done) => (done.target_shard_count, false, &mut done.warnings),
+            ScaleOutcome::Planned(plan) => (plan.target_shard_count, true, &mut plan.warnings),
+        };
+        *found = warnings::of_resharding(&self.services, stream_prefix, target, is_plan).await;
+        Ok(outcome)
     }
 
     /// Rolls back a migration in all groups of the stream (protocol: "Resharding").
@@ -291,7 +313,36 @@ impl Coordinator {
         resharding_id: &str,
         request: RollbackRequest,
     ) -> Result<MigrationResponse> {
-        resharding::commands::roll_back(&self.resharder, group, resharding_id, request).await
+        let mut row = resharding::commands::roll_back(&self.resharder, group, resharding_id, request).await?;
+        row.warnings =
+            warnings::of_resharding(&self.services, group.stream_prefix(), row.from_shard_count, false).await;
+        Ok(row)
+    }
+
+    /// Recreates a stream's missing shard keys and Redis consumer groups, starting at ID 0.
+    ///
+    /// # Errors
+    /// `STREAM_NOT_FOUND`, or `REDIS_STREAM_PROVISIONING_FAILED` if a key is not a stream. See also
+    /// protocol: "HTTP API".
+    pub async fn repair_shards(&self, prefix: &str, request: RepairRequest) -> Result<RepairResponse> {
+        repair::repair(&self.services, prefix, request).await
+    }
+
+    /// Returns a group's latest lag sample from memory (protocol: "Lag and message flow").
+    #[must_use]
+    pub fn lag(&self, group: &GroupKey) -> GroupLag {
+        self.sampler.group(group, true)
+    }
+
+    /// Like [`Coordinator::lag`], without the shards.
+    #[must_use]
+    pub fn lag_summary(&self, group: &GroupKey) -> GroupLag {
+        self.sampler.group(group, false)
+    }
+
+    /// Summarizes the `limit` worst groups among the streams that `includes` accepts, from memory.
+    pub fn lag_list(&self, includes: impl Fn(&str) -> bool, limit: usize) -> LagList {
+        self.sampler.list(includes, limit)
     }
 
     /// Lists a group's migrations, including the progress of the active one.
@@ -383,7 +434,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn overviews(&self, limit: usize, visit: impl FnMut(GroupOverview)) -> Result<usize> {
-        survey::overviews(&self.services, limit, visit).await
+        survey::overviews(&self.services, limit, |group| self.sampler.flow(group), visit).await
     }
 
     /// Updates `known`, a map from index entry to group, to match the group index.

@@ -248,6 +248,9 @@ pub enum InDoubt {
     /// Redriving or purging the dead letters of this group.
     #[error("some dead letters of group {0} may have been processed; list the remaining ones")]
     DeadLetters(GroupKey),
+    /// Repairing the shards of the stream with this prefix.
+    #[error("some shards of stream {0} may have been repaired; it is safe to repeat the request")]
+    Repair(String),
 }
 
 impl InDoubt {

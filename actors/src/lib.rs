@@ -46,6 +46,7 @@
 //! | --- | --- |
 //! | `coordinator` | The public API |
 //! | `data` | Retention, stream deletion and dead letters |
+//! | `lag` | Sampling lag, judging message flow and repairing shards |
 //! | `resharding` | Changing a stream's shard count |
 //! | `admin` | Creating streams and groups |
 //! | `dispatch` | Routing requests to group actors |
@@ -72,6 +73,7 @@ mod error;
 mod group;
 mod handle;
 mod health;
+mod lag;
 mod message;
 mod metrics;
 mod query;
@@ -86,7 +88,7 @@ mod tests;
 
 pub use admin::controls::ControlRequest;
 pub use admin::validate::{check_reason, check_request};
-pub use config::CoordinatorSettings;
+pub use config::{CoordinatorSettings, LagSettings};
 pub use coordinator::Coordinator;
 pub use data::dead_letters::DeadLetterAction;
 pub use error::{CoordinatorError, InDoubt};

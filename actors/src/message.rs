@@ -155,6 +155,7 @@ pub(crate) fn unhealthy_response(
         message: None,
         warnings: Vec::new(),
         controls: Default::default(),
+        flow: None,
         created_at: Timestamp::default(),
         updated_at: Timestamp::default(),
     };

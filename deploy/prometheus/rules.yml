@@ -3,7 +3,7 @@
 # Each alert needs a test in rules_test.yml; run scripts/check-rules.
 #
 # Critical alerts should page: messages are not flowing, or data is at risk. Warnings can wait for
-# working hours.
+# working hours, or explain a critical alert that fires with them.
 #
 # `increase` misses a counter that first appears with a nonzero value, or reappears with the same
 # value after a restart. `max_over_time((x unless x offset 1m)[10m:30s]) > 0` covers both cases.
@@ -165,7 +165,7 @@ groups:
         expr: max without (instance) (sum without (state) (rsc_group_shards{state=~"UNOWNED|HELD|PENDING"})) > 0
         for: 2m
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: '{{ $value }} shards of {{ $labels.stream }}/{{ $labels.group }} have no consumer'
           description: The group is empty, or the shards are pending or on hold. Silence this alert for intentionally idle groups.
@@ -183,11 +183,52 @@ groups:
           (increase(rsc_ownership_violation_total[10m]) > 0)
           or max_over_time((rsc_ownership_violation_total unless rsc_ownership_violation_total offset 1m)[10m:30s]) > 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: A member reported shards that it was not granted
           description: It was fenced. The client violates the protocol, or two processes share a member ID.
           runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
+
+  - name: rsc-flow
+    rules:
+      - alert: RscMessagesNotFlowing
+        expr: max without (instance) (rsc_group_flow_problem{kind!~"TRIMMED|SAMPLE_STALE"}) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: Messages of {{ $labels.stream }}/{{ $labels.group }} are not flowing ({{ $labels.kind }})
+          description: Run rsc lag to see the shard, member and remedy.
+          runbook_url: docs/runbooks/messages-not-flowing.md
+      - alert: RscUnreadMessagesTrimmed
+        expr: max without (instance) (rsc_group_flow_problem{kind="TRIMMED"}) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: Messages were trimmed before {{ $labels.stream }}/{{ $labels.group }} read them
+          description: They are lost. Run rsc lag to see the shards and the count.
+          runbook_url: docs/runbooks/messages-not-flowing.md#unread-messages-were-trimmed
+      - alert: RscLagHigh
+        expr: |
+          max without (instance) (rsc_group_oldest_unacked_age_seconds) > 900
+          unless max without (instance) (rsc_group_degraded) == 1
+          unless max without (instance, state) (rsc_group_shards{state="PAUSED"}) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.stream }}/{{ $labels.group }} is {{ $value | humanizeDuration }} behind'
+          description: Consumers make progress, but too slowly. Set the threshold to the delay that your application tolerates.
+          runbook_url: docs/runbooks/messages-not-flowing.md#lag-is-high
+      - alert: RscLagSampleStale
+        expr: rsc_group_flow_problem{kind="SAMPLE_STALE"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Coordinator {{ $labels.instance }} cannot sample the lag of {{ $labels.stream }}/{{ $labels.group }}
+          description: It cannot tell whether messages flow. Run rsc lag to see the error.
+          runbook_url: docs/runbooks/messages-not-flowing.md#the-sample-is-stale
 
   - name: rsc-loss
     rules:
@@ -206,7 +247,7 @@ groups:
           (increase(rsc_metadata_version_regression_total[10m]) > 0)
           or max_over_time((rsc_metadata_version_regression_total unless rsc_metadata_version_regression_total offset 1m)[10m:30s]) > 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: Coordinator {{ $labels.instance }} loaded metadata older than its last commit
           description: Redis may have failed over or restored a snapshot. Member expiry is suspended for one lease.
@@ -225,7 +266,7 @@ groups:
           (increase(rsc_metadata_missing_total[10m]) > 0)
           or max_over_time((rsc_metadata_missing_total unless rsc_metadata_missing_total offset 1m)[10m:30s]) > 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: A group's metadata is missing
           description: The group was not deleted through the API. It is unavailable until it is restored or recreated.
@@ -235,7 +276,7 @@ groups:
           (increase(rsc_metadata_corrupt_total[10m]) > 0)
           or max_over_time((rsc_metadata_corrupt_total unless rsc_metadata_corrupt_total offset 1m)[10m:30s]) > 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: A group's metadata is unreadable
           description: The key has invalid content, the wrong type, or an unsupported schema or layout. The coordinator will not overwrite it.
@@ -356,7 +397,7 @@ groups:
           (increase(rsc_decide_panic_total[10m]) > 0) or max_over_time((rsc_decide_panic_total unless rsc_decide_panic_total offset 1m)[10m:30s]) > 0
           or (increase(rsc_http_panics_total[10m]) > 0) or max_over_time((rsc_http_panics_total unless rsc_http_panics_total offset 1m)[10m:30s]) > 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: Coordinator {{ $labels.instance }} panicked
           description: This is a bug. The request failed, but the process is still running. The log has the location.
@@ -411,7 +452,7 @@ groups:
       - alert: RscClientRoutingExpired
         expr: rsc_client_producer_routing_valid_seconds == 0
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: Routing for {{ $labels.stream }} on producer {{ $labels.instance }} has expired
           description: Publishing fails until the producer can refresh its routing from a coordinator.

@@ -204,6 +204,57 @@ tests:
         eval_time: 8m
         exp_samples:
           - { labels: '{alertname="RscShardsWithoutConsumer"}', value: 1 }
+  # RscMessagesNotFlowing
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_group_flow_problem{instance="a",stream="orders",group="billing",kind="STALLED"}', values: '_x24 1+0x60' }
+      - { series: 'rsc_group_flow_problem{instance="b",stream="orders",group="billing",kind="STALLED"}', values: '_x24 1+0x60' }
+    alert_rule_test:
+      - { alertname: RscMessagesNotFlowing, eval_time: 2m45s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 3m15s
+        exp_samples:
+          - { labels: '{alertname="RscMessagesNotFlowing"}', value: 1 }
+  # RscUnreadMessagesTrimmed: one instance that saw it is enough
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_group_flow_problem{instance="a",stream="orders",group="billing",kind="TRIMMED"}', values: '_x24 1+0x60' }
+    alert_rule_test:
+      - { alertname: RscUnreadMessagesTrimmed, eval_time: 1m45s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="RscUnreadMessagesTrimmed"}', value: 1 }
+  # RscLagHigh: ignores degraded and paused groups
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="paused"}', values: '600+5x200' }
+      - { series: 'rsc_group_shards{instance="a",stream="orders",group="paused",state="PAUSED"}', values: '3+0x200' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="billing"}', values: '600+5x200' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="b",stream="orders",group="billing"}', values: '600+5x200' }
+      - { series: 'rsc_group_degraded{instance="a",stream="orders",group="billing"}', values: '0+0x200' }
+      - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="hung"}', values: '600+5x200' }
+      - { series: 'rsc_group_degraded{instance="a",stream="orders",group="hung"}', values: '1+0x200' }
+    alert_rule_test:
+      - { alertname: RscLagHigh, eval_time: 9m45s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 10m30s
+        exp_samples:
+          - { labels: '{alertname="RscLagHigh"}', value: 1 }
+  # RscLagSampleStale
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_group_flow_problem{instance="a",stream="orders",group="billing",kind="SAMPLE_STALE"}', values: '1+0x100' }
+    alert_rule_test:
+      - { alertname: RscLagSampleStale, eval_time: 4m45s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 5m15s
+        exp_samples:
+          - { labels: '{alertname="RscLagSampleStale"}', value: 1 }
   # RscMigrationStuck
   - interval: 5s
     input_series:

@@ -6,7 +6,18 @@ const SECTIONS: [(&str, &[&str]); 7] = [
     ("Run a coordinator", &["dev", "serve", "config"]),
     (
         "Inspect groups",
-        &["groups", "group", "members", "assignments", "explain", "migrations", "watch", "history", "audit"],
+        &[
+            "groups",
+            "group",
+            "lag",
+            "members",
+            "assignments",
+            "explain",
+            "migrations",
+            "watch",
+            "history",
+            "audit",
+        ],
     ),
     (
         "Change streams and groups",

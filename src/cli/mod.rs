@@ -54,7 +54,7 @@ pub(crate) enum Command {
     Produce(ProduceArguments),
     /// Diagnose configuration and Redis problems
     Doctor(DoctorArguments),
-    /// Repair coordinator data in Redis
+    /// Repair missing shards or the group index
     Repair {
         #[command(subcommand)]
         command: RepairCommand,

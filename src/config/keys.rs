@@ -116,6 +116,7 @@ mod tests {
              coordination.stale-member-retention coordination.mutex-ttl coordination.mutex-acquire-timeout \
              coordination.index-refresh-interval coordination.max-members-per-group coordination.mailbox-capacity \
              streams.provisioning-enabled streams.default-shard-count streams.max-shard-count \
+             lag.sample-interval lag.stall-timeout lag.max-reads-per-second \
              producer.routing-cache-ttl producer.publish-margin security.users security.token-secret \
              security.token-ttl security.authenticate-member-api security.rate-limit.failed-logins-per-minute \
              security.rate-limit.mutations-per-minute security.metrics-require-auth security.trusted-proxies audit.sink \
@@ -155,7 +156,7 @@ mod tests {
         assert_eq!(describe_siblings("store.kind"), "[store] has key-prefix, partial-writes-from, type");
         assert_eq!(describe_siblings("store.kind.deep"), "[store] has key-prefix, partial-writes-from, type");
         assert!(
-            describe_siblings("stores").starts_with("the sections are audit, coordination, producer, redis")
+            describe_siblings("stores").starts_with("the sections are audit, coordination, lag, producer")
         );
     }
 }

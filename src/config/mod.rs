@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use error::{ConfigError, one_line};
 pub(crate) use layers::{Flag, LoadedConfig, Sources, load};
 pub(crate) use sections::{
-    AuditConfig, AuditSink, CoordinationConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,
+    AuditConfig, AuditSink, CoordinationConfig, LagConfig, LogFormat, ProducerConfig, RedisConfig, RedisMode,
     SecurityConfig, ServerConfig, ServerTlsConfig, StoreConfig, StoreType, StreamsConfig, TelemetryConfig,
 };
 pub(crate) use users::{Role, is_hash};
@@ -33,6 +33,7 @@ pub(crate) struct Config {
     pub(crate) redis: RedisConfig,
     pub(crate) coordination: CoordinationConfig,
     pub(crate) streams: StreamsConfig,
+    pub(crate) lag: LagConfig,
     pub(crate) producer: ProducerConfig,
     pub(crate) security: SecurityConfig,
     pub(crate) audit: AuditConfig,

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
+use rsc_actors::LagSettings;
 use rsc_protocol::keys::DEFAULT_KEY_PREFIX;
 use serde::{Deserialize, Serialize};
 
@@ -278,6 +279,27 @@ pub(crate) struct StreamsConfig {
 impl Default for StreamsConfig {
     fn default() -> Self {
         StreamsConfig { provisioning_enabled: true, default_shard_count: 12, max_shard_count: 10_000 }
+    }
+}
+
+/// `[lag]`: the lag sampler (protocol: "Lag and message flow").
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub(crate) struct LagConfig {
+    /// Minimum time between two samples of a shard; 0s disables sampling.
+    #[serde(with = "humantime_serde")]
+    pub(crate) sample_interval: Duration,
+    /// How long a backlog may go without progress before its group is degraded.
+    #[serde(with = "humantime_serde")]
+    pub(crate) stall_timeout: Duration,
+    /// The sampler's Redis budget, 1 to 1000000.
+    pub(crate) max_reads_per_second: u32,
+}
+
+impl Default for LagConfig {
+    fn default() -> Self {
+        let LagSettings { sample_interval, stall_timeout, max_reads_per_second } = LagSettings::default();
+        LagConfig { sample_interval, stall_timeout, max_reads_per_second }
     }
 }
 

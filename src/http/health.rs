@@ -7,6 +7,7 @@ use rsc_actors::GroupHealth;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
+use rsc_protocol::lag::LagList;
 use rsc_store::StoreError;
 
 use super::error::ApiError;
@@ -16,6 +17,7 @@ use crate::auth::Streams;
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(3);
 const STORE_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_DEGRADED_GROUPS: usize = 100;
 const REDACTED: &str = "Redis rejects some commands; the details require access to all streams";
 
 /// Checks that the store is reachable and the server is not shutting down.
@@ -72,6 +74,8 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
     };
     let unreplicated_groups = coordinator.unreplicated_groups();
+    let mut flow = coordinator.lag_list(allows, MAX_DEGRADED_GROUPS);
+    flow.groups.retain(|group| group.status.is_degraded());
 
     // Redis errors can name the keys of any stream.
     let redact = |message: String| if streams.is_limited() { REDACTED.to_owned() } else { message };
@@ -87,6 +91,7 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         ready.err().map(|error| explain(error.message())),
         access.map(|access| redact(access.message)),
         out_of_memory.clone(),
+        flow_problem(&flow),
     ];
     let (status, reason) = match problems.into_iter().flatten().next() {
         _ if coordinator.is_terminating() => {
@@ -109,6 +114,7 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         },
         group_count,
         unhealthy_groups,
+        degraded_groups: flow.groups,
         missing,
         unreplicated_groups,
     }
@@ -121,6 +127,13 @@ fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
         error_code: group.error_code,
         message: group.message,
     }
+}
+
+fn flow_problem(flow: &LagList) -> Option<String> {
+    let group = flow.groups.first()?;
+    let (problem, count) = (group.problems.first()?, flow.degraded_count);
+    let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
+    Some(format!("degraded groups: {count}; {name}: {}; {}", problem.message, problem.hint))
 }
 
 fn replication_problem(unreplicated_groups: usize) -> Option<String> {

@@ -8,7 +8,7 @@ use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, See
 
 use super::error::ApiError;
 use super::handlers::{
-    audit, console, controls, events, grafana, groups, heartbeat, login, migrations, monitoring, probes,
+    audit, console, controls, events, grafana, groups, heartbeat, lag, login, migrations, monitoring, probes,
     producer_routing, stream_reads, streams,
 };
 use super::middleware::guard::guard;
@@ -61,6 +61,7 @@ pub(super) fn table() -> Vec<Route> {
             .get(streams::dead_letters),
         monitoring("streams", "/streams").filtered().query(&["after", "limit"]).get(streams::list),
         data("scale_stream", &format!("{STREAM}/scale")).post(migrations::scale_stream),
+        data("repair_shards", &format!("{STREAM}/repair")).post(lag::repair),
         data("scale_group", &group("/scale")).post(migrations::scale_group),
         data("migration", &group("/migrations/{id}")).get(migrations::read),
         data("roll_back", &group("/migrations/{id}/rollback")).post(migrations::roll_back),
@@ -85,6 +86,8 @@ pub(super) fn table() -> Vec<Route> {
             .filtered()
             .query(&["stream", "limit", "after"])
             .get(monitoring::groups),
+        monitoring("lag", "/lag").filtered().query(&["stream", "limit"]).get(lag::list),
+        data("group_lag", &monitored("/lag")).get(lag::group),
         data("group_summary", MONITORED).get(monitoring::summary),
         data("members", &monitored("/members")).get(monitoring::members),
         data("assignments", &monitored("/assignments")).get(monitoring::assignments),

@@ -114,6 +114,11 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         // The HTTP workers use the other half.
         workers: (cores() / 2).max(1),
         provisioning_enabled: config.streams.provisioning_enabled,
+        lag: rsc_actors::LagSettings {
+            sample_interval: config.lag.sample_interval,
+            stall_timeout: config.lag.stall_timeout,
+            max_reads_per_second: config.lag.max_reads_per_second,
+        },
         default_shard_count: config.streams.default_shard_count,
         max_shard_count: config.streams.max_shard_count,
         waits_for_replicas: config.store.store_type == StoreType::Redis && config.redis.wait_replicas > 0,

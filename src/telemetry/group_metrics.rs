@@ -13,6 +13,7 @@ use rsc_core::{Group, HoldCause, Member};
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
+use rsc_protocol::lag::{FlowStatus, GroupLag};
 
 use super::exposition::{Exposition, Labels};
 use crate::config::TelemetryConfig;
@@ -83,7 +84,9 @@ impl GroupMetrics {
         let GroupMetrics { per_member, max_groups, max_details, .. } = *self;
         let collect = coordinator.in_background(move |coordinator| async move {
             let exposition = Exposition::new(max_details);
-            let record = |overview| record_group(&exposition.labels(), &overview, per_member);
+            let record = |overview: GroupOverview| {
+                record_group(&exposition.labels(), &overview, &coordinator.lag(&overview.key), per_member)
+            };
             let omitted = coordinator.overviews(max_groups, record).await;
             let omitted =
                 omitted.inspect_err(|error| tracing::debug!(%error, "failed to read group metrics")).ok()?;
@@ -99,11 +102,12 @@ impl GroupMetrics {
     }
 }
 
-fn record_group(labels: &Labels<'_>, overview: &GroupOverview, per_member: bool) {
+fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag, per_member: bool) {
     let (key, now) = (&overview.key, overview.now);
     let labels = labels.with("stream", key.stream_prefix()).with("group", key.consumer_group());
     labels.set("rsc_group_healthy", overview.metadata.is_ok());
     labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);
+    record_lag(&labels, lag);
     let Ok(group) = &overview.metadata else { return };
 
     labels.count_by("rsc_group_state", "state", &GROUP_STATES, [group.state]);
@@ -125,6 +129,33 @@ fn record_group(labels: &Labels<'_>, overview: &GroupOverview, per_member: bool)
     labels.set("rsc_group_migration_age_seconds", seconds(age));
 
     record_members(&labels, group, now, per_member);
+}
+
+fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
+    if lag.status == FlowStatus::Unknown {
+        return;
+    }
+    labels.set("rsc_group_degraded", lag.status.is_degraded());
+    for kind in lag.problems.chunk_by(|one, other| one.kind == other.kind).map(|same| same[0].kind) {
+        labels.count_by("rsc_group_flow_problem", "kind", &[kind], [kind]);
+    }
+    if let Some(age) = lag.sample_age_ms {
+        labels.set("rsc_group_lag_sample_age_seconds", age as f64 / 1_000.0);
+    }
+    // An outdated value would look like a group that keeps up.
+    let Some(total) = lag.total.filter(|_| lag.status != FlowStatus::Stale) else { return };
+    labels.set("rsc_group_lag", total.lag as f64);
+    labels.set("rsc_group_lag_estimated", total.lag_is_estimate);
+    labels.set("rsc_group_pending", total.pending as f64);
+    labels.set("rsc_group_length", total.length as f64);
+    labels.set("rsc_group_oldest_unacked_age_seconds", total.oldest_unacked_age_ms as f64 / 1_000.0);
+    for (shard, backlog) in lag.shards.iter().filter_map(|row| Some((row.shard_index, row.backlog?))) {
+        let labels = labels.with("shard", &shard.to_string());
+        labels.set("rsc_shard_lag", backlog.lag as f64);
+        labels.set("rsc_shard_pending", backlog.pending as f64);
+        labels.set("rsc_shard_length", backlog.length as f64);
+        labels.set("rsc_shard_oldest_unacked_age_seconds", backlog.oldest_unacked_age_ms as f64 / 1_000.0);
+    }
 }
 
 fn record_members(labels: &Labels<'_>, group: &Group, now: Timestamp, per_member: bool) {

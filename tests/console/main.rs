@@ -185,9 +185,22 @@ async fn overview_loads_immediately_and_clears_errors() {
 }
 
 #[tokio::test]
+async fn leads_from_front_page_to_stuck_shard() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(600_000, 600_000).set("lag", "sample-interval", "200ms");
+    let daemon = daemon.set("lag", "stall-timeout", "3s").start();
+    let backlog = "for i = 1, 14093 do redis.call('XADD', KEYS[i > 3 and 1 or 2], '*', 'a', 'b') end";
+    run("lag", &daemon.url(), async |request| match request {
+        "backlog" => redis.exec(&["EVAL", backlog, "2", "orders:1", "orders:2"]),
+        command => redis.exec(&command.split(' ').collect::<Vec<_>>()),
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn stable_group_shows_consistent_values() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
+    let daemon = Daemon::redis(&redis).long_lease().set("lag", "sample-interval", "200ms").start();
     run_without_requests("stable_group", &daemon.url()).await;
 }
 
@@ -254,6 +267,7 @@ async fn pictures_for_the_documentation() {
         .lease(8_000, 40_000)
         .set("coordination", "heartbeat-interval", "3s")
         .set("audit", "sink", "redis")
+        .set("lag", "sample-interval", "1s")
         .set("producer", "routing-cache-ttl", "3s")
         .set("producer", "publish-margin", "1s")
         .start();

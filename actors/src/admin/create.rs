@@ -140,17 +140,19 @@ pub(crate) async fn create(services: &Arc<Services>, plan: CreatePlan) -> Result
     .await
 }
 
-pub(crate) fn stream_response(prefix: &str, groups: &[Group]) -> CreateStreamResponse {
+pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
     CreateStreamResponse {
         stream_prefix: prefix.to_owned(),
         shard_count: groups.first().map_or(0, |group| group.shard_count),
         metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
         consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
+        warnings,
     }
 }
 
-pub(crate) fn group_response(groups: &[Group]) -> Result<GroupResponse> {
-    groups.first().map(Group::response).ok_or_else(CoordinatorError::internal)
+pub(crate) fn group_response(groups: &[Group], warnings: Vec<String>) -> Result<GroupResponse> {
+    let group = groups.first().ok_or_else(CoordinatorError::internal)?;
+    Ok(GroupResponse { warnings, ..group.response() })
 }
 
 async fn lock_and_create(services: &Arc<Services>, plan: &CreatePlan) -> Result<Vec<Group>> {

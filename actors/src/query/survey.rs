@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use rsc_core::Group;
+use rsc_protocol::lag::FlowStatus;
 use rsc_protocol::{GroupKey, Timestamp};
 
 use super::list::{GroupList, to_list};
@@ -112,6 +113,7 @@ pub(crate) async fn health(services: &Services, allows: StreamFilter<'_>) -> Res
 pub(crate) async fn overviews(
     services: &Services,
     limit: usize,
+    flow: impl Fn(&GroupKey) -> FlowStatus,
     mut visit: impl FnMut(GroupOverview),
 ) -> Result<usize> {
     let failed = |error| store_error(services, error);
@@ -121,7 +123,11 @@ pub(crate) async fn overviews(
         index.entries.iter().filter(|entry| !entry.candidates.is_empty()).collect();
     entries.dedup_by_key(|entry| &entry.position);
     // Ties keep their order, so that successive scrapes select the same groups.
-    entries.sort_by_cached_key(|entry| attention(services, entry));
+    entries.sort_by_cached_key(|entry| {
+        let attention = attention(services, entry);
+        let flow = entry.candidates.iter().map(&flow).fold(FlowStatus::Ok, FlowStatus::min);
+        (attention != Attention::Unhealthy, flow, attention)
+    });
     let mut visit = |key: GroupKey, metadata: Result<Group>| {
         let instance_id = &services.settings.instance_id;
         let actor = match services.registry.get(&key) {

@@ -205,6 +205,7 @@ fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleRespo
         target_shard_count: target,
         affected_consumer_groups: group_names(groups),
         migrations: rows.collect(),
+        warnings: Vec::new(),
     }
 }
 
@@ -232,6 +233,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         drain: Vec::new(),
         can_be_rolled_back: false,
         way_back_held_up_by: Vec::new(),
+        warnings: Vec::new(),
     };
     ScaleResponse {
         stream_prefix: prefix.to_owned(),
@@ -239,6 +241,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         target_shard_count: count,
         affected_consumer_groups: group_names(groups),
         migrations: groups.iter().map(row).collect(),
+        warnings: Vec::new(),
     }
 }
 

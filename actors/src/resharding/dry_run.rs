@@ -56,6 +56,7 @@ pub(super) async fn plan(
         producer_cache_wait_ms: routing_ttl_ms.saturating_add(services.settings.timing.publish_margin_ms),
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
         held_up_by: unconsumed_groups(groups, &found),
+        warnings: Vec::new(),
         refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
     })
 }

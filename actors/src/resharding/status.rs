@@ -116,6 +116,42 @@ async fn explain(
     Ok(())
 }
 
+/// A consumer group that is not making progress in shards that are being removed.
+pub(crate) struct StalledDrain {
+    pub(crate) consumer_group: String,
+    pub(crate) is_coordinated: bool,
+    pub(crate) shards: ShardSet,
+}
+
+/// Returns the consumer groups that have blocked the stream's migration for at least `threshold`.
+pub(crate) async fn stalled_drains(
+    resharder: &Resharder,
+    prefix: &str,
+    threshold: Duration,
+) -> Result<Vec<StalledDrain>> {
+    let Resharder { services, drains, .. } = resharder;
+    let groups = index::load_stream_groups(services, prefix).await?;
+    let migrations = groups.iter().filter_map(Group::active_migration);
+    let removed = migrations.flat_map(|migration| migration.removed().iter().collect::<Vec<_>>()).collect();
+    let statuses = drains.check(prefix, &removed, &groups).await?;
+    let now = redis_time(services, prefix).await?;
+    let mut stalled: BTreeMap<&str, ShardSet> = BTreeMap::new();
+    for (shard, status) in &statuses {
+        let DrainStatus::NotEmpty { blockers } = status else { continue };
+        for name in blockers.iter().map(|blocker| blocker.consumer_group.as_str()) {
+            if drains.stalls.stalled_since(prefix, *shard, name, threshold, now).is_some() {
+                stalled.entry(name).or_default().insert(*shard);
+            }
+        }
+    }
+    let row = |(name, shards): (&str, ShardSet)| StalledDrain {
+        consumer_group: name.to_owned(),
+        is_coordinated: groups.iter().any(|group| group.key.consumer_group() == name),
+        shards,
+    };
+    Ok(stalled.into_iter().map(row).collect())
+}
+
 fn has_active_members(group: &Group) -> bool {
     group.live_members().next().is_some()
 }

@@ -18,7 +18,11 @@ pub(crate) async fn provision(services: &Services, group: &GroupKey, shards: &Sh
     if !services.settings.provisioning_enabled || services.store.kind() == "memory" || shards.is_empty() {
         return Ok(());
     }
+    create_streams(services, group, shards).await
+}
 
+/// Like [`provision`], but regardless of the settings. New consumer groups start at ID 0.
+pub(crate) async fn create_streams(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
     let provision = || services.store.provision(group.stream_prefix(), group.consumer_group(), shards);
     let started = Instant::now();
     let mut result = provision().await;

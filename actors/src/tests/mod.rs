@@ -94,6 +94,7 @@ pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
         mutex_ttl: Duration::from_secs(1),
         mutex_acquire_timeout: Duration::from_secs(2),
         index_refresh_interval: Duration::from_secs(3_600),
+        lag: crate::LagSettings { sample_interval: Duration::ZERO, ..Default::default() },
         ..CoordinatorSettings::new(instance_id)
     }
 }

@@ -53,6 +53,9 @@ pub struct CreateStreamResponse {
     /// The groups created (extension).
     #[serde(default)]
     pub consumer_groups: Vec<String>,
+    /// Warnings about messages that the new groups will not read (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Body of `POST /streams/{p}/groups/{g}`.
@@ -226,12 +229,16 @@ pub struct GroupResponse {
     /// Human-readable description of that error (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// Warnings about misbehaving consumers. A `STABLE` group can have them too (extension).
+    /// Warnings about misbehaving consumers, which a `STABLE` group can have too. After a creation or
+    /// deletion, also about messages that stay unread (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
     /// The group's own timing, its pauses and its running seek (extension).
     #[serde(default, skip_serializing_if = "Controls::is_empty")]
     pub controls: Controls,
+    /// The latest lag sample, and whether messages flow. Only on monitoring routes (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flow: Option<Box<crate::lag::GroupLag>>,
     /// When the group was created.
     #[serde(default)]
     pub created_at: Timestamp,

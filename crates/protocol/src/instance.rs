@@ -27,6 +27,9 @@ pub struct Health {
     pub group_count: Option<usize>,
     /// Groups that reject heartbeats until an operator repairs them.
     pub unhealthy_groups: Vec<UnhealthyGroup>,
+    /// The first 100 groups whose messages do not flow, or whose lag sample is stale.
+    #[serde(default)]
+    pub degraded_groups: Vec<crate::lag::GroupLag>,
     /// Metadata keys that are in the index but do not exist.
     pub missing: Vec<String>,
     /// Groups on this instance whose grants are withheld until `redis.wait-replicas` replicas have
@@ -41,7 +44,7 @@ pub struct Health {
 pub enum HealthStatus {
     /// The store is available and every group is healthy.
     Up,
-    /// The store is unavailable, or a group needs repair.
+    /// The store is unavailable, a group needs repair, or its messages do not flow.
     Degraded,
     /// This instance is shutting down.
     Terminating,

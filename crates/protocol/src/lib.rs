@@ -16,6 +16,7 @@ pub mod hash;
 pub mod heartbeat;
 pub mod instance;
 pub mod keys;
+pub mod lag;
 pub mod monitoring;
 pub mod names;
 #[cfg(feature = "openapi")]

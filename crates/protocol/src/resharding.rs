@@ -157,6 +157,9 @@ pub struct MigrationResponse {
     /// Consumer groups without readers that would block a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub way_back_held_up_by: Vec<UnreadGroup>,
+    /// Warnings about messages that stay unread, in the response to a rollback (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 fn yes() -> bool {
@@ -276,6 +279,9 @@ pub struct ScaleResponse {
     pub affected_consumer_groups: Vec<String>,
     /// Each group's copy of the migration, sorted by group.
     pub migrations: Vec<MigrationResponse>,
+    /// Warnings about messages that a consumer group misses or has yet to drain (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// Response of a scale request with `dryRun`.
@@ -312,6 +318,9 @@ pub struct ScalePlan {
     /// Reasons why the request would be rejected now, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
+    /// Warnings about messages that an unmanaged consumer group would miss (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The effect of resharding on one group's assignment.

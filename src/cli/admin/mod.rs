@@ -14,13 +14,16 @@ use clap::Subcommand;
 use api::client::Client;
 use args::CommonArguments;
 use commands::{
-    change, controls, dlq, explain, health, history, login, migrations, scale, status, streams, tail, watch,
+    change, controls, dlq, explain, health, history, lag, login, migrations, scale, status, streams, tail,
+    watch,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
 use output::screen::Screen;
 
 use crate::cli::stdio;
+
+pub(crate) use commands::lag::RepairShardsArguments;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
@@ -50,6 +53,11 @@ pub(crate) enum AdminCommand {
     Watch(watch::WatchArguments),
     #[command(after_long_help = EXIT_CODES)]
     Explain(explain::ExplainArguments),
+    #[command(after_long_help = EXIT_CODES)]
+    Lag(lag::LagArguments),
+    /// Parsed as `rsc repair shards`.
+    #[command(skip)]
+    RepairShards(RepairShardsArguments),
     #[command(after_long_help = EXIT_CODES)]
     Create(change::CreateArguments),
     #[command(after_long_help = EXIT_CODES)]
@@ -99,6 +107,8 @@ impl AdminCommand {
             AdminCommand::Audit(arguments) => &arguments.common,
             AdminCommand::Watch(arguments) => &arguments.common,
             AdminCommand::Explain(arguments) => &arguments.common,
+            AdminCommand::Lag(arguments) => &arguments.common,
+            AdminCommand::RepairShards(arguments) => &arguments.common,
             AdminCommand::Create(arguments) => &arguments.common,
             AdminCommand::Settings(arguments) => &arguments.control.common,
             AdminCommand::Pause(arguments) => &arguments.control.common,
@@ -160,6 +170,8 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Audit(arguments) => history::audit(client, screen, arguments).await,
         AdminCommand::Watch(arguments) => watch::watch(client, screen, arguments).await,
         AdminCommand::Explain(arguments) => explain::explain(client, screen, arguments).await,
+        AdminCommand::Lag(arguments) => lag::lag(client, screen, arguments).await,
+        AdminCommand::RepairShards(arguments) => lag::repair(client, screen, arguments).await,
         AdminCommand::Create(arguments) => change::create(client, screen, arguments).await,
         AdminCommand::Settings(arguments) => controls::settings(client, screen, arguments).await,
         AdminCommand::Pause(arguments) => controls::pause(client, screen, arguments).await,

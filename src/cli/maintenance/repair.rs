@@ -12,6 +12,7 @@ use serde_json::json;
 use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{Output, RedisContext};
+use crate::cli::admin::RepairShardsArguments;
 use crate::cli::args::StoreArguments;
 use crate::cli::stdio;
 use crate::config::{LoadedConfig, one_line};
@@ -21,20 +22,14 @@ use crate::config::{LoadedConfig, one_line};
 pub(crate) enum RepairCommand {
     /// Rebuild the group index by scanning all keys
     Index(Box<RepairIndexArguments>),
-}
-
-impl RepairCommand {
-    pub(crate) fn config(&self) -> &StoreArguments {
-        let RepairCommand::Index(arguments) = self;
-        &arguments.config
-    }
+    Shards(Box<RepairShardsArguments>),
 }
 
 /// Arguments of `rsc repair index`.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RepairIndexArguments {
     #[command(flatten)]
-    config: StoreArguments,
+    pub(crate) config: StoreArguments,
     /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
@@ -79,8 +74,7 @@ struct RepairStep {
 ///
 /// # Errors
 /// Fails on a Redis error or if the scan times out. Changes already made remain valid.
-pub(crate) fn run(loaded: LoadedConfig, command: &RepairCommand) -> anyhow::Result<ExitCode> {
-    let RepairCommand::Index(arguments) = command;
+pub(crate) fn run(loaded: LoadedConfig, arguments: &RepairIndexArguments) -> anyhow::Result<ExitCode> {
     super::run(loaded, async |redis| {
         // Report configuration errors before scanning.
         redis.store.ping().await?;

@@ -98,7 +98,7 @@ fn rejects_out_of_range_durations() {
         let default =
             default.pointer(&format!("/{}", key.replace('.', "/"))).and_then(|value| value.as_str());
         if default.is_none_or(|text| humantime::parse_duration(text).is_err())
-            || key == "server.shutdown-drain-delay"
+            || ["server.shutdown-drain-delay", "lag.sample-interval"].contains(&key)
         {
             continue;
         }
@@ -117,7 +117,7 @@ fn rejects_out_of_range_durations() {
             assert!(message.contains("expected a duration such as 500ms, 3s or 10m"), "{message}");
         }
     }
-    assert_eq!(seen, 17, "every duration was tried");
+    assert_eq!(seen, 18, "every duration was tried");
 }
 
 #[test]

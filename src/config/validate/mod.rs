@@ -95,6 +95,10 @@ impl Validator<'_> {
         self.duration("coordination.mutex-ttl", coordination.mutex_ttl)?;
         self.duration("coordination.mutex-acquire-timeout", coordination.mutex_acquire_timeout)?;
         self.duration("coordination.index-refresh-interval", coordination.index_refresh_interval)?;
+        if !self.config.lag.sample_interval.is_zero() {
+            self.duration("lag.sample-interval", self.config.lag.sample_interval)?;
+        }
+        self.duration("lag.stall-timeout", self.config.lag.stall_timeout)?;
         self.duration("producer.routing-cache-ttl", producer.routing_cache_ttl)?;
         self.duration("producer.publish-margin", producer.publish_margin)?;
         self.duration("security.token-ttl", security.token_ttl)
@@ -218,6 +222,7 @@ impl Validator<'_> {
         let Config { coordination, streams, .. } = self.config;
         self.within("coordination.max-members-per-group", coordination.max_members_per_group, 1, 100_000)?;
         self.within("coordination.mailbox-capacity", coordination.mailbox_capacity, 1, 1_000_000)?;
+        self.within("lag.max-reads-per-second", self.config.lag.max_reads_per_second, 1, 1_000_000)?;
         self.within("streams.max-shard-count", streams.max_shard_count, 1, 100_000)?;
         let (count, max) = (streams.default_shard_count, streams.max_shard_count);
         if !(1..=max).contains(&count) {

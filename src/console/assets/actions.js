@@ -1,4 +1,4 @@
-// Confirmation dialogs for scaling, rollback, eviction and deletion.
+// Confirmation dialogs for scaling, rollback, eviction, repair and deletion.
 
 import { h, badge, isolated, replace, escapeInvisible } from "./dom.js";
 import { adminPath, path, post, remove } from "./api.js";
@@ -79,9 +79,10 @@ export function scale({ group, shardCount, session, tags, onDone }) {
     run: async (dialog) => {
       const body = request();
       if (!planned || body.targetShardCount !== planned.targetShardCount || body.retire !== planned.retire) throw new Error("The inputs have changed. Preview the plan again.");
-      await post(endpoint, body);
+      const result = await post(endpoint, body);
       dialog.close();
       onDone();
+      showWarnings(result.warnings?.filter((text) => !plan.textContent.includes(text)));
     },
   };
   const dialog = new Dialog(["Scale stream ", isolated(group.stream)],
@@ -96,6 +97,15 @@ export function scale({ group, shardCount, session, tags, onDone }) {
     });
   }
   target.input.select();
+}
+
+function warnings(result) {
+  return result.warnings?.map((text) => h("p", { class: "error" }, `Warning: ${text}.`));
+}
+
+/** Shows the warnings of a completed change. */
+function showWarnings(texts) {
+  if (texts?.length) new Dialog("The change was made", warnings({ warnings: texts }), []).element.querySelector(".cancel").textContent = "Close";
 }
 
 /** Renders the consumer groups that would block a migration. */
@@ -128,7 +138,7 @@ function showPlan(result, tags) {
   return [
     h("h3", {}, "Plan"),
     result.refusals?.length ? h("div", { class: "error" }, h("p", {}, "The request would be rejected:"), h("ul", {}, result.refusals.map((text) => h("li", {}, text)))) : null,
-    same ? h("p", { class: "error" }, "The stream already has this many shards.") : [blockers(result.heldUpBy), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
+    same ? h("p", { class: "error" }, "The stream already has this many shards.") : [blockers(result.heldUpBy), warnings(result), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
   ];
 }
 
@@ -140,9 +150,10 @@ export function rollBack({ group, migration, session, onDone }) {
     blockers(migration.wayBackHeldUpBy),
     audit.fields,
   ], [{ text: "Roll back", danger: true, run: async (dialog) => {
-    await post(adminPath(group, "migrations", migration.reshardingId, "rollback"), audit.body());
+    const result = await post(adminPath(group, "migrations", migration.reshardingId, "rollback"), audit.body());
     dialog.close();
     onDone();
+    showWarnings(result.warnings);
   } }]);
 }
 
@@ -160,13 +171,35 @@ export function evict({ group, member, readersLeft, session, tags, onDone }) {
   } }]);
 }
 
-export function removeGroup({ group, liveMembers, session, onDone }) {
+/** Opens the repair dialog with the coordinator's plan for the stream. */
+export function repair({ group, session, onDone }) {
+  const audit = auditFields(session);
+  const endpoint = `streams/${path(group.stream)}/repair`;
+  const plan = h("div", { class: "plan", "aria-live": "polite" });
+  const indexes = (list) => shards(list.map((item) => item.shardIndex));
+  new Dialog(["Repair the shards of ", isolated(group.stream)], [
+    h("p", {}, "Missing keys and Redis consumer groups are recreated for every group of the stream. A recreated group starts at the beginning of the shard, so no message is skipped, but messages may be processed again."),
+    audit.fields, plan,
+  ], [{ text: "Show plan", run: async () => {
+    const { createdShards, groups } = await post(endpoint, { ...audit.body(), dryRun: true });
+    replace(plan, createdShards.length ? h("p", {}, `Recreate ${indexes(createdShards)}, empty.`) : null,
+      groups.map((row) => h("p", {}, "Recreate ", isolated(row.consumerGroup), ` on ${indexes(row.shards)}, with ${plural(row.messages, "message")} to read.`)),
+      groups.length ? null : h("p", {}, "Nothing is missing."));
+  } }, { text: "Repair", danger: true, run: async (dialog) => {
+    await post(endpoint, audit.body());
+    dialog.close();
+    onDone();
+  } }]);
+}
+
+export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
   const audit = auditFields(session);
   const name = textField(["Type the group name, ", isolated(group.name)], "", { required: true, spellcheck: "false" });
   const force = checkField("Force deletion despite live members, a running migration or corrupt metadata");
   new Dialog(["Delete the group ", isolated(group.name), " of ", isolated(group.stream)], [
     h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), " is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed."),
     liveMembers ? h("p", {}, badge(plural(liveMembers, "live member"), "bad"), " They stop after their next heartbeat.") : null,
+    backlog?.lag || backlog?.pending ? h("p", { class: "error" }, `The group leaves ${backlog.lagIsEstimate ? "about " : ""}${plural(backlog.lag + backlog.pending, "unprocessed message")}.`) : null,
     name.element, force.element, audit.fields,
   ], [{ text: "Delete group", danger: true, run: async (dialog) => {
     // Compare escaped names, because invisible characters cannot be typed.

@@ -2,7 +2,7 @@
 
 import { h, svg, replace, setText } from "./dom.js";
 import { count, duration, UNKNOWN } from "./format.js";
-import { totals } from "./model.js";
+import { lagText } from "./model.js";
 
 const WIDTH = 320;
 const HEIGHT = 72;
@@ -67,17 +67,19 @@ export class Charts {
     this.previous = null;
   }
 
-  update(offsets) {
-    const sum = totals(offsets);
-    const at = performance.now();
-    const value = (number, atLeast) => (number === null ? UNKNOWN : `${atLeast ? "≥ " : ""}${count(number)}`);
-    this.lag.add(at, [sum.lag], value(sum.lag, sum.atLeast));
-    this.pending.add(at, [sum.pending], value(sum.pending));
+  /** Adds a point for each new sample, and a gap while there is no current one. */
+  update(flow) {
+    const total = flow.status === "STALE" ? null : flow.total;
     const { previous } = this;
-    const rate = (name) => (previous && sum.shards === previous.sum.shards && sum[name] !== null && previous.sum[name] !== null && sum[name] >= previous.sum[name] ? (sum[name] - previous.sum[name]) / ((at - previous.at) / 1000) : null);
-    const rates = [rate("added"), rate("read")];
+    if (total && previous?.total && flow.sampledAt === previous.sampledAt) return;
+    const at = performance.now() - (total ? flow.sampleAgeMs : 0);
+    this.lag.add(at, [total?.lag ?? null], lagText(total));
+    this.pending.add(at, [total?.pending ?? null], count(total?.pending));
+    const counters = (sum) => (Number.isInteger(sum?.entriesAdded) ? [sum.entriesAdded, sum.entriesAdded - sum.lag] : null);
+    const [now, before] = [counters(total), flow.shards?.length === previous?.shards?.length ? counters(previous?.total) : null];
+    const rates = [0, 1].map((item) => (now && before && now[item] >= before[item] ? (now[item] - before[item]) / ((at - previous.at) / 1000) : null));
     const shown = (number) => (number === null ? UNKNOWN : count(number >= 10 ? Math.round(number) : Math.round(number * 10) / 10));
     if (previous) this.rate.add(at, rates, `${shown(rates[0])} written, ${shown(rates[1])} read`);
-    this.previous = { at, sum };
+    this.previous = { ...flow, total, at };
   }
 }

@@ -77,7 +77,7 @@ export function button(text, onClick, properties) {
  * Cells carry their column name for the card layout on narrow screens.
  */
 export function table(caption, columns, rows, properties) {
-  const head = columns.map((column) => h("th", { scope: "col", class: column.class, role: "columnheader" }, column.name ?? column));
+  const head = columns.map((column) => h("th", { scope: "col", class: column.class, role: "columnheader", "aria-sort": column.sort }, column.head ?? column.name ?? column));
   const body = rows.map((row) => {
     const cells = Array.isArray(row) ? row : row.cells;
     return h("tr", { class: row.class, role: "row", "data-row": row.key },

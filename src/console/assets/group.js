@@ -2,7 +2,7 @@
 
 import { h, badge, button, panel, replace } from "./dom.js";
 import { ApiError, get, monitoringPath } from "./api.js";
-import { observeStoreTime } from "./clock.js";
+import { observeStoreTime, storeNow } from "./clock.js";
 import { ago, amount, count, duration, millis, plural, tick } from "./format.js";
 import { groupModel, MemberTags } from "./model.js";
 import { ShardMap } from "./map.js";
@@ -11,6 +11,7 @@ import { Reasons } from "./reasons.js";
 import { History, stateKind } from "./history.js";
 import { Migrations } from "./migrations.js";
 import { Charts } from "./charts.js";
+import { flowBadge, lagOf, oldestOf, sampleAge, ShardTable } from "./lag.js";
 import { PollStatus } from "./live.js";
 import { Messages } from "./messages.js";
 import { DeadLetters } from "./dead-letters.js";
@@ -23,7 +24,6 @@ const COALESCE_MS = 500;
 /** Some data, such as drain progress, changes without events and has to be polled. */
 const BUSY_POLL_MS = 1_000;
 const IDLE_POLL_MS = 3_000;
-const OFFSETS_POLL_MS = 2_000;
 /** Waits this multiple of the last refresh time, so that large groups are polled less often. */
 const BACKOFF_FACTOR = 2;
 const MAX_BACKOFF_MS = 4_000;
@@ -41,7 +41,8 @@ export class GroupPage {
     this.errorBox = h("div", { role: "alert" });
     this.messages = new Messages(this.group);
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
-    this.reasons = new Reasons(this.tags);
+    this.reasons = new Reasons(this.tags, { onRepair: write ? () => actions.repair(this.context()) : null });
+    this.shardTable = new ShardTable(this.tags);
     this.members = new Members(this.tags, { canWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, readersLeft: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
     this.history = new History(this.group, this.tags);
     this.migrations = new Migrations(this.group, this.tags, { canWrite: write, onRollback: (migration) => actions.rollBack({ ...this.context(), migration }) });
@@ -56,13 +57,13 @@ export class GroupPage {
       this.seekButton,
       button("Settings", () => controls.settings(this.context(), this.summary?.controls), { "data-key": "settings" }),
       button("Change shard count", () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }), { "data-key": "scale" }),
-      button("Delete group", () => actions.removeGroup({ ...this.context(), liveMembers: this.summary?.liveMembers ?? 0, onDone: () => { if (!this.abort.signal.aborted) location.hash = "#/"; } }), { class: "danger-text", "data-key": "delete" }),
+      button("Delete group", () => actions.removeGroup({ ...this.context(), liveMembers: this.summary?.liveMembers ?? 0, backlog: this.summary?.flow?.total, onDone: () => { if (!this.abort.signal.aborted) location.hash = "#/"; } }), { class: "danger-text", "data-key": "delete" }),
     ] : null);
     this.staleNotice = h("p", { class: "muted", hidden: true }, "Showing the last persisted state. It cannot change until writes succeed again.");
     this.body = h("div", { class: "group-body", hidden: true }, this.staleNotice,
       h("div", { class: "watch" }, panel("Shards", this.map.element, null, { class: "panel shards" }), panel("Status", this.reasons.element, null, { class: "panel why" })),
       h("div", { class: "watch" }, panel("Members", this.members.element, [this.memberNote, this.members.search], { class: "panel members-panel" }), panel("History", this.history.element, null, { class: "panel history" })),
-      panel("Lag and throughput", this.charts.element),
+      panel("Lag and throughput", [this.charts.element, this.shardTable.element]),
       panel("Migrations", this.migrations.element),
       panel("Dead letters", new DeadLetters(this.group, session).element),
       panel("Messages", this.messages.element));
@@ -77,7 +78,6 @@ export class GroupPage {
 
   start() {
     this.watch();
-    this.watchOffsets();
   }
 
   stop() {
@@ -103,18 +103,6 @@ export class GroupPage {
       const elapsed = performance.now() - startedAt;
       await this.sleep(Math.max(COALESCE_MS, Math.min(elapsed * BACKOFF_FACTOR, MAX_BACKOFF_MS)), false);
       if (!this.refreshRequested) await this.sleep(Math.max((this.isBusy ? BUSY_POLL_MS : IDLE_POLL_MS) - COALESCE_MS, 0), true);
-    }
-  }
-
-  async watchOffsets() {
-    const { signal } = this.abort;
-    while (!signal.aborted) {
-      const startedAt = performance.now();
-      if (!document.hidden) {
-        const offsets = await get(monitoringPath(this.group, "offsets"), { signal }).catch(() => null);
-        if (offsets && !signal.aborted) this.charts.update(offsets);
-      }
-      await new Promise((resolve) => setTimeout(resolve, Math.max(OFFSETS_POLL_MS, (performance.now() - startedAt) * 10)));
     }
   }
 
@@ -144,10 +132,11 @@ export class GroupPage {
       this.showHead(null);
       throw unhealthy(summary);
     }
-    const [[assignments, members], actor] = await Promise.all([blockedState ?? this.readState(read), read(["actor"])]);
+    const [[assignments, members], actor, flow] = await Promise.all([blockedState ?? this.readState(read), read(["actor"]), read(["lag"])]);
     if (signal.aborted) return;
     observeStoreTime(millis(members.readAt));
-    this.model = groupModel(assignments, members);
+    this.model = groupModel(assignments, members, flow);
+    this.summary.flow = { ...flow, shards: undefined };
     for (const member of this.model.members) this.tags.of(member.id);
     this.isBusy = assignments.state !== "STABLE" || this.model.counts.DRAINING > 0 || Boolean(summary.activeMigration);
     if (!blockedState) replace(this.errorBox);
@@ -155,7 +144,9 @@ export class GroupPage {
     this.body.hidden = false;
     this.showHead(actor, assignments);
     this.map.update(this.model);
-    this.reasons.update(assignments, this.model, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : []);
+    this.reasons.update(assignments, this.model, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : [], flow.problems);
+    this.charts.update(flow);
+    this.shardTable.update(flow);
     this.members.update(this.model, { reasons: assignments.reasons });
     replace(this.memberNote, leaseSummary(this.model));
     this.members.tick();
@@ -214,11 +205,13 @@ export class GroupPage {
     const assigned = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
     replace(this.head,
       summary.healthy ? badge(summary.state, `big ${stateKind(summary.state)}`) : badge(summary.errorCode || "UNHEALTHY", "big bad"),
+      summary.healthy ? flowBadge(summary.flow, "big") : null,
       controls.controlBadges(summary, "big"),
       summary.metadataSyncInProgress ? badge("metadata correction", "big bad") : null,
       summary.warnings?.length ? badge("needs attention", "big bad") : null,
       summary.activeMigration ? badge("migration running", "big busy") : null,
       summary.healthy || assignments ? h("dl", { class: "facts" },
+        fact("Lag", lagOf(summary.flow?.total)), fact("Oldest", oldestOf(summary.flow?.total)), fact("Sampled", sampleAge(summary.flow, storeNow())),
         fact("Shards", amount(summary.shardCount)), fact("Assigned", amount(assigned)), fact("Members", amount(summary.liveMembers)),
         fact("Version", h("span", { class: "number", title: `token ${summary.metadataToken}` }, String(summary.metadataVersion))),
         fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),

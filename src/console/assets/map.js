@@ -1,7 +1,7 @@
 // The shard map: one element per shard, or a single canvas for large groups.
 
 import { h, isolated, setText, setAttribute, replace } from "./dom.js";
-import { CAUSES, REASONS, STATES } from "./model.js";
+import { CAUSES, lagText, PROBLEMS, REASONS, STATES } from "./model.js";
 import { amount, count, countdown, duration } from "./format.js";
 import { storeNow } from "./clock.js";
 
@@ -15,6 +15,7 @@ function describe(shard) {
     shard.target !== shard.holder && `target: ${shard.target ?? "none"}`,
     shard.heldFor && `on hold for: ${shard.heldFor}`,
     note(shard),
+    shard.sample?.backlog && `lag ${lagText(shard.sample.backlog)}`,
     shard.until !== null && `${shard.state === "PAUSED" ? "resumes in" : "free in at most"} ${duration(shard.until - storeNow())}`,
   ].filter(Boolean).join(", ");
 }
@@ -93,6 +94,7 @@ export class ShardMap {
     setText(cell.age, age(shard));
     setAttribute(element, "title", describe(shard));
     setAttribute(element, "aria-selected", shard.index === this.selected ? "true" : "false");
+    setAttribute(element, "data-flow", flowMark(shard));
     if (cell.shown === key) return;
     const changed = cell.shown !== "";
     cell.shown = key;
@@ -124,7 +126,7 @@ export class ShardMap {
     context.scale(scale, scale);
     const style = getComputedStyle(this.element);
     const colours = Array.from({ length: 12 }, (_, at) => style.getPropertyValue(`--member-${at}`).trim());
-    const theme = { HELD: style.getPropertyValue("--held").trim(), empty: style.getPropertyValue("--line").trim(), alarm: style.getPropertyValue("--alarm").trim(), text: style.getPropertyValue("--text").trim() };
+    const theme = { hot: style.getPropertyValue("--busy").trim(), HELD: style.getPropertyValue("--held").trim(), empty: style.getPropertyValue("--line").trim(), alarm: style.getPropertyValue("--alarm").trim(), text: style.getPropertyValue("--text").trim() };
     for (let at = 0; at < this.shards.length; at += 1) {
       const shard = this.shards[at];
       const x = (at % columns) * size;
@@ -148,6 +150,12 @@ export class ShardMap {
         context.lineWidth = 2;
         context.strokeRect(x + 1, y + 1, inner - 2, inner - 2);
       }
+      if (flowMark(shard)) {
+        context.fillStyle = theme.text;
+        context.fillRect(x + 1, y + 1, inner - 2, inner - 2);
+        context.fillStyle = shard.sample.problem ? theme.alarm : theme.hot;
+        context.fillRect(x + 2, y + 2, inner - 4, inner - 4);
+      }
       if (shard.index === this.selected) {
         context.strokeStyle = theme.text;
         context.lineWidth = 2;
@@ -161,6 +169,10 @@ export class ShardMap {
     const rows = Object.entries(STATES)
       .filter(([state]) => model.counts[state] > 0 || state === "OWNED")
       .map(([state, label]) => h("li", {}, h("span", { class: "cell sample", "data-state": state, "data-colour": state === "UNOWNED" || state === "PAUSED" ? null : 0, "data-to": state === "DRAINING" ? 1 : null }), `${count(model.counts[state])} ${label}`));
+    for (const mark of ["hot", "degraded"]) {
+      const marked = model.shards.filter((shard) => flowMark(shard) === mark).length;
+      if (marked) rows.push(h("li", {}, h("span", { class: "cell sample", "data-flow": mark }), `${count(marked)} ${mark}`));
+    }
     const text = rows.map((row) => row.textContent).join();
     if (text === this.legendText) return;
     this.legendText = text;
@@ -219,6 +231,7 @@ export class ShardMap {
         row("Target owner", member(shard.target)),
         shard.state === "DRAINING" ? [row("In flight", amount(shard.inFlight, { reason: "not reported by the member" })), row("Draining for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)), shard.silentSince === null ? row("Fenced in", countdown(shard.fencedAt, "any moment")) : row("No heartbeat for", duration(storeNow() - shard.silentSince)), row("Free in at most", countdown(shard.until, "any moment"))] : null,
         shard.reason === "PAUSED" ? row("Resumes", shard.until === null ? "on request" : ["in ", countdown(shard.until, "any moment")]) : null,
+        shard.sample?.backlog ? row("Lag", `${lagText(shard.sample.backlog)}, and ${count(shard.sample.backlog.pending)} pending`) : null,
         shard.isRemoved ? row("Being removed", "hidden from producers and read until it is drained") : null,
         shard.state === "HELD" ? [row("On hold for", member(shard.heldFor)), row("Cause", CAUSES[shard.cause] || "fenced"), row("Free in", countdown(shard.until, "any moment"))] : null,
         shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null));
@@ -240,10 +253,15 @@ function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
   if (shard.state === "HELD") return shard.until === null ? "on hold" : `hold ${duration(Math.max(0, shard.until - storeNow()))}`;
   if (shard.state === "OWNED" && shard.isRemoved) return "being removed";
-  return REASONS[shard.reason] ?? "";
+  return PROBLEMS[shard.sample?.problem] ?? REASONS[shard.reason] ?? "";
+}
+
+function flowMark({ sample }) {
+  return sample?.problem ? "degraded" : sample?.hot ? "hot" : null;
 }
 
 function age(shard) {
-  return shard.state === "DRAINING" && shard.since !== null ? `for ${duration(storeNow() - shard.since)}` : "";
+  if (shard.state === "DRAINING" && shard.since !== null) return `for ${duration(storeNow() - shard.since)}`;
+  return shard.sample?.hot ? `hot: ${lagText(shard.sample.backlog)}` : "";
 }
 

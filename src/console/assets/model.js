@@ -1,6 +1,6 @@
 // View models and labels. Shard states and reasons come from the API and are not derived here.
 
-import { millis } from "./format.js";
+import { count, millis } from "./format.js";
 
 export const STATES = {
   OWNED: "owned",
@@ -30,6 +30,19 @@ export const REASONS = {
   NEVER_DRAINS: "never releases shards",
 };
 
+export const PROBLEMS = {
+  SAMPLE_STALE: "stale sample",
+  WRONG_TYPE: "wrong key type",
+  KEY_MISSING: "key missing",
+  GROUP_MISSING: "Redis group missing",
+  TRIMMED: "unread messages trimmed",
+  SCALE_IN_STALLED: "scale-in stalled",
+  STRANDED: "messages stranded",
+  NO_CONSUMER: "no consumer",
+  STALLED: "no progress",
+  MESSAGE_STUCK: "message stuck",
+};
+
 /** Causes of member terminations and of holds. */
 export const CAUSES = {
   LEFT: "left the group",
@@ -45,6 +58,11 @@ export const CAUSES = {
 /** The API calls a completed migration DEPRECATED, which refers to the old shard count. */
 export function migrationState(state) {
   return state === "DEPRECATED" ? "COMPLETED" : state;
+}
+
+/** Formats a backlog's lag, marking an estimate with "~". */
+export function lagText(backlog) {
+  return `${backlog?.lagIsEstimate ? "~" : ""}${count(backlog?.lag)}`;
 }
 
 const COLOURS = 12;
@@ -74,7 +92,8 @@ function letters(number) {
 
 const index = (shard) => shard.shardIndex;
 
-export function groupModel(assignments, members) {
+export function groupModel(assignments, members, flow) {
+  const samples = new Map(flow.shards?.map((row) => [row.shardIndex, row]));
   // Deadlines are not enforced while writes are blocked, so no timers are shown.
   const isBlocked = Boolean(assignments.blocked);
   const withoutDeadlines = isBlocked ? { isBlocked, unconfirmedSince: null, drainingSince: null, leaseEndsAt: null } : {};
@@ -94,6 +113,7 @@ export function groupModel(assignments, members) {
       since: holder?.drainingSince ?? null,
       fencedAt: holder?.fencedAt ?? null,
       silentSince: holder?.silentSince ?? null,
+      sample: samples.get(row.shardIndex),
       isRemoved: row.shardIndex >= assignments.shardCount,
     };
   });
@@ -133,39 +153,4 @@ function memberModel(row, assignments) {
     lastHeartbeatAt: millis(row.lastHeartbeatAt),
     leaseEndsAt: millis(row.memberLeaseExpiresAt),
   };
-}
-
-/** Sums the offsets of a group's shards. Unknown totals are null. */
-export function totals(offsets) {
-  const sum = { lag: null, atLeast: false, unknown: 0, pending: null, added: null, read: null, shards: offsets.shards.length };
-  const add = (name, value) => {
-    if (value !== null && value !== undefined) sum[name] = (sum[name] ?? 0) + value;
-  };
-  let addedUnknown = false;
-  let readUnknown = false;
-  for (const row of offsets.shards) {
-    if (!row.routed && !row.consumed) continue;
-    // The coordinator's count is exact up to a limit. Beyond it, prefer Redis's lag estimate.
-    const lag = row.undelivered !== null && !row.undeliveredIsAtLeast ? row.undelivered : row.lag ?? row.undelivered;
-    if (lag === null) sum.unknown += 1;
-    else if (row.lag === null && row.undeliveredIsAtLeast) sum.atLeast = true;
-    add("lag", lag);
-    add("pending", row.pending);
-    add("added", row.entriesAdded);
-    const read = entriesRead(row);
-    add("read", read);
-    addedUnknown ||= row.exists && !Number.isInteger(row.entriesAdded);
-    readUnknown ||= row.exists && read === null;
-  }
-  if (sum.unknown && sum.lag !== null) sum.atLeast = true;
-  if (addedUnknown) sum.added = null;
-  if (readUnknown) sum.read = null;
-  return sum;
-}
-
-/** Redis omits `entries-read` before the first read and after XGROUP SETID, so derive it. */
-function entriesRead(row) {
-  if (Number.isInteger(row.entriesRead)) return row.entriesRead;
-  if (Number.isInteger(row.entriesAdded) && Number.isInteger(row.lag)) return row.entriesAdded - row.lag;
-  return row.cursor === "0-0" ? 0 : null;
 }

@@ -1,40 +1,38 @@
-// The list of all groups, with those that need attention first.
+// Whether anything is behind or stuck, and all groups, with those that need attention first.
 
-import { h, badge, button, replace, table } from "./dom.js";
+import { h, badge, button, replace, setAttribute, setText, table } from "./dom.js";
 import { get, getAll, monitoringPath, path } from "./api.js";
-import { ago, amount, count, duration, plural, tick } from "./format.js";
-import { totals } from "./model.js";
+import { amount, count, duration, plural, tick } from "./format.js";
+import { storeNow } from "./clock.js";
+import { flowBadge, isDegraded, lagOf, oldestOf, sampleAge } from "./lag.js";
 import { stateKind } from "./history.js";
 import { controlBadges } from "./controls.js";
 import { PollStatus } from "./live.js";
 
 const PAGE_SIZE = 25;
 const GROUPS_MS = 3_000;
-const DETAILS_MS = 5_000;
-const MAX_CONCURRENT_FETCHES = 3;
+const MAX_PROBLEMS = 2;
 
 export class OverviewPage {
   constructor() {
     this.title = "Groups";
     this.page = 0;
-    this.details = new Map();
     /** Migration blockers by group name. */
     this.blockers = new Map();
-    this.inFlight = new Set();
     this.missing = [];
     this.instance = h("div", { class: "instance" });
+    this.verdict = h("p", { class: "verdict", hidden: true }, h("strong", { role: "status" }), h("span", { class: "muted" }));
     this.errorBox = h("div");
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
     this.search = h("input", { type: "search", placeholder: "Filter", "aria-label": "Filter groups by name", on: { input: () => { this.page = 0; this.show(); } } });
-    this.element = h("div", { class: "overview" }, h("div", { class: "page-head" }, h("h1", {}, "Groups"), this.search), this.errorBox, this.list, this.pager, this.instance);
+    this.element = h("div", { class: "overview" }, h("div", { class: "page-head" }, h("h1", {}, "Groups"), this.search), this.verdict, this.errorBox, this.list, this.pager, this.instance);
     this.abort = new AbortController();
     this.polling = new PollStatus();
   }
 
   start() {
     this.loop(GROUPS_MS, () => this.refresh());
-    this.loop(DETAILS_MS, () => this.readDetails(this.shown ?? []));
   }
 
   stop() {
@@ -85,6 +83,7 @@ export class OverviewPage {
       this.error = null;
       this.polling.succeeded();
       this.groups = list.groups;
+      this.receivedAt = storeNow();
       this.missing = list.missing;
     }
     this.show();
@@ -117,29 +116,6 @@ export class OverviewPage {
     this.show();
   }
 
-  /** Fetches actor status and lag for `groups`, rendering each result as it arrives. */
-  async readDetails(groups) {
-    const { signal } = this.abort;
-    const todo = groups.filter((group) => !this.inFlight.has(name(group)));
-    for (const group of todo) this.inFlight.add(name(group));
-    const worker = async () => {
-      for (;;) {
-        const group = todo.shift();
-        if (!group || signal.aborted) return;
-        const key = { stream: group.streamPrefix, name: group.consumerGroup };
-        const [actor, offsets] = await Promise.all([
-          get(monitoringPath(key, "actor"), { signal }).catch(() => null),
-          group.healthy ? get(monitoringPath(key, "offsets"), { signal }).catch(() => null) : null,
-        ]);
-        if (signal.aborted) return;
-        this.details.set(name(group), { actor, totals: offsets && totals(offsets) });
-        this.inFlight.delete(name(group));
-        this.show();
-      }
-    };
-    await Promise.all(Array.from({ length: MAX_CONCURRENT_FETCHES }, worker));
-  }
-
   event() {
     clearTimeout(this.refreshTimer);
     this.refreshTimer = setTimeout(() => this.refresh().catch((error) => this.failed(error)), 400);
@@ -152,17 +128,16 @@ export class OverviewPage {
     const wanted = this.search.value.toLowerCase();
     const found = this.groups
       .filter((group) => !wanted || name(group).toLowerCase().includes(wanted))
-      .sort((a, b) => this.sortRank(a) - this.sortRank(b) || (name(a) < name(b) ? -1 : 1));
+      .sort((a, b) => this.sortRank(a) - this.sortRank(b) || backlog(b) - backlog(a) || (name(a) < name(b) ? -1 : 1));
     const pages = Math.max(1, Math.ceil(found.length / PAGE_SIZE));
     this.page = Math.min(this.page, pages - 1);
     this.shown = found.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
     this.search.hidden = this.groups.length <= 8 && !wanted;
-    this.readDetails(this.shown.filter((group) => !this.details.has(name(group))));
-    const renderKey = JSON.stringify([this.shown, this.shown.map((group) => [this.details.get(name(group)), this.blockers.get(name(group))]), pages, wanted]);
+    const renderKey = JSON.stringify([this.shown, this.shown.map((group) => this.blockers.get(name(group))), pages, wanted]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
-    const columns = ["Group", "State", { name: "Shards", class: "right" }, { name: "Members", class: "right" }, { name: "Lag", class: "right" }, "Migration", "Actor", "Updated"];
-    replace(this.list, found.length ? table("Groups", columns, this.shown.map((group) => ({ key: name(group), class: group.healthy ? "" : "broken", cells: this.cells(group) })), { class: "cards groups" })
+    const columns = ["Group", "Status", ...["Lag", "Pending", "Oldest", "Shards", "Members", "Sampled"].map((name) => ({ name, class: "right" }))];
+    replace(this.list, found.length ? table("Groups", columns, this.shown.map((group) => ({ key: name(group), class: group.healthy && !isDegraded(group.flow) ? "" : "broken", cells: this.cells(group) })), { class: "cards groups" })
       : h("p", { class: "placeholder" }, wanted ? "No groups match the filter." : "No groups yet. Create one with rsc create STREAM."));
     const changePage = (by) => () => {
       this.page += by;
@@ -172,6 +147,7 @@ export class OverviewPage {
   }
 
   showErrors() {
+    this.showVerdict();
     const renderKey = JSON.stringify([this.missing, this.error?.message]);
     if (renderKey === this.errorKey) return;
     this.errorKey = renderKey;
@@ -179,50 +155,56 @@ export class OverviewPage {
   }
 
   cells(group) {
-    const details = this.details.get(name(group));
+    const { flow } = group;
     const wanted = Object.values(group.targetAssignmentSummary).reduce((sum, item) => sum + item, 0);
     const owned = Object.values(group.currentAssignmentSummary).reduce((sum, item) => sum + item, 0);
     return [
       h("a", { href: `#/group/${path(group.streamPrefix, group.consumerGroup)}`, class: "group-link", "data-key": `group-${name(group)}` }, h("span", { class: "name" }, group.consumerGroup), h("small", {}, " of ", group.streamPrefix)),
-      group.healthy ? [badge(group.state, stateKind(group.state)), controlBadges(group), group.metadataSyncInProgress ? badge("metadata correction", "bad") : null, warning(group), this.blocker(group)]
+      group.healthy ? [flowBadge(flow), " ", badge(group.state, stateKind(group.state)), " ", controlBadges(group), group.activeMigration ? badge("migration running", "busy") : null, group.metadataSyncInProgress ? badge("metadata correction", "bad") : null, problems(flow), warning(group), this.blocker(group)]
         : [badge(group.errorCode || "UNHEALTHY", "bad"), h("p", { class: "error" }, group.message)],
+      lagOf(flow?.total), amount(flow?.total?.pending), oldestOf(flow?.total),
       group.healthy ? [amount(group.shardCount), group.state === "RECONCILING" ? h("small", { title: "shards that members read, of those in the target" }, `${count(owned)} of ${count(wanted)} read`) : null] : unknown(),
       group.healthy ? amount(group.liveMembers) : unknown(),
-      details === undefined ? h("span", { class: "muted" }, "…") : details.totals ? amount(details.totals.lag, { atLeast: details.totals.atLeast }) : unknown(),
-      group.activeMigration ? badge("running", "busy") : h("span", { class: "muted" }, "none"),
-      this.actor(details),
-      group.healthy ? ago(group.updatedAt) : unknown(),
+      sampleAge(flow, this.receivedAt),
     ];
   }
 
   blocker(group) {
     const blocker = this.blockers.get(name(group));
-    const lag = group.liveMembers === 0 ? this.details.get(name(group))?.totals?.lag : 0;
+    const lag = group.liveMembers === 0 && !isDegraded(group.flow) ? group.flow?.total?.lag : 0;
     if (!blocker && lag) return h("p", { class: "message" }, `No consumers: ${plural(lag, "message is", "messages are")} waiting.`);
     if (blocker?.unmanaged) return h("p", { class: "error" }, "The migration is waiting for the unmanaged group ", h("span", { class: "name" }, blocker.unmanaged), ". Open the group for details.");
     if (blocker && !blocker.hasNoMembers) return h("p", { class: "error" }, "The migration has stalled. Open the group for details.");
     return blocker ? h("p", { class: "error" }, `No consumers, so the migration is blocked by ${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`) : null;
   }
 
-  /** Order: unhealthy, needing attention, changing, without members, stable. */
+  /** Order: unhealthy, degraded, needing attention, behind, changing, without members, stable. */
   sortRank(group) {
     if (!group.healthy) return 0;
-    if (this.blockers.has(name(group)) || group.metadataSyncInProgress || group.warnings?.length) return 1;
-    return group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration ? 2 : group.liveMembers === 0 ? 3 : 4;
+    if (isDegraded(group.flow)) return 1;
+    if (this.blockers.has(name(group)) || group.metadataSyncInProgress || group.warnings?.length) return 2;
+    if (group.flow?.status === "BEHIND") return 3;
+    return group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration ? 4 : group.liveMembers === 0 ? 5 : 6;
   }
 
-  actor(details) {
-    if (details === undefined) return h("span", { class: "muted" }, "…");
-    const { actor } = details;
-    if (!actor) return unknown();
-    const kind = actor.state === "UNHEALTHY" ? "bad" : actor.state === "NOT_RUNNING" ? "off" : "good";
-    return [
-      badge(actor.state.toLowerCase().replaceAll("_", " "), kind),
-      actor.running ? h("small", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` },
-        `${count(actor.mailboxDepth)} queued`,
-        actor.restarts ? h("strong", {}, ` · ${plural(actor.restarts, "restart")}`) : " · 0 restarts") : null,
-      actor.running && !actor.inService ? h("small", {}, "expiry grace period") : null,
-    ];
+  /** Answers "is anything behind or stuck?". Never says no without current samples. */
+  showVerdict() {
+    const groups = this.groups ?? [];
+    const counted = (test, one, many) => { const found = groups.filter(test).length; return found ? plural(found, `group ${one}`, `groups ${many}`) : null; };
+    const status = (wanted) => (group) => group.healthy && (group.flow?.status ?? "UNKNOWN") === wanted;
+    const bad = [
+      counted(status("DEGRADED"), "is degraded", "are degraded"), counted((group) => !group.healthy, "is unavailable", "are unavailable"),
+      this.missing.length ? plural(this.missing.length, "group has no metadata", "groups have no metadata") : null, counted(status("STALE"), "has a stale sample", "have stale samples"),
+    ].filter(Boolean);
+    const [behind, unsampled] = [counted(status("BEHIND"), "is behind", "are behind"), counted(status("UNKNOWN"), "is not sampled", "are not sampled")];
+    const found = [...bad, behind, unsampled].filter(Boolean);
+    const flows = groups.map((group) => group.flow).filter((flow) => flow?.total);
+    const total = { lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0), lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate) };
+    const oldest = flows.reduce((worst, flow) => (flow.sampleAgeMs > worst.sampleAgeMs ? flow : worst), flows[0]);
+    setAttribute(this.verdict, "data-kind", bad.length || this.error ? "bad" : behind ? "busy" : unsampled ? null : "good");
+    setText(this.verdict.firstChild, this.error ? "Cannot tell whether anything is behind or stuck" : found.join(", ") || "Nothing is behind or stuck");
+    replace(this.verdict.lastChild, oldest ? ["Total lag ", lagOf(total), ", sampled ", sampleAge(oldest, this.receivedAt)] : null);
+    this.verdict.hidden = !groups.length && !this.missing.length;
   }
 
   showHealth() {
@@ -234,7 +216,8 @@ export class OverviewPage {
       health.unreplicatedGroups ? ["Groups without enough replicas", count(health.unreplicatedGroups)] : null,
     ].filter(Boolean);
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
-    this.element.classList.toggle("degraded", health.status !== "UP");
+    // A degraded group is already shown in the list.
+    this.element.classList.toggle("degraded", health.status !== "UP" && (!health.degradedGroups?.length || Boolean(this.error)));
     replace(this.instance, h("section", { class: "panel", "aria-label": "This instance" },
       h("div", { class: "panel-head" }, h("h2", {}, "This instance"), badge(health.status, kind)),
       health.reason ? h("p", { class: "error" }, health.reason) : null,
@@ -244,6 +227,15 @@ export class OverviewPage {
   tick() {
     tick(this.element);
   }
+}
+
+function problems(flow) {
+  return flow?.problems.slice(0, MAX_PROBLEMS).map(({ message, hint }) => h("p", { class: "error" }, `${message}. Hint: ${hint}.`));
+}
+
+/** Only groups that are behind sort by backlog, so that the other rows stay in place. */
+function backlog({ flow }) {
+  return flow?.total && flow.status !== "OK" ? flow.total.lag + flow.total.pending : 0;
 }
 
 function warning({ warnings = [] }) {

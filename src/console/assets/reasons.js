@@ -1,30 +1,34 @@
 // Renders the coordinator's reasons why a group is not stable.
 
-import { h, badge, replace } from "./dom.js";
+import { h, badge, button, replace } from "./dom.js";
 import { amount, countdown, duration, millis, ranges, tick } from "./format.js";
 import { storeNow } from "./clock.js";
 import { chip } from "./map.js";
-import { REASONS } from "./model.js";
+import { needsRepair } from "./lag.js";
+import { PROBLEMS, REASONS } from "./model.js";
 
 const MAX_REASONS = 12;
 const KINDS = { DRAINING: "busy", HOLD: "busy", CORRECTION: "busy", FENCED_AGAIN: "bad", ZOMBIE: "bad", DUPLICATE_ID: "bad", KEEPS_JOINING: "bad", NEVER_DRAINS: "bad" };
 
 export class Reasons {
-  constructor(tags) {
+  /** `onRepair` is null for users who may not repair shards. */
+  constructor(tags, { onRepair }) {
     this.tags = tags;
+    this.onRepair = onRepair;
     this.list = h("ul", { class: "reasons" });
     this.element = h("div", {}, this.list);
   }
 
-  /** `stalled` lists additional messages about stalled migrations. */
-  update(assignments, model, stalled = []) {
+  /** `stalled` lists additional messages about stalled migrations, and `problems` those of message flow. */
+  update(assignments, model, stalled, problems) {
     const { reasons, invariantViolations: violations } = assignments;
     const members = new Map(model.members.map((member) => [member.id, member]));
-    const renderKey = JSON.stringify([reasons, violations, assignments.state, stalled]);
+    const renderKey = JSON.stringify([reasons, violations, assignments.state, stalled, problems]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
     const rows = reasons.slice(0, MAX_REASONS).map((row) => this.row(row, members));
     if (reasons.length > MAX_REASONS) rows.push(h("li", { class: "muted" }, `and ${reasons.length - MAX_REASONS} more`));
+    rows.unshift(...problems.slice(0, MAX_REASONS).map((problem) => this.problem(problem)));
     for (const violation of violations) rows.unshift(h("li", { class: "alarm" }, badge("invariant", "bad"), h("span", {}, `${violation.invariant}: ${violation.detail}. This is a bug: please report it with the group metadata.`)));
     for (const text of stalled) rows.push(h("li", { "data-reason": "STALLED" }, h("div", { class: "reason-head" }, badge("drain stalled", "bad")), h("p", { class: "message" }, text)));
     if (!rows.length) {
@@ -32,6 +36,14 @@ export class Reasons {
       rows.push(h("li", { class: "stable" }, label));
     }
     replace(this.list, rows);
+  }
+
+  problem(problem) {
+    const { kind, memberId, message, hint } = problem;
+    return h("li", { class: "alarm", "data-problem": kind },
+      h("div", { class: "reason-head" }, badge(PROBLEMS[kind] ?? kind, "bad"), memberId ? [chip(this.tags, memberId), h("span", { class: "name" }, memberId)] : null),
+      h("p", { class: "message" }, message), h("p", { class: "message" }, `Hint: ${hint}.`),
+      this.onRepair && needsRepair(problem) ? button("Repair shards", this.onRepair, { "data-key": `repair-${kind}-${memberId}` }) : null);
   }
 
   row(row, members) {

@@ -7,6 +7,7 @@ pub(crate) mod events;
 pub(crate) mod grafana;
 pub(crate) mod groups;
 pub(crate) mod heartbeat;
+pub(crate) mod lag;
 pub(crate) mod login;
 pub(crate) mod migrations;
 pub(crate) mod monitoring;

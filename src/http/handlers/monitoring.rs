@@ -2,7 +2,9 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::GroupQuery;
+use rsc_actors::{Coordinator, GroupQuery};
+use rsc_protocol::GroupKey;
+use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::Compatibility;
 
 use crate::auth::Streams;
@@ -48,9 +50,16 @@ pub(crate) async fn groups(
     let query =
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
     background_json(&state.coordinator, move |coordinator| async move {
-        Ok(coordinator.list_groups(&query, &|stream| streams.allows(stream)).await?)
+        let mut list = coordinator.list_groups(&query, &|stream| streams.allows(stream)).await?;
+        list.groups.iter_mut().for_each(|group| add_flow(&coordinator, group));
+        Ok(list)
     })
     .await
+}
+
+fn add_flow(coordinator: &Coordinator, group: &mut GroupResponse) {
+    let key = GroupKey::new(&group.stream_prefix, &group.consumer_group).ok();
+    group.flow = key.map(|key| Box::new(coordinator.lag_summary(&key)));
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.
@@ -58,7 +67,9 @@ pub(crate) async fn summary(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.group_summary(&group).await?))
+    let mut summary = state.coordinator.group_summary(&group).await?;
+    add_flow(&state.coordinator, &mut summary);
+    Ok(json_response(HttpResponse::Ok(), &summary))
 }
 
 /// `GET …/members`.

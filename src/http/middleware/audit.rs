@@ -25,6 +25,7 @@ pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
 const DRY_RUN_ACTIONS: &[&str] = &[
     "scale_stream",
     "scale_group",
+    "repair_shards",
     "change_settings",
     "pause",
     "resume",

@@ -15,6 +15,7 @@ use rsc_protocol::controls::{
 };
 use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
+use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
@@ -262,6 +263,14 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             schema::<Assignments>,
         ),
         "migrations" => read("List a group's migrations, oldest first", schema::<MigrationsResponse>),
+        "lag" => read("List groups by message flow and lag, worst first", schema::<LagList>),
+        "group_lag" => read("Get the latest lag sample of each shard, and its problems", schema::<GroupLag>),
+        "repair_shards" => mutation(
+            "Recreate missing shard keys and Redis consumer groups, or return a plan if `dryRun` is true",
+            schema::<RepairRequest>,
+            200,
+            schema::<RepairResponse>,
+        ),
         "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),
         "consumption" => read(
             "Get each member's progress, as reported by the member and by Redis",

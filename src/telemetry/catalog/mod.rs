@@ -52,7 +52,7 @@ pub(super) fn process() -> impl Iterator<Item = &'static Metric> {
 
 /// Returns the metrics that are computed from group metadata for each scrape.
 pub(super) fn per_scrape() -> impl Iterator<Item = &'static Metric> {
-    GROUPS.iter().chain(MEMBERS)
+    GROUPS.iter().chain(LAG).chain(MEMBERS)
 }
 
 const SERVER: &[Metric] = define! {
@@ -96,7 +96,7 @@ const COORDINATION: &[Metric] = define! {
     Counter rsc_progress_rows_dropped_total()
         "Progress reports ignored because the member did not report owning the shard.";
     Counter rsc_lifecycle_total(operation, outcome)
-        "Administrative operations (`create`, `delete`, `scale`, `rollback`, `retention`, \
+        "Administrative operations (`create`, `delete`, `scale`, `rollback`, `repair`, `retention`, \
          `delete_stream`, `redrive`, `purge`), and failed retention passes (`trim`). Outcomes: `done`, \
          `failed`, `rolled_back`, `in_doubt` (returned an error but may have succeeded).";
     Counter rsc_trimmed_messages_total() "Messages that this instance removed for retention.";
@@ -136,6 +136,24 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_migration_running() "1 while the stream is being resharded.";
     Gauge rsc_group_migration_age_seconds() "Age of the running migration, or 0.";
     Gauge rsc_group_queue_depth() "Requests queued for the group on this instance.";
+};
+
+const LAG: &[Metric] = define! {
+    Gauge rsc_group_degraded() "1 if messages do not flow, or the lag sample is stale.";
+    Gauge rsc_group_flow_problem(kind)
+        "1 for each kind of problem that the group has, such as `STALLED` or `SAMPLE_STALE`.";
+    Gauge rsc_group_lag_sample_age_seconds() "Time since the group was last sampled.";
+    Gauge rsc_group_lag() "Messages not yet delivered.";
+    Gauge rsc_group_lag_estimated() "1 if the lag of any shard is an estimate.";
+    Gauge rsc_group_pending() "Messages delivered and not acknowledged.";
+    Gauge rsc_group_length() "Messages stored in the group's shards.";
+    Gauge rsc_group_oldest_unacked_age_seconds()
+        "Age of the oldest undelivered or pending message, or 0.";
+    Gauge rsc_shard_lag(shard) "Messages not yet delivered.";
+    Gauge rsc_shard_pending(shard) "Messages delivered and not acknowledged.";
+    Gauge rsc_shard_length(shard) "Messages stored.";
+    Gauge rsc_shard_oldest_unacked_age_seconds(shard)
+        "Age of the oldest undelivered or pending message, or 0.";
 };
 
 const MEMBERS: &[Metric] = define! {

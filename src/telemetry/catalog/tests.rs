@@ -30,6 +30,12 @@ const SECTIONS: &[(&str, &[Metric])] = &[
         GROUPS,
     ),
     (
+        "## Lag\n\n\
+         Like the group series, but from each instance's latest [lag sample](../operations/lag.md).\n\
+         While the sample is stale, only the first three are present.",
+        LAG,
+    ),
+    (
         "## Members\n\n\
          Like the group series, but for each active member and with the additional label `member`.\n\
          Set `telemetry.per-member-metrics = false` to disable them.",

@@ -11,7 +11,7 @@ export default async function ({ page, url, until }) {
   await page.clock.pauseAt(Date.now() + 60_000);
   await page.goto(`${url}/console`);
   await page.locator(".groups").waitFor();
-  for (const column of ["Lag", "Actor"]) {
+  for (const column of ["Status", "Lag"]) {
     const cells = page.locator(`.groups td[data-label="${column}"]`);
     await until(`${column} is there`, async () => (await cells.count()) === 2 && (await cells.allInnerTexts()).every((text) => text.trim() && !text.includes("…")));
   }

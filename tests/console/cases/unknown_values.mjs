@@ -4,13 +4,14 @@ import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
 export default async function ({ page, url, until }) {
-  // The memory store has no streams, so offsets are unknown.
+  // The memory store has no streams, so the lag is unknown.
   await createStream(url, "orders", 2);
   const [a, b] = [new Member(url, "worker-a"), new Member(url, "worker-b")];
   await settle(url, [a]);
   await page.goto(`${url}/console`);
   const lag = page.locator('.groups td[data-label="Lag"]');
   await until("the lag is unknown", async () => (await lag.innerText()).trim() === "unknown");
+  assert.equal(await page.locator(".verdict").innerText(), "1 group is not sampled");
   await page.goto(`${url}/console#/group/orders/billing`);
   await until("the charts have no data", async () => (await page.locator(".chart-value").allInnerTexts()).slice(0, 3).every((text) => text.includes("unknown")) && (await page.locator(".chart-scale").first().innerText()).includes("no data"));
   assert.equal(await page.locator(".chart .dot").count(), 0, "unknown values are not plotted");

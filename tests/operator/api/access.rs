@@ -54,13 +54,23 @@ async fn enforces_roles() {
     let (path, monitored) = (group_path(&group), monitoring_path(&group));
     assert_eq!(as_user(&api, Method::POST, &path, "ops", Some(&create())).await.status, StatusCode::CREATED);
     let beat = serde_json::to_value(join_request("m")).unwrap();
-    let reads: Vec<String> = ["/health", "/session", "/groups", "/audit"]
+    let reads: Vec<String> = ["/health", "/session", "/groups", "/lag", "/audit"]
         .iter()
         .map(|end| format!("/coord/v1/monitoring{end}"))
         .chain(
-            ["", "/members", "/assignments", "/consumption", "/migrations", "/offsets", "/actor", "/history"]
-                .iter()
-                .map(|end| format!("{monitored}{end}")),
+            [
+                "",
+                "/members",
+                "/assignments",
+                "/consumption",
+                "/migrations",
+                "/offsets",
+                "/lag",
+                "/actor",
+                "/history",
+            ]
+            .iter()
+            .map(|end| format!("{monitored}{end}")),
         )
         .chain([path.clone(), "/metrics".to_owned()])
         .collect();
@@ -68,6 +78,7 @@ async fn enforces_roles() {
     let writes = [
         (Method::POST, "/coord/v1/streams/other".to_owned()),
         (Method::POST, "/coord/v1/streams/orders/scale".to_owned()),
+        (Method::POST, "/coord/v1/streams/orders/repair".to_owned()),
         (Method::POST, format!("{path}/scale")),
         (Method::POST, format!("{path}/migrations/x/rollback")),
         (Method::POST, format!("{path}/settings")),

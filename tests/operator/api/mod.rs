@@ -8,6 +8,7 @@ pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod grafana;
 pub(crate) mod group_metrics;
+pub(crate) mod lag;
 pub(crate) mod lifecycle;
 pub(crate) mod malformed_http;
 pub(crate) mod many_groups;

@@ -147,7 +147,8 @@ async fn documented_routes_exist_with_documented_security() {
 #[tokio::test]
 async fn responses_match_schemas() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().set("audit", "sink", "redis").start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().set("audit", "sink", "redis");
+    let daemon = daemon.set("lag", "sample-interval", "100ms").start();
     let api = daemon.api();
     let mut contract = Contract::of(&api).await;
     let audit_fields = json!({"requestedBy": "t", "reason": "r"});
@@ -190,6 +191,15 @@ async fn responses_match_schemas() {
     contract.read_everything(&api, "p", "g", &migration).await;
     members[1].leave().await;
     contract.read_everything(&api, "p", "g", &migration).await;
+
+    redis.command::<i64>(&["DEL", "p:1"]).await;
+    wait_until("the sample has a problem", async || {
+        let lag = api.get("/coord/v1/monitoring/streams/p/groups/g/lag").await;
+        contract.check_as("group_lag", 200, &lag)["status"] == "DEGRADED"
+    })
+    .await;
+    contract.check_as("lag", 200, &api.get("/coord/v1/monitoring/lag").await);
+    contract.check_as("repair_shards", 200, &api.post(&format!("{root}/p/repair"), &audit_fields).await);
 
     // A single-group stream is scaled, rolled back and deleted.
     api.create_stream("s", 1).await;

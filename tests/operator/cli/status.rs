@@ -2,7 +2,7 @@
 
 use rsc_testkit::{
     Cli, Daemon, Member, RedisServer, Stream, group_path, heartbeat_until_stable, join_request,
-    monitoring_path, wait_until,
+    monitoring_path,
 };
 use serde_json::Value;
 
@@ -12,7 +12,10 @@ const EVIL: &str = "x\u{1b}[2J\u{9b}31m\u{202e}y";
 /// Removes the fields that depend on the time of the request.
 fn without_times(mut response: Value) -> Value {
     if let Some(response) = response.as_object_mut() {
-        response.retain(|name, _| !["readAt", "expiresNobodyBefore"].contains(&name.as_str()));
+        response.retain(|name, _| !["readAt", "expiresNobodyBefore", "flow"].contains(&name.as_str()));
+        for group in response.get_mut("groups").and_then(Value::as_array_mut).into_iter().flatten() {
+            group["flow"] = Value::Null;
+        }
         for member in response.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten() {
             member["leaseRemainingMs"] = Value::Null;
         }
@@ -29,7 +32,6 @@ async fn prints_tables_and_api_responses() {
     let group = stream.groups[1].clone();
     let mut members = [Member::new(&api, &group, "m1"), Member::new(&api, &group, "m2")];
     heartbeat_until_stable(&api, &group, &mut members).await;
-    redis.command::<String>(&["XADD", &stream.key(1), "*", "a", "b"]).await;
     let cli = Cli::for_daemon(&daemon);
     let (of_group, monitored) = (group_path(&group), monitoring_path(&group));
     let all = "/coord/v1/monitoring";
@@ -52,23 +54,6 @@ async fn prints_tables_and_api_responses() {
         let response: Value = cli.run(&with_json).await.expect_success().json();
         assert_eq!(without_times(response), without_times(api.get(&path).await.success()), "{arguments:?}");
     }
-    // One message is undelivered. Deleting a shard's key makes the totals unknown.
-    let line = async |name: &str| {
-        let text = cli.run(&["group", "orders", "billing"]).await.expect_success().stdout;
-        text.lines()
-            .find(|line| line.starts_with(name))
-            .unwrap()
-            .split_whitespace()
-            .last()
-            .unwrap()
-            .to_owned()
-    };
-    // Offsets are cached for one second.
-    wait_until("one message is undelivered", async || line("undelivered").await == "1").await;
-    assert_eq!(line("pending").await, "0");
-    redis.command::<u64>(&["DEL", &stream.key(2)]).await;
-    wait_until("the total is unknown", async || line("undelivered").await == "unknown").await;
-    wait_until("the total is unknown", async || line("pending").await == "unknown").await;
 }
 
 #[tokio::test]

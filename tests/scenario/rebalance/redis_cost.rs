@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};
-use rsc_testkit::{Api, Daemon, Member, RedisServer, heartbeat_until_stable, wait_until};
+use rsc_testkit::{Api, Daemon, DaemonBuilder, Member, RedisServer, heartbeat_until_stable, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -50,6 +50,11 @@ fn is_measurement_overhead(command: &str) -> bool {
     command == "info" || command.starts_with("client") || command == "hello" || command == "select"
 }
 
+/// The lag sampler has its own budget, which `tests/operator/api/lag.rs` checks.
+fn without_sampler(redis: &RedisServer) -> DaemonBuilder {
+    Daemon::redis(redis).long_lease().set("lag", "sample-interval", "0s")
+}
+
 /// Returns the `MONITOR` output produced while `action` runs.
 async fn monitor(redis: &RedisServer, action: impl AsyncFnOnce()) -> Vec<String> {
     let stream = TcpStream::connect(("127.0.0.1", redis.port())).await.unwrap();
@@ -73,8 +78,7 @@ async fn monitor(redis: &RedisServer, action: impl AsyncFnOnce()) -> Vec<String>
 async fn steady_heartbeat_writes_only_the_lease() {
     const HEARTBEATS: u64 = 50;
     let redis = RedisServer::start();
-    let daemon =
-        Daemon::redis(&redis).long_lease().set("coordination", "index-refresh-interval", "1h").start();
+    let daemon = without_sampler(&redis).set("coordination", "index-refresh-interval", "1h").start();
     let api = daemon.api();
     // The snapshot must be much larger than the write budget of a heartbeat.
     let group = api.create_stream("orders", 200).await;
@@ -119,7 +123,7 @@ async fn steady_heartbeat_writes_only_the_lease() {
 #[tokio::test]
 async fn idle_groups_are_only_polled() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).long_lease().start();
+    let daemon = without_sampler(&redis).start();
     let api = daemon.api();
     let empty = api.create_stream("orders", 8).await;
     let left = api.create_stream("parcels", 8).await;

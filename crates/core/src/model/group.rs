@@ -275,6 +275,7 @@ impl Group {
             message: None,
             warnings: self.warning_messages(),
             controls: self.controls.clone(),
+            flow: None,
             created_at: self.created_at,
             updated_at: self.updated_at,
         }

@@ -247,6 +247,7 @@ impl Migration {
             drain: Vec::new(),
             can_be_rolled_back: !self.is_irreversible(),
             way_back_held_up_by: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 

@@ -9,6 +9,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 
 use crate::api::drain::DrainBlocker;
+use crate::api::sample::ShardSample;
 use crate::api::types::StoreError;
 
 /// Lock-free reads of shard streams and group histories.
@@ -28,6 +29,17 @@ pub trait StreamReads: Send + Sync + 'static {
         shards: &ShardSet,
         check_backlog: &ShardSet,
     ) -> Result<BTreeMap<u32, ShardView>, StoreError>;
+
+    /// Measures the backlog of `groups` in a shard, or of all its consumer groups if `groups` is
+    /// empty. The work per group is bounded, whatever the size of its backlog.
+    async fn sample_shard(
+        &self,
+        _stream_prefix: &str,
+        _shard: u32,
+        _groups: &[String],
+    ) -> Result<ShardSample, StoreError> {
+        Ok(ShardSample::Absent)
+    }
 
     /// Returns the shards whose keys are streams.
     async fn existing_streams(&self, stream_prefix: &str, shards: Range<u32>)

@@ -16,6 +16,7 @@ mod preflight;
 mod provision;
 mod reply;
 mod routing;
+mod sample;
 mod scripts;
 mod settings;
 mod stream_data;

@@ -36,6 +36,7 @@ pub(super) struct Scripts {
     pub(super) delete_shard: Script,
     pub(super) shard_time: Script,
     pub(super) view: Script,
+    pub(super) sample: Script,
     pub(super) write_when_full: Script,
     pub(super) trim: Script,
     pub(super) delete_stream_key: Script,
@@ -45,7 +46,7 @@ pub(super) struct Scripts {
 }
 
 impl Scripts {
-    pub(super) fn all(&self) -> [&Script; 21] {
+    pub(super) fn all(&self) -> [&Script; 22] {
         [
             &self.lock_and_load,
             &self.commit,
@@ -62,6 +63,7 @@ impl Scripts {
             &self.delete_shard,
             &self.shard_time,
             &self.view,
+            &self.sample,
             &self.write_when_full,
             &self.trim,
             &self.delete_stream_key,
@@ -95,6 +97,7 @@ pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     delete_shard: script!("delete_shard", ["common", "drain", "delete_shard"]),
     shard_time: script!("shard_time", ["common", "shard_time"]),
     view: script!("view", ["common", "drain", "view"]),
+    sample: script!("sample", ["drain", "sample"]),
     write_when_full: script!("write_when_full", ["common", "write_when_full"]),
     trim: script!("trim", ["common", "drain", "trim"]),
     delete_stream_key: script!("delete_stream_key", ["common", "drain", "delete_stream_key"]),

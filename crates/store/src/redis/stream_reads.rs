@@ -18,6 +18,7 @@ use super::RedisStore;
 use super::drain::parse_blocker;
 use super::reply::{bytes, list, number, text, unexpected};
 use super::scripts::SCRIPTS;
+use crate::api::sample::ShardSample;
 use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
@@ -54,6 +55,15 @@ impl StreamReads for RedisStore {
             .buffer_unordered(MAX_IN_FLIGHT)
             .try_collect()
             .await
+    }
+
+    async fn sample_shard(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        groups: &[String],
+    ) -> Result<ShardSample, StoreError> {
+        self.sample(&shard_key(stream_prefix, shard), groups).await
     }
 
     async fn existing_streams(

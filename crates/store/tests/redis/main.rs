@@ -10,6 +10,7 @@ mod metrics;
 mod out_of_memory;
 mod permissions;
 mod preflight;
+mod sample;
 mod scripts;
 mod sentinel;
 mod shard_deletion;

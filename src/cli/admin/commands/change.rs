@@ -18,6 +18,7 @@ use crate::cli::admin::output::format::{escaped, migration_state, wire_name};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::prompt::confirm;
+use crate::telemetry::log_writer::print_line;
 
 /// Create a stream, or add a group to a stream.
 #[derive(Args, Clone, Debug)]
@@ -131,6 +132,14 @@ async fn should_proceed(
     confirm(&summary).map(|()| true)
 }
 
+/// Prints the `warnings` of a mutation's JSON response to standard error.
+pub(crate) fn warn(response: &str) {
+    let response: serde_json::Value = serde_json::from_str(response).unwrap_or_default();
+    for warning in response["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {
+        print_line(&escaped(&format!("warning: {warning}")));
+    }
+}
+
 pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
     let stream = arguments.stream.as_str();
     let requested_by = arguments.change.requested_by(client.user())?;
@@ -175,6 +184,7 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
         }
         _ => error,
     })?;
+    warn(&response.text);
     if screen.is_json() {
         return screen.json(&response.text);
     }
@@ -218,6 +228,7 @@ async fn try_delete(client: &Client, screen: &Screen, arguments: &DeleteArgument
         "force": arguments.force,
     });
     let response = client.mutate(Method::DELETE, &["streams", stream, "groups", group], &body).await?;
+    warn(&response.text);
     if screen.is_json() {
         return screen.json(&response.text);
     }
@@ -244,6 +255,7 @@ pub(crate) async fn roll_back(
     let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
     let response = client.mutate(Method::POST, &path, &body).await?;
+    warn(&response.text);
     if screen.is_json() {
         return screen.json(&response.text);
     }

@@ -273,8 +273,10 @@ fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
     } else {
         "state, shards and members unknown".to_owned()
     };
+    let backlog = existing.flow.as_ref().and_then(|flow| flow.total).filter(|total| total.unacked() > 0);
+    let backlog = backlog.map(|total| format!(", leaving {}", total.describe())).unwrap_or_default();
     Plan::Accepted(format!(
-        "group {}/{} ({details}) would be deleted; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}",
+        "group {}/{} ({details}) would be deleted{backlog}; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}",
         existing.stream_prefix, existing.consumer_group
     ))
 }

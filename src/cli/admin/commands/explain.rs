@@ -3,13 +3,15 @@
 use clap::Args;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ReasonRow, ShardRow, ShardState};
+use rsc_protocol::lag::{FlowProblem, GroupLag};
 use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
 use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::{Value, json};
 
+use super::lag::{describe_backlog, describe_problem, describe_sample};
 use super::migrations::{describe_blockers, fetch_related};
-use super::status::{describe_backlog, find_member};
+use super::status::find_member;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
@@ -58,10 +60,6 @@ pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &Explai
     let mut events = Vec::new();
     if shard.is_some() || member.is_some() {
         events = recent_events(client, arguments, assignments).await?;
-    } else if members.live().next().is_none()
-        && let Some(backlog) = describe_backlog(client, stream, group).await
-    {
-        lines.insert(1, backlog);
     }
 
     if screen.is_json() {
@@ -74,6 +72,7 @@ pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &Explai
             "memberId": arguments.member,
             "explanation": lines,
             "reasons": assignments.reasons,
+            "flow": details.lag,
             "history": events,
         });
         return screen.json(&document.to_string());
@@ -90,6 +89,8 @@ struct GroupDetails {
     name: String,
     assignments: Assignments,
     members: Members,
+    /// `None` if the coordinator is too old to sample lag.
+    lag: Option<GroupLag>,
     migration: Option<MigrationResponse>,
     /// The running migration's status in the other groups that it is waiting for.
     related: Vec<MigrationResponse>,
@@ -100,11 +101,12 @@ impl GroupDetails {
         let path = |endpoint| monitoring_path(stream, group, &[endpoint]);
         let assignments = client.fetch(&path("assignments")).await?;
         let members = client.fetch(&path("members")).await?;
+        let lag = client.fetch(&path("lag")).await.ok();
         let list: MigrationsResponse = client.fetch(&path("migrations")).await?;
         let active = list.active_resharding_id.as_ref();
         let migration = list.migrations.into_iter().find(|row| Some(&row.resharding_id) == active);
         let related = fetch_related(client, migration.as_slice()).await;
-        Ok(GroupDetails { name: format!("{stream}/{group}"), assignments, members, migration, related })
+        Ok(GroupDetails { name: format!("{stream}/{group}"), assignments, members, lag, migration, related })
     }
 
     fn find_shard(&self, index: u32) -> CommandResult<&ShardRow> {
@@ -130,6 +132,13 @@ impl GroupDetails {
         lines
     }
 
+    /// Formats the group-wide message-flow problems and those that match `filter`.
+    fn problems(&self, filter: impl Fn(&FlowProblem) -> bool) -> Vec<String> {
+        let problems = self.lag.iter().flat_map(|lag| &lag.problems);
+        let problems = problems.filter(|problem| problem.shards.is_empty() || filter(problem));
+        problems.map(describe_problem).flat_map(|[message, hint]| [format!("- {message}"), hint]).collect()
+    }
+
     fn explain_group(&self) -> Vec<String> {
         let GroupDetails { name, assignments, .. } = self;
         let live = self.members.live().count() as u64;
@@ -141,7 +150,11 @@ impl GroupDetails {
             ];
         }
         let mut lines = vec![if assignments.state == GroupState::Stable {
-            let attention = if assignments.warnings().next().is_some() { " but needs attention" } else { "" };
+            let attention = match assignments.warnings().next() {
+                _ if self.lag.as_ref().is_some_and(|lag| lag.status.is_degraded()) => " but degraded",
+                Some(_) => " but needs attention",
+                None => "",
+            };
             let read = if live == 1 { "reads" } else { "read" };
             let paused = assignments.shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
             let shards = pluralize((assignments.shards.len() - paused) as u64, "shard");
@@ -150,6 +163,9 @@ impl GroupDetails {
         } else {
             format!("{name} is not stable: it is {state}")
         }];
+        let behind = self.lag.iter().filter(|lag| lag.total.is_some_and(|total| total.unacked() > 0));
+        lines.extend(behind.map(|lag| format!("- backlog: {}", describe_sample(lag))));
+        lines.extend(self.problems(|_| true));
         lines.extend(self.reasons(|_| true));
         if let Some(migration) = &self.migration {
             lines.push(format!(
@@ -177,6 +193,13 @@ impl GroupDetails {
             name(&shard.holder_member_id),
             name(&shard.target_member_id)
         )];
+        if let Some(lag) = &self.lag
+            && let Some(row) = lag.shards.iter().find(|row| row.shard_index == index)
+            && row.backlog.is_some_and(|backlog| backlog.unacked() > 0)
+        {
+            lines.push(format!("- backlog: {}", describe_backlog(lag, row.backlog)));
+        }
+        lines.extend(self.problems(|problem| problem.shards.contains(index)));
         let involved = [&shard.holder_member_id, &shard.target_member_id, &shard.held_by];
         lines.extend(self.reasons(|row| {
             row.shard_indexes.contains(&index)
@@ -231,6 +254,7 @@ impl GroupDetails {
             let age = member.terminated_at.map(|at| format!(" ({})", ago(at, now))).unwrap_or_default();
             lines.push(format!("- it {}{age}; it may rejoin", describe_termination(member.termination)));
         }
+        lines.extend(self.problems(|problem| problem.member_id.as_ref() == Some(id)));
         lines.extend(self.reasons(|row| {
             row.is_about(id) || row.shard_indexes.iter().any(|shard| target.contains(*shard))
         }));

@@ -8,6 +8,7 @@ pub(crate) mod dry_run;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod history;
+pub(crate) mod lag;
 pub(crate) mod login;
 pub(crate) mod migrations;
 mod mutation;

@@ -12,6 +12,7 @@ use rsc_protocol::resharding::{
 };
 use rsc_protocol::{Timestamp, pluralize};
 
+use super::change::warn;
 use super::dry_run;
 use super::migrations::{
     Blockers, awaits_release, describe_blockers, local_time, predicted_blockers, warnings,
@@ -114,7 +115,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     if arguments.change.needs_confirmation() {
         let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.parse()?;
         // Also prompt on a conflict: it may clear, and the request could then remove shards.
-        if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() {
+        if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
             confirm(&summary(&plan))?;
         }
     }
@@ -133,6 +134,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
             accepted.affected_consumer_groups.join(", ")
         )))?;
     }
+    warn(&response.text);
     if accepted.target_shard_count == 0 && accepted.resharding_id != NOOP {
         print_line("warning: publishing will fail because the stream has no shards");
     }
@@ -166,7 +168,8 @@ fn summary(plan: &ScalePlan) -> String {
         conflicts => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, conflicts.join("; ")),
     };
     let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
-    let blockers = no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by));
+    let blockers =
+        no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by)).chain(plan.warnings.clone());
     let blockers: String = blockers.map(|message| format!("; {message}")).collect();
     format!(
         "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to \
@@ -214,7 +217,10 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     if let Some(message) = zero_shards_warning(plan.from_shard_count, plan.target_shard_count) {
         screen.print(message)?;
     }
-    predicted_blockers(&plan.held_up_by).iter().try_for_each(|message| screen.print(&escaped(message)))
+    predicted_blockers(&plan.held_up_by)
+        .iter()
+        .chain(&plan.warnings)
+        .try_for_each(|message| screen.print(&escaped(message)))
 }
 
 /// Implements `--wait`.

@@ -8,11 +8,12 @@ use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{
     Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState, Termination,
 };
-use rsc_protocol::monitoring::OffsetsResponse;
+use rsc_protocol::lag::FlowStatus;
 use rsc_protocol::resharding::MigrationsResponse;
 use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
 
 use super::controls::format_millis;
+use super::lag::{backlog_fields, print_problems, sample_age};
 use super::migrations::describe_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
@@ -59,10 +60,12 @@ fn describe_state(GroupResponse { controls, .. }: &GroupResponse, state: GroupSt
 }
 
 fn health(group: &GroupResponse) -> &'static str {
-    match (group.healthy, group.warnings.is_empty()) {
-        (false, _) => "no",
-        (true, false) => "warning",
-        (true, true) => "yes",
+    match group.flow.as_ref().map(|flow| flow.status) {
+        _ if !group.healthy => "no",
+        Some(FlowStatus::Degraded) => "degraded",
+        Some(FlowStatus::Stale) => "stale",
+        _ if !group.warnings.is_empty() => "warning",
+        _ => "yes",
     }
 }
 
@@ -73,18 +76,22 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
         return screen.json(&json);
     }
     // HEALTHY is optional because unhealthy groups are also listed below the table.
-    let mut table =
-        TableBuilder::new(screen, &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "MIGRATION", "HEALTHY"])
-            .optional(&["HEALTHY", "MIGRATION"])
-            .required_if_filled(&["MIGRATION"]);
+    let mut table = TableBuilder::new(
+        screen,
+        &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "LAG", "MIGRATION", "HEALTHY"],
+    )
+    .optional(&["LAG", "HEALTHY", "MIGRATION"])
+    .required_if_filled(&["MIGRATION"]);
     for group in &list.groups {
         let has_metadata = has_metadata(group);
+        let [lag, ..] = backlog_fields(group.flow.as_ref().and_then(|flow| flow.total));
         table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
             if has_metadata { state(&describe_state(group, group.state)) } else { or_unknown(None::<u32>) },
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
+            lag,
             group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
             state(health(group)),
         ]);
@@ -97,6 +104,9 @@ pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
     for group in list.groups.iter().filter(|group| !group.healthy) {
         let reason = group.message.as_deref().unwrap_or("heartbeats are being rejected");
         screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
+    }
+    for flow in list.groups.iter().filter_map(|group| group.flow.as_ref()) {
+        print_problems(screen, flow, true)?;
     }
     for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
         print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
@@ -116,7 +126,8 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     let group: GroupResponse = response.parse()?;
     let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
     let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
-    let (undelivered, pending) = fetch_backlog(client, stream, name).await;
+    let flow = group.flow.as_deref();
+    let [undelivered, pending, length, oldest] = backlog_fields(flow.and_then(|flow| flow.total));
     let migrations: MigrationsResponse =
         client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
     let live = members.live().count();
@@ -145,8 +156,11 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     table.row([plain("group epoch"), plain(group.group_epoch)]);
     table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
     table.row([plain("metadata version"), plain(group.metadata_version)]);
-    table.row([plain("undelivered"), plain(undelivered)]);
-    table.row([plain("pending"), plain(pending)]);
+    table.row([plain("undelivered"), undelivered]);
+    table.row([plain("pending"), pending]);
+    table.row([plain("length"), length]);
+    table.row([plain("oldest unacked"), oldest]);
+    table.row([plain("sampled"), flow.map_or_else(|| plain(UNKNOWN), sample_age)]);
     let running = migrations
         .migrations
         .iter()
@@ -158,6 +172,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     table.row([plain("migration"), or_none(migration)]);
     table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
     table.print()?;
+    flow.map_or(Ok(()), |flow| print_problems(screen, flow, false))?;
     // A BLOCKED reason repeats `group.message`, which is printed below.
     let is_distinct = |row: &&ReasonRow| row.reason != Reason::Blocked || group.message.is_none();
     for row in assignments.reasons.iter().filter(is_distinct) {
@@ -174,43 +189,6 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     }
     screen.print("")?;
     member_table(screen, &members)
-}
-
-/// Describes a group's backlog, unless it is empty or unknown.
-pub(crate) async fn describe_backlog(client: &Client, stream: &str, group: &str) -> Option<String> {
-    let (undelivered, pending) = fetch_backlog(client, stream, group).await;
-    (undelivered.count > Some(0) || pending.count > Some(0))
-        .then(|| format!("- backlog: {undelivered} undelivered and {pending} pending messages"))
-}
-
-/// A message count over all consumed shards.
-#[derive(Default)]
-struct Total {
-    /// `None` if any shard's count is unknown.
-    count: Option<u64>,
-    is_lower_bound: bool,
-}
-
-impl fmt::Display for Total {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.count {
-            Some(count) if self.is_lower_bound => write!(formatter, "at least {count}"),
-            Some(count) => write!(formatter, "{count}"),
-            None => formatter.write_str(UNKNOWN),
-        }
-    }
-}
-
-/// Fetches the undelivered and pending totals, which are unknown if Redis cannot be read.
-async fn fetch_backlog(client: &Client, stream: &str, group: &str) -> (Total, Total) {
-    let path = monitoring_path(stream, group, &["offsets"]);
-    let Ok(offsets) = client.fetch::<OffsetsResponse>(&path).await else { return Default::default() };
-    let shards = || offsets.shards.iter().filter(|shard| shard.consumed);
-    let add = |sum: u64, count: Option<u64>| Some(sum.saturating_add(count?));
-    let undelivered = shards().map(|shard| shard.undelivered).try_fold(0, add);
-    let pending = shards().map(|shard| shard.pending).try_fold(0, add);
-    let is_lower_bound = shards().any(|shard| shard.undelivered_is_at_least);
-    (Total { count: undelivered, is_lower_bound }, Total { count: pending, is_lower_bound: false })
 }
 
 pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {

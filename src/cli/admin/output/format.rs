@@ -46,9 +46,10 @@ pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
 /// Creates a field for a state name, coloured by severity.
 pub(crate) fn state(text: &str) -> Field {
     let tone = match text {
-        "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" => Tone::Good,
+        "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" | "OK" => Tone::Good,
         "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
         "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
+        "DEGRADED" | "degraded" | "STALE" | "stale" => Tone::Bad,
         _ => Tone::Waiting,
     };
     Field(escaped(text), tone)

@@ -285,10 +285,7 @@ impl StreamFindings {
                     "shard streams are missing, so producers and consumers fail: {}",
                     abbreviate_list(&self.keys(&self.missing))
                 ),
-                format!(
-                    "for each shard and group: XGROUP CREATE {} <group> 0 MKSTREAM",
-                    shell_quote(&format!("{prefix}:<shard>"))
-                ),
+                format!("rsc repair shards {} --reason TEXT", shell_quote(prefix)),
             );
         }
         for (group, shards) in &self.without_group {
@@ -296,11 +293,7 @@ impl StreamFindings {
                 "shard.group",
                 prefix,
                 format!("consumer group {group} does not exist on {}", abbreviate_list(&self.keys(shards))),
-                format!(
-                    "for each shard: XGROUP CREATE {} {} 0 (use a later ID to skip consumed messages)",
-                    shell_quote(&format!("{prefix}:<shard>")),
-                    shell_quote(group)
-                ),
+                format!("rsc repair shards {} --reason TEXT", shell_quote(prefix)),
             );
         }
         for (shard, left) in &self.backlog {

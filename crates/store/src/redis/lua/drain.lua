@@ -47,8 +47,8 @@ local function unlink(key)
   end
 end
 
--- Returns the number of messages after an ID, 1 if that is a lower bound, and the oldest ID. The
--- end of the range and the limit are optional.
+-- Returns the number of messages after an ID, 1 if that is a lower bound, the oldest ID, the last
+-- ID counted (for a lower bound) and roughly the bytes read. `stop` and `limit` are optional.
 local function count_after(key, id, stop, limit)
   stop, limit = stop or '+', limit or MAX_COUNT
   local start, counted, bytes, oldest = after(id), 0, 0, ''
@@ -60,7 +60,7 @@ local function count_after(key, id, stop, limit)
     end
     counted = counted + #messages
     if #messages < batch_size then
-      return counted, 0, oldest
+      return counted, 0, oldest, nil, bytes
     end
     for _, message in ipairs(messages) do
       for _, text in ipairs(message[2]) do
@@ -68,12 +68,12 @@ local function count_after(key, id, stop, limit)
       end
     end
     if counted >= limit or bytes >= MAX_COUNT_BYTES then
-      return counted, 1, oldest
+      return counted, 1, oldest, messages[#messages][1], bytes
     end
     start = after(messages[#messages][1])
     batch_size = math.min(batch_size * 2, limit - counted)
   end
-  return counted, 0, oldest
+  return counted, 0, oldest, nil, bytes
 end
 
 -- Counts a group's pending messages from `start`, skipping dangling entries. Stops at the count

@@ -1,0 +1,50 @@
+//! Measures lag and judges whether messages flow (protocol: "Lag and message flow", ADR 0034).
+//!
+//! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
+//! `problems` describes the result. Views are served from memory. `repair` and `warnings` belong to
+//! admin operations and take their own samples.
+
+mod problems;
+pub(crate) mod repair;
+pub(crate) mod sampler;
+mod shard;
+#[cfg(test)]
+mod tests;
+mod view;
+pub(crate) mod warnings;
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_core::ShardSet;
+use rsc_store::{ShardSample, StoreError};
+
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+
+const MAX_CONCURRENT_READS: usize = 8;
+
+/// Samples `shards` for `groups`, or for all Redis consumer groups if `groups` is empty.
+///
+/// `pace` receives the cost of each read and may delay the next one.
+async fn sample_shards<F: Future<Output = ()>>(
+    services: &Services,
+    prefix: &str,
+    shards: &ShardSet,
+    groups: &[String],
+    pace: impl Fn(u64) -> F,
+) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
+    let pace = &pace;
+    let sample = |shard| async move {
+        let sample = services.store.sample_shard(prefix, shard, groups).await?;
+        pace(if let ShardSample::Stream(stream) = &sample { stream.cost.max(1) } else { 1 }).await;
+        Ok((shard, sample))
+    };
+    let shards: Vec<u32> = shards.iter().collect();
+    stream::iter(shards).map(sample).buffer_unordered(MAX_CONCURRENT_READS).try_collect().await
+}
+
+/// The `pace` of admin operations, which do not wait for the sampler's budget.
+async fn unpaced(_cost: u64) {
+    report_progress();
+}

@@ -1,0 +1,145 @@
+//! Decides which shards have a problem, and describes it with a remedy. Performs no I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rsc_core::ShardSet;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind as Kind};
+use rsc_protocol::{GroupKey, pluralize, shell_quote};
+
+use super::sampler::{Layout, Sample};
+use super::shard::{Head, ShardState};
+use crate::resharding::status::StalledDrain;
+
+/// Lists a group's problems, most serious first, with one row per kind and owner.
+pub(super) fn find(
+    key: &GroupKey,
+    sample: &Sample,
+    drains: &[StalledDrain],
+    timeout: Duration,
+) -> Vec<FlowProblem> {
+    let Sample { layout, shards, at, .. } = sample;
+    // For each member, the latest values of `Head::advanced_at` among its shards with a backlog.
+    let mut advances: BTreeMap<&str, [Option<Instant>; 2]> = BTreeMap::new();
+    for (index, state) in shards {
+        if let (Some(owner), Some(head)) = (layout.owner(*index), &state.head) {
+            let latest = advances.entry(owner).or_default();
+            *latest = [latest[0].max(head.advanced_at[0]), latest[1].max(head.advanced_at[1])];
+        }
+    }
+    // A slow member serves its shards in turn. A shard is waiting for its turn until the member
+    // stops, or has served another shard twice.
+    let awaits_turn = |owner: &str, head: &Head| {
+        let [last, second_last] = advances.get(owner).copied().unwrap_or_default();
+        last.is_some_and(|last| *at - last < timeout) && second_last.is_none_or(|it| it <= head.since)
+    };
+    let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
+    for (index, state) in shards {
+        let (owner, is_assigned) = (layout.owner(*index), layout.assigned.contains(*index));
+        let stall =
+            state.head.as_deref().filter(|head| *at - head.since >= timeout).and_then(|head| match owner {
+                _ if !is_assigned => Some(Kind::Stranded),
+                None => Some(Kind::NoConsumer),
+                Some(_) if head.is_overtaken => Some(Kind::MessageStuck),
+                Some(owner) => (!awaits_turn(owner, head)).then_some(Kind::Stalled),
+            });
+        let trimmed = state.trimmed.as_ref().map(|_| Kind::Trimmed);
+        for kind in [state.fault.filter(|_| is_assigned), trimmed, stall].into_iter().flatten() {
+            rows.entry((kind, owner)).or_default().push((*index, state));
+        }
+    }
+    let mut problems: Vec<_> =
+        rows.iter().map(|((kind, owner), shards)| describe(key, *kind, *owner, shards, *at)).collect();
+    problems.extend(drains.iter().filter_map(|drain| stalled_scale_in(key, layout, drain)));
+    problems.sort_by_key(|problem| problem.kind);
+    problems
+}
+
+fn describe(
+    key: &GroupKey,
+    kind: Kind,
+    owner: Option<&str>,
+    states: &[(u32, &ShardState)],
+    now: Instant,
+) -> FlowProblem {
+    let shards: ShardSet = states.iter().map(|(index, _)| *index).collect();
+    let place = shards.describe() + &owner.map(|id| format!(" of member {id:?}")).unwrap_or_default();
+    let backlog = Backlog::sum(states.iter().filter_map(|(_, state)| state.backlog)).describe();
+    let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
+    let seconds = heads().map(|(_, head)| (now - head.since).as_secs()).min().unwrap_or(0);
+    let oldest = heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min();
+    let oldest = oldest.map(|(id, index)| {
+        format!("; the oldest pending message is {id} in {}", shard_key(key.stream_prefix(), index))
+    });
+    let (oldest, stream) = (oldest.unwrap_or_default(), shell_quote(key.stream_prefix()));
+    let repair = format!("run rsc repair shards {stream} --reason TEXT");
+    let (message, hint) = match kind {
+        Kind::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
+        Kind::KeyMissing => (
+            "the key does not exist, so its messages are lost".to_owned(),
+            format!("restore the key from a backup, or {repair}"),
+        ),
+        Kind::GroupMissing => (format!("the Redis consumer group does not exist, with {backlog}"), repair),
+        Kind::Trimmed => {
+            let trimmed = states.iter().filter_map(|(_, state)| state.trimmed.as_deref());
+            let count =
+                pluralize(trimmed.fold(0_u64, |sum, it| sum.saturating_add(it.count)), "unread message");
+            let hint = "publish the messages again, and raise or remove the MAXLEN or MINID limit";
+            (format!("trimming removed at least {count}"), hint.to_owned())
+        }
+        Kind::Stranded => (
+            format!("{backlog} arrived after the scale-in and will not be read"),
+            format!(
+                "stop the producer that uses the old shard count, then run rsc scale {stream} {} --reason TEXT",
+                shards.last().unwrap_or(0).saturating_add(1)
+            ),
+        ),
+        Kind::NoConsumer => (
+            format!("no consumer, and no progress for {seconds}s with {backlog}"),
+            "start a consumer, or delete the group if it is no longer needed".to_owned(),
+        ),
+        Kind::MessageStuck => (
+            format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
+            "check the member's log and fix its handler, or let it dead-letter the message".to_owned(),
+        ),
+        _ => (
+            format!("no progress for {seconds}s with {backlog}{oldest}"),
+            "check the member's log for a hung or failing handler, and restart it".to_owned(),
+        ),
+    };
+    FlowProblem {
+        kind,
+        shards,
+        member_id: owner.map(str::to_owned),
+        message: format!("{place}: {message}"),
+        hint,
+    }
+}
+
+/// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
+fn stalled_scale_in(key: &GroupKey, layout: &Layout, drain: &StalledDrain) -> Option<FlowProblem> {
+    let StalledDrain { consumer_group: name, is_coordinated, shards } = drain;
+    if *is_coordinated && name != key.consumer_group() {
+        return None;
+    }
+    let owner = shards.iter().find_map(|shard| layout.owner(shard)).filter(|_| *is_coordinated);
+    let (reader, hint) = match owner {
+        _ if *is_coordinated && shards.iter().any(|shard| layout.paused.contains(shard)) => {
+            (format!("group {name:?}, which is paused,"), "resume it with rsc resume")
+        }
+        Some(id) => (format!("member {id:?}"), "fix or restart the member"),
+        None if *is_coordinated => (format!("group {name:?}, which has no consumer,"), "start a consumer"),
+        None => (
+            format!("unmanaged consumer group {name:?}"),
+            "start its consumers, or remove it from these shards with XGROUP DESTROY",
+        ),
+    };
+    Some(FlowProblem {
+        kind: Kind::ScaleInStalled,
+        shards: shards.clone(),
+        member_id: owner.map(str::to_owned),
+        message: format!("the scale-in is stalled: {reader} is not draining {}", shards.describe()),
+        hint: format!("{hint}; see rsc migrations {}", shell_quote(key.stream_prefix())),
+    })
+}

@@ -1,0 +1,103 @@
+//! Recreates missing shard keys and Redis consumer groups (protocol: "Lag and message flow").
+
+use std::sync::Arc;
+
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
+use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::ShardSample;
+
+use super::{sample_shards, unpaced};
+use crate::admin::task::run_detached;
+use crate::admin::validate::check_reason;
+use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::metrics;
+use crate::runtime::timeout::report_progress;
+use crate::services::Services;
+use crate::storage::provision::create_streams;
+use crate::storage::stream_lock::MutexKeepAlive;
+use crate::storage::{index, stream_lock};
+
+/// Implements [`Coordinator::repair_shards`](crate::Coordinator::repair_shards).
+pub(crate) async fn repair(
+    services: &Arc<Services>,
+    prefix: &str,
+    request: RepairRequest,
+) -> Result<RepairResponse> {
+    check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
+    check_reason(&request.requested_by, &request.reason, "the shards are repaired")?;
+    if request.dry_run {
+        return plan(services, prefix).await;
+    }
+    let (owned, prefix) = (Arc::clone(services), prefix.to_owned());
+    run_detached(services, Some(InDoubt::Repair(prefix.clone())), async move {
+        // The mutex keeps a scale-in from deleting a key that this would then recreate.
+        let token = stream_lock::lock(&owned, &prefix).await?;
+        let mutex = MutexKeepAlive { stream: (&prefix, &token), groups: Vec::new() };
+        let result = mutex.run(&owned, apply(&owned, &prefix)).await;
+        stream_lock::unlock(&owned, &prefix, token).await;
+        metrics::admin_operation("repair", &result);
+        let RepairRequest { requested_by, reason, .. } = &request;
+        match &result {
+            Ok(done) => {
+                tracing::info!(prefix, groups = done.groups.len(), requested_by, reason, "repaired shards")
+            }
+            Err(error) => error.log_admin_failure("repair", &prefix, requested_by),
+        }
+        result
+    })
+    .await
+}
+
+async fn apply(services: &Services, prefix: &str) -> Result<RepairResponse> {
+    let plan = plan(services, prefix).await?;
+    for GroupRepair { consumer_group, shards, .. } in &plan.groups {
+        let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
+        let created = create_streams(services, &key, shards).await;
+        created.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
+        report_progress();
+    }
+    Ok(RepairResponse { dry_run: false, ..plan })
+}
+
+async fn plan(services: &Services, prefix: &str) -> Result<RepairResponse> {
+    let groups = index::load_stream_groups(services, prefix).await?;
+    if groups.is_empty() {
+        return Err(CoordinatorError::no_stream(prefix));
+    }
+    let mut plan = RepairResponse {
+        stream_prefix: prefix.to_owned(),
+        dry_run: true,
+        created_shards: ShardSet::new(),
+        groups: Vec::new(),
+    };
+    // An unfinished creation provisions its own shards.
+    let groups: Vec<&Group> = groups.iter().filter(|group| !group.provisioning_pending).collect();
+    let shards: ShardSet =
+        groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()).collect();
+    let samples = sample_shards(services, prefix, &shards, &[], unpaced).await;
+    let samples =
+        samples.map_err(|error| CoordinatorError::store_logged(&error, "inspect shards", prefix))?;
+    for group in groups {
+        let name = group.key.consumer_group();
+        let mut repair =
+            GroupRepair { consumer_group: name.to_owned(), shards: ShardSet::new(), messages: 0 };
+        for (shard, sample) in samples.iter().filter(|(shard, _)| group.read_set().contains(**shard)) {
+            match sample {
+                ShardSample::Stream(stream) if stream.groups.contains_key(name) => continue,
+                ShardSample::Stream(stream) => repair.messages += stream.length,
+                ShardSample::Absent => plan.created_shards.extend([*shard]),
+                ShardSample::OtherType(found) => {
+                    let message = format!("key {} holds a {found}, not a stream", shard_key(prefix, *shard));
+                    return Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message)
+                        .with_hint("rename or delete the key, then repair again"));
+                }
+            }
+            repair.shards.insert(*shard);
+        }
+        plan.groups.extend((!repair.shards.is_empty()).then_some(repair));
+    }
+    Ok(plan)
+}

@@ -1,0 +1,275 @@
+//! The background task that samples every shard within a budget.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::lag::{Backlog, FlowProblem};
+use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
+use rsc_store::ShardSample;
+
+use super::shard::ShardState;
+use super::{MAX_CONCURRENT_READS, problems, sample_shards};
+use crate::config::LagSettings;
+use crate::error::{CoordinatorError, Result};
+use crate::query::group;
+use crate::resharding::status::{StalledDrain, stalled_drains};
+use crate::resharding::watcher::Resharder;
+use crate::services::Services;
+
+/// Unused budget accumulates for this long, so that cheap reads need no timer.
+const MAX_BURST: Duration = Duration::from_millis(20);
+/// Trimming is reported for this many stall timeouts, because nothing else shows it later.
+const TRIMMED_REPORT_TIMEOUTS: u32 = 10;
+
+/// The latest sample of every group that has an actor in this process.
+pub(crate) struct Sampler {
+    pub(super) settings: LagSettings,
+    pub(super) groups: DashMap<GroupKey, Entry>,
+    /// The time until which past reads have used up the budget.
+    spent_until: Mutex<Instant>,
+}
+
+pub(super) struct Entry {
+    /// When the sampler first saw the group.
+    pub(super) added_at: Instant,
+    pub(super) sample: Option<Arc<Sample>>,
+    /// Why the last attempt failed.
+    pub(super) error: Option<String>,
+}
+
+pub(super) struct Sample {
+    pub(super) layout: Arc<Layout>,
+    pub(super) at: Instant,
+    pub(super) redis_time: Option<Timestamp>,
+    /// In index order.
+    pub(super) shards: Vec<(u32, ShardState)>,
+    pub(super) total: Backlog,
+    pub(super) problems: Vec<FlowProblem>,
+}
+
+/// The part of a group's metadata that the sampler needs. Reloaded when the revision changes.
+pub(super) struct Layout {
+    revision: StoreRevision,
+    created_at: Timestamp,
+    pub(super) assigned: ShardSet,
+    /// `assigned`, and the removed shards that a stale producer could still write to.
+    known: ShardSet,
+    /// Shards that a pause or a seek keeps unassigned.
+    pub(super) paused: ShardSet,
+    owners: BTreeMap<u32, Box<str>>,
+    is_scaling_in: bool,
+}
+
+impl Layout {
+    fn of(group: &Group) -> Self {
+        Layout {
+            revision: group.store_revision,
+            created_at: group.created_at,
+            assigned: group.read_set().to_set(),
+            known: group.known_shards(),
+            paused: group.paused_shards(),
+            owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
+            is_scaling_in: group.active_migration().is_some_and(|it| !it.removed().is_empty()),
+        }
+    }
+
+    /// Returns the layout of a group in which `member` owns all shards.
+    #[cfg(test)]
+    pub(super) fn owned_by(member: &str, shard_count: u32) -> Self {
+        Layout {
+            revision: StoreRevision(1),
+            created_at: Timestamp::default(),
+            assigned: ShardSet::from(0..shard_count),
+            known: ShardSet::from(0..shard_count),
+            paused: ShardSet::new(),
+            owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
+            is_scaling_in: false,
+        }
+    }
+
+    pub(super) fn owner(&self, shard: u32) -> Option<&str> {
+        self.owners.get(&shard).map(AsRef::as_ref)
+    }
+}
+
+impl Sampler {
+    /// Starts sampling until shutdown, unless it is disabled or the store has no streams.
+    pub(crate) fn start(services: &Arc<Services>, resharder: &Arc<Resharder>) -> Arc<Self> {
+        let settings = services.settings.lag;
+        let sampler =
+            Arc::new(Sampler { settings, groups: DashMap::new(), spent_until: Mutex::new(Instant::now()) });
+        if settings.sample_interval.is_zero() || services.store.kind() == "memory" {
+            return sampler;
+        }
+        let (this, owned, resharder) = (Arc::clone(&sampler), Arc::clone(services), Arc::clone(resharder));
+        services.runtime.background.spawn(move || async move {
+            let rounds = async {
+                let mut started = Instant::now();
+                loop {
+                    tokio::time::sleep(settings.sample_interval.saturating_sub(started.elapsed())).await;
+                    started = Instant::now();
+                    this.round(&owned, &resharder).await;
+                }
+            };
+            tokio::select! {
+                () = rounds => {}
+                () = owned.runtime.shutdown.terminating() => {}
+            }
+        });
+        sampler
+    }
+
+    /// Drops the sample of a deleted group.
+    pub(crate) fn forget(&self, group: &GroupKey) {
+        self.groups.remove(group);
+    }
+
+    async fn round(&self, services: &Services, resharder: &Resharder) {
+        self.groups.retain(|key, _| services.registry.is_known_to_exist(key));
+        let mut streams: BTreeMap<String, Vec<GroupKey>> = BTreeMap::new();
+        for key in
+            services.registry.groups().into_iter().filter(|key| services.registry.is_known_to_exist(key))
+        {
+            let new = || Entry { added_at: Instant::now(), sample: None, error: None };
+            self.groups.entry(key.clone()).or_insert_with(new);
+            streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
+        }
+        let sample = |(prefix, keys): (String, Vec<GroupKey>)| async move {
+            if let Err(error) = self.sample_stream(services, resharder, &prefix, &keys).await {
+                keys.iter().for_each(|key| self.record_failure(key, &error));
+            }
+        };
+        stream::iter(streams).for_each_concurrent(MAX_CONCURRENT_READS, sample).await;
+    }
+
+    /// Samples each shard once for all groups of the stream.
+    async fn sample_stream(
+        &self,
+        services: &Services,
+        resharder: &Resharder,
+        prefix: &str,
+        keys: &[GroupKey],
+    ) -> Result<()> {
+        let (mut layouts, mut names, mut shards) = (Vec::new(), Vec::new(), ShardSet::new());
+        for key in keys {
+            match self.layout(services, key).await {
+                Ok(Some(layout)) => {
+                    shards.extend(layout.known.iter());
+                    names.push(key.consumer_group().to_owned());
+                    layouts.push((key, layout));
+                }
+                Ok(None) => {}
+                Err(error) => self.record_failure(key, &error),
+            }
+            self.spend(1).await;
+        }
+        let at = Instant::now();
+        let samples = sample_shards(services, prefix, &shards, &names, |cost| self.spend(cost)).await;
+        let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
+        let mut drains = Vec::new();
+        if layouts.iter().any(|(_, layout)| layout.is_scaling_in) {
+            // Unusable metadata in one group is reported there, and must not hide the others' lag.
+            drains = stalled_drains(resharder, prefix, self.settings.stall_timeout).await.unwrap_or_default();
+        }
+        for (key, layout) in layouts {
+            let Some(mut entry) = self.groups.get_mut(key) else { continue };
+            let previous = entry.sample.take().filter(|it| it.layout.created_at == layout.created_at);
+            let sample =
+                Sample::next(previous.as_deref(), key, layout, &samples, &drains, at, &self.settings);
+            log_changes(key, previous.as_ref().map_or(&[], |it| it.problems.as_slice()), &sample.problems);
+            (entry.sample, entry.error) = (Some(Arc::new(sample)), None);
+        }
+        Ok(())
+    }
+
+    /// Returns the group's current layout, or `None` while its shards are being created.
+    async fn layout(&self, services: &Services, key: &GroupKey) -> Result<Option<Arc<Layout>>> {
+        let stored =
+            services.store.read_version(key).await.map_err(|error| CoordinatorError::store(&error))?;
+        let cached = self.groups.get(key).and_then(|entry| Some(Arc::clone(&entry.sample.as_ref()?.layout)));
+        if let Some(layout) = cached.filter(|layout| stored.is_some_and(|it| it.revision == layout.revision))
+        {
+            return Ok(Some(layout));
+        }
+        let group = group::metadata(services, key).await?;
+        self.spend(1 + group.members.len() as u64).await;
+        Ok((!group.provisioning_pending).then(|| Arc::new(Layout::of(&group))))
+    }
+
+    fn record_failure(&self, group: &GroupKey, error: &CoordinatorError) {
+        tracing::debug!(%group, %error, "failed to sample lag");
+        if let Some(mut entry) = self.groups.get_mut(group) {
+            entry.error = Some(error.to_string());
+        }
+    }
+
+    /// Charges `cost` reads to the budget, and waits until it has recovered.
+    async fn spend(&self, cost: u64) {
+        let now = Instant::now();
+        let until = {
+            let mut until = self.spent_until.lock();
+            let price = Duration::from_secs(cost) / self.settings.max_reads_per_second.max(1);
+            *until = now.max(*until) + price;
+            *until
+        };
+        if until > now + MAX_BURST {
+            tokio::time::sleep(until - now - MAX_BURST).await;
+        }
+    }
+}
+
+impl Sample {
+    /// Builds the sample that follows `previous`, from the stream's `samples` taken at `at`.
+    pub(super) fn next(
+        previous: Option<&Sample>,
+        key: &GroupKey,
+        layout: Arc<Layout>,
+        samples: &BTreeMap<u32, ShardSample>,
+        drains: &[StalledDrain],
+        at: Instant,
+        settings: &LagSettings,
+    ) -> Sample {
+        let earlier = previous.map_or(&[][..], |previous| &previous.shards);
+        let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
+        let mut shards = Vec::with_capacity(layout.known.len());
+        for (index, sample) in samples.iter().filter(|(index, _)| layout.known.contains(**index)) {
+            let before =
+                earlier.binary_search_by_key(index, |(index, _)| *index).ok().map(|at| &earlier[at].1);
+            let mut state = ShardState::next(before, sample, (key.consumer_group(), layout.created_at), at);
+            state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
+            if let Some(head) = state.head.as_mut().filter(|_| layout.paused.contains(*index)) {
+                // The stall timeout starts when the shard is resumed.
+                (head.since, head.is_overtaken) = (at, false);
+            }
+            shards.push((*index, state));
+        }
+        let unreadable = Backlog { lag_is_estimate: true, entries_added: Some(0), ..Backlog::default() };
+        let assigned = shards.iter().filter(|(index, _)| layout.assigned.contains(*index));
+        let total = Backlog::sum(assigned.map(|(_, state)| state.backlog.unwrap_or(unreadable)));
+        let redis_time = samples.values().find_map(|sample| match sample {
+            ShardSample::Stream(stream) => Some(stream.now),
+            ShardSample::Absent | ShardSample::OtherType(_) => None,
+        });
+        let mut sample = Sample { layout, at, redis_time, shards, total, problems: Vec::new() };
+        sample.problems = problems::find(key, &sample, drains, settings.stall_timeout);
+        sample
+    }
+}
+
+/// Logs the first problem of each new kind, and the recovery.
+fn log_changes(group: &GroupKey, before: &[FlowProblem], now: &[FlowProblem]) {
+    let first_of_each_kind = now.chunk_by(|one, other| one.kind == other.kind).filter_map(<[_]>::first);
+    for FlowProblem { kind, message, hint, .. } in first_of_each_kind {
+        if before.iter().all(|problem| problem.kind != *kind) {
+            tracing::warn!(%group, ?kind, problem = message, hint, "group is degraded");
+        }
+    }
+    if now.is_empty() && !before.is_empty() {
+        tracing::info!(%group, "group is no longer degraded");
+    }
+}

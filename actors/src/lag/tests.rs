@@ -1,0 +1,121 @@
+//! Message-flow rules, applied to scripted samples that are five seconds apart.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rsc_protocol::lag::FlowProblemKind::{self, MessageStuck, Stalled, Trimmed};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{GroupKey, Timestamp};
+use rsc_store::{GroupSample, ShardSample, StreamSample};
+
+use super::sampler::{Layout, Sample};
+use crate::LagSettings;
+
+fn id(milliseconds: u64) -> EntryId {
+    EntryId { milliseconds, sequence: 0 }
+}
+
+/// A group that was delivered messages up to `cursor` out of 1 to 1000, and has `pending` ones.
+fn at(cursor: u64, pending: &[u64]) -> GroupSample {
+    GroupSample {
+        cursor: id(cursor),
+        lag: 1_000 - cursor,
+        next_id: (cursor < 1_000).then(|| id(cursor + 1)),
+        pending: pending.len() as u64,
+        oldest_pending_id: pending.first().copied().map(id),
+        ..GroupSample::default()
+    }
+}
+
+/// Returns the last round's problems. One member owns all shards, and `script` gets the round.
+fn problems<const N: usize>(
+    rounds: u64,
+    script: impl Fn(u64) -> [GroupSample; N],
+) -> Vec<(FlowProblemKind, String)> {
+    let (key, started) = (GroupKey::new("orders", "g").unwrap(), Instant::now());
+    let layout = Arc::new(Layout::owned_by("m", N as u32));
+    let mut sample = None;
+    for round in 0..rounds {
+        let stream = |group| {
+            ShardSample::Stream(StreamSample {
+                now: Timestamp::from_millis(5_000),
+                length: 1_000,
+                last_generated_id: id(1_000),
+                entries_added: None,
+                has_deletions: false,
+                groups: [("g".to_owned(), group)].into(),
+                cost: 1,
+            })
+        };
+        let (samples, now) =
+            ((0..).zip(script(round).map(stream)).collect(), started + Duration::from_secs(5 * round));
+        sample = Some(Sample::next(
+            sample.as_ref(),
+            &key,
+            Arc::clone(&layout),
+            &samples,
+            &[],
+            now,
+            &LagSettings::default(),
+        ));
+    }
+    sample.unwrap().problems.iter().map(|problem| (problem.kind, problem.shards.to_string())).collect()
+}
+
+fn on(kind: FlowProblemKind, shards: &str) -> Vec<(FlowProblemKind, String)> {
+    vec![(kind, shards.to_owned())]
+}
+
+#[test]
+fn reports_stall_after_thirty_seconds() {
+    let hung = |_| [at(5, &[5]), at(1_000, &[])];
+    assert_eq!(problems(6, hung), []);
+    assert_eq!(problems(7, hung), on(Stalled, "0"));
+    let only_reads = |round: u64| [at(5 + round, &Vec::from_iter(5..=5 + round))];
+    assert_eq!(problems(7, only_reads), on(Stalled, "0"), "reading without acknowledging is no progress");
+}
+
+#[test]
+fn accepts_slow_consumers() {
+    for rounds in 1..40 {
+        assert_eq!(problems(rounds, |round| [at(1 + round / 5, &[1 + round / 5])]), [], "25 s per message");
+        assert_eq!(problems(rounds, |round| [at(round / 5, &[])]), [], "NOACK");
+        // One worker takes 20 s per message and serves three shards in turn: 60 s per shard.
+        let in_turn = |round: u64| {
+            [0, 1, 2].map(|shard| at(1 + (round / 4 + shard) / 3, &[1 + (round / 4 + shard) / 3]))
+        };
+        assert_eq!(problems(rounds, in_turn), [], "{rounds} rounds");
+    }
+}
+
+#[test]
+fn reports_stalled_shard_of_busy_member() {
+    assert_eq!(problems(7, |round| [at(1 + round, &[1 + round]), at(5, &[5])]), on(Stalled, "1"));
+}
+
+#[test]
+fn reports_message_that_stays_pending_while_cursor_advances() {
+    let script = |round: u64| [at(10 + round, &[3])];
+    assert_eq!(problems(6, script), []);
+    assert_eq!(problems(7, script), on(MessageStuck, "0"));
+    assert_eq!(problems(8, |round| [at(10 + round, if round < 7 { &[3] } else { &[] })]), []);
+}
+
+#[test]
+fn reports_trimming_only_of_unread_messages() {
+    let trimmed_to =
+        |cursor: u64, first: u64| GroupSample { is_at_start: true, cursor: id(cursor), ..at(first - 1, &[]) };
+    assert_eq!(problems(2, |round| [[at(5, &[]), trimmed_to(5, 6)][round as usize]]), []);
+    assert_eq!(problems(2, |round| [[at(5, &[]), trimmed_to(5, 50)][round as usize]]), on(Trimmed, "0"));
+    let skipped = |count, sample| GroupSample { skipped: Some(count), ..sample };
+    let rewound =
+        |round: u64| [[skipped(0, at(90, &[])), skipped(49, trimmed_to(0, 50))][round.min(1) as usize]];
+    assert_eq!(problems(3, rewound), [], "a rewind loses nothing");
+    // The consumer has already read past the gap, which only Redis's counters show.
+    let passed = |round: u64| [[skipped(0, at(5, &[])), skipped(44, at(1_000, &[]))][round.min(1) as usize]];
+    assert_eq!(problems(62, passed), on(Trimmed, "0"));
+    assert_eq!(problems(63, passed), [], "the report ends after five minutes");
+    // Without counters, a first message 50-7 shows that 50-6 is gone.
+    let burst = GroupSample { next_id: Some(EntryId { milliseconds: 50, sequence: 7 }), ..trimmed_to(5, 50) };
+    assert_eq!(problems(1, |_| [burst]), on(Trimmed, "0"));
+}

@@ -1,0 +1,224 @@
+//! Lag samples, message-flow health and shard repair (protocol: "Lag and message flow").
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ShardSet, Timestamp};
+
+/// The latest sample of a group's backlog, and what keeps its messages from flowing.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupLag {
+    /// The stream prefix.
+    pub stream_prefix: String,
+    /// The consumer group.
+    pub consumer_group: String,
+    /// Whether messages flow.
+    pub status: FlowStatus,
+    /// Milliseconds since the sample was taken; `null` if there is none.
+    pub sample_age_ms: Option<u64>,
+    /// Redis time of the sample; `null` if there is none or no shard exists.
+    pub sampled_at: Option<Timestamp>,
+    /// Sums over the assigned shards, and their highest age; `null` if there is no sample.
+    pub total: Option<Backlog>,
+    /// Why the status is `DEGRADED` or `STALE`. A summary has only the first ten.
+    pub problems: Vec<FlowProblem>,
+    /// The assigned shards, in index order. Absent in a summary.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<ShardLag>,
+}
+
+/// Whether a group's messages flow.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum FlowStatus {
+    /// At least one shard has a problem.
+    Degraded,
+    /// The sample is too old to judge.
+    Stale,
+    /// No shard is stuck, but an unacknowledged message is older than the stall timeout.
+    Behind,
+    /// Consumers keep up.
+    Ok,
+    /// The group has not been sampled yet, or sampling is disabled.
+    #[serde(other)]
+    Unknown,
+}
+
+impl FlowStatus {
+    /// Returns whether the group needs attention: it is `DEGRADED` or `STALE`.
+    #[must_use]
+    pub fn is_degraded(self) -> bool {
+        matches!(self, Self::Degraded | Self::Stale)
+    }
+}
+
+/// The messages that a group has not finished, in one shard or in all of them.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Backlog {
+    /// Messages not yet delivered to the group.
+    pub lag: u64,
+    /// Whether `lag` is an estimate.
+    pub lag_is_estimate: bool,
+    /// Messages delivered and not acknowledged.
+    pub pending: u64,
+    /// Messages stored, including acknowledged ones.
+    pub length: u64,
+    /// Milliseconds from publishing the oldest undelivered or pending message to the sample, or 0.
+    pub oldest_unacked_age_ms: u64,
+    /// Messages ever added; `null` before Redis 7.
+    pub entries_added: Option<u64>,
+}
+
+impl Backlog {
+    /// Returns the number of undelivered and pending messages.
+    #[must_use]
+    pub fn unacked(&self) -> u64 {
+        self.lag.saturating_add(self.pending)
+    }
+
+    /// Combines the backlogs of several shards.
+    #[must_use]
+    pub fn sum(shards: impl IntoIterator<Item = Backlog>) -> Backlog {
+        let empty = Backlog { entries_added: Some(0), ..Backlog::default() };
+        shards.into_iter().fold(empty, |sum, shard| Backlog {
+            lag: sum.lag.saturating_add(shard.lag),
+            lag_is_estimate: sum.lag_is_estimate || shard.lag_is_estimate,
+            pending: sum.pending.saturating_add(shard.pending),
+            length: sum.length.saturating_add(shard.length),
+            oldest_unacked_age_ms: sum.oldest_unacked_age_ms.max(shard.oldest_unacked_age_ms),
+            entries_added: sum.entries_added.zip(shard.entries_added).map(|(a, b)| a.saturating_add(b)),
+        })
+    }
+
+    /// Formats [`Self::unacked`] as `3 unprocessed messages` or `about 900 unprocessed messages`.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let about = if self.lag_is_estimate { "about " } else { "" };
+        format!("{about}{}", crate::pluralize(self.unacked(), "unprocessed message"))
+    }
+}
+
+/// The latest sample of one shard.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ShardLag {
+    /// The shard.
+    pub shard_index: u32,
+    /// The member that owned it.
+    pub owner: Option<String>,
+    /// Its backlog; `null` if its key is missing or not a stream.
+    pub backlog: Option<Backlog>,
+    /// Whether it has at least 100 unacknowledged messages and twice the other shards' average.
+    pub hot: bool,
+    /// Whether it is paused or seeking, and therefore not expected to make progress.
+    pub paused: bool,
+    /// Its most serious problem, if any.
+    pub problem: Option<FlowProblemKind>,
+}
+
+/// A reason why messages do not flow.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FlowProblem {
+    /// The kind of problem.
+    pub kind: FlowProblemKind,
+    /// The affected shards. Empty for `SAMPLE_STALE`.
+    pub shards: ShardSet,
+    /// The member that owns them, if any.
+    pub member_id: Option<String>,
+    /// Human-readable description.
+    pub message: String,
+    /// The remedy.
+    pub hint: String,
+}
+
+/// The kinds of [`FlowProblem`], most serious first.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum FlowProblemKind {
+    /// The shards could not be sampled recently.
+    SampleStale,
+    /// The shard's key is not a stream.
+    WrongType,
+    /// The shard's key does not exist.
+    KeyMissing,
+    /// The Redis consumer group does not exist on the shard.
+    GroupMissing,
+    /// Messages were removed from the shard before they were delivered.
+    Trimmed,
+    /// A consumer group is not draining a shard that is being removed.
+    ScaleInStalled,
+    /// A removed shard has messages that no member will read.
+    Stranded,
+    /// The shard has a backlog and no owner.
+    NoConsumer,
+    /// The shard has a backlog and its owner acknowledges nothing.
+    Stalled,
+    /// One message stays pending while later ones are acknowledged.
+    MessageStuck,
+    /// A kind introduced by a newer version.
+    #[serde(other)]
+    Other,
+}
+
+/// Response of `GET /monitoring/lag`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LagList {
+    /// Number of matching groups, including those beyond the limit.
+    pub group_count: usize,
+    /// How many of them are `DEGRADED` or `STALE`.
+    pub degraded_count: usize,
+    /// Summaries, ordered by status and then by descending backlog.
+    pub groups: Vec<GroupLag>,
+}
+
+/// Body of `POST /streams/{p}/repair`. Unknown fields are rejected.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct RepairRequest {
+    /// The requester, for the audit log. Must not be blank.
+    pub requested_by: String,
+    /// The reason, for the audit log. Must not be blank.
+    pub reason: String,
+    /// Return the repairs without making them.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Response of `POST /streams/{p}/repair`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct RepairResponse {
+    /// The stream prefix.
+    pub stream_prefix: String,
+    /// Whether this is only a plan.
+    pub dry_run: bool,
+    /// Shards whose key is recreated, empty.
+    pub created_shards: ShardSet,
+    /// Redis consumer groups that are recreated. Empty if nothing is missing.
+    pub groups: Vec<GroupRepair>,
+}
+
+/// A Redis consumer group that is recreated at the start of some shards.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupRepair {
+    /// The consumer group.
+    pub consumer_group: String,
+    /// The shards that it was missing from.
+    pub shards: ShardSet,
+    /// Messages in these shards. All are delivered, including any that were processed before.
+    pub messages: u64,
+}

@@ -1,0 +1,58 @@
+//! Measurements of a shard's backlog (protocol: "Lag and message flow").
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::Timestamp;
+use rsc_protocol::monitoring::EntryId;
+
+/// The result of sampling a shard's key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ShardSample {
+    /// There is no such key.
+    Absent,
+    /// The key has this Redis type instead of `stream`.
+    OtherType(String),
+    /// A stream.
+    Stream(StreamSample),
+}
+
+/// A shard's stream and the consumer groups that were measured.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamSample {
+    /// The time on the shard's server.
+    pub now: Timestamp,
+    /// Number of messages.
+    pub length: u64,
+    /// The highest ID ever added.
+    pub last_generated_id: EntryId,
+    /// Number of messages ever added. `None` before Redis 7.
+    pub entries_added: Option<u64>,
+    /// Whether `XDEL` ever removed a message. `false` before Redis 7.
+    pub has_deletions: bool,
+    /// The requested groups that exist on the stream.
+    pub groups: BTreeMap<String, GroupSample>,
+    /// The work done in Redis: 1 per group, plus 1 per ten messages or 16 KiB counted.
+    pub cost: u64,
+}
+
+/// One Redis consumer group's position in a shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupSample {
+    /// The last delivered ID.
+    pub cursor: EntryId,
+    /// Number of messages after the cursor.
+    pub lag: u64,
+    /// Whether `lag` is an estimate.
+    pub lag_is_estimate: bool,
+    /// Number of pending entries, including those whose message was deleted.
+    pub pending: u64,
+    /// The first message after the cursor.
+    pub next_id: Option<EntryId>,
+    /// The oldest pending message that still exists.
+    pub oldest_pending_id: Option<EntryId>,
+    /// Whether the stream has no message at or before the cursor.
+    pub is_at_start: bool,
+    /// Messages that were removed without being delivered, if Redis's counters show it. Only
+    /// increases are meaningful, because moving the cursor resets the counters.
+    pub skipped: Option<u64>,
+}

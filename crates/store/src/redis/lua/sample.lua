@@ -1,0 +1,188 @@
+-- Measures the backlog of consumer groups in one shard (protocol: "Lag and message flow").
+-- KEYS: 1 shard stream
+-- ARGV: the groups to measure, or none for all
+-- Returns { 'absent' }, { 'wrong_type', type } or { 'stream', time, length, last generated ID,
+-- entries added, has deletions, rows, cost, deferred groups }. Each row is:
+-- { name, cursor, lag, is estimate, pending, next ID, oldest pending ID, is at start, skipped }
+
+-- Once a call has cost this much, the remaining groups are deferred to another call.
+local MAX_COST = 200
+-- A lag that is too long to count is extrapolated in this many time slices.
+local SLICES = 5
+-- Slices are split at up to this many pauses in the traffic, which last at least `MIN_PAUSE_MS`.
+local MAX_PAUSES = 3
+local MIN_PAUSE_MS = 100
+-- Lua cannot represent larger times exactly.
+local MAX_EXACT_TIME = 2 ^ 53
+-- The search for the oldest pending message skips at most this many runs of dangling entries.
+local MAX_DANGLING_RUNS = 4
+
+local key = KEYS[1]
+local kind = redis.call('TYPE', key).ok
+if kind == 'none' then
+  return { 'absent' }
+end
+if kind ~= 'stream' then
+  return { 'wrong_type', kind }
+end
+
+local stream = to_table(redis.call('XINFO', 'STREAM', key))
+local all_groups = redis.call('XINFO', 'GROUPS', key)
+local length, added = stream.length, stream['entries-added']
+-- One unit per group measured, and per ten groups listed or messages counted.
+local cost = #all_groups / 10
+
+local function count(id, stop)
+  local counted, is_partial, oldest, newest, bytes = count_after(key, id, stop)
+  cost = cost + counted / 10 + bytes / 16384
+  return counted, is_partial == 1, oldest, newest
+end
+
+local function parts(id)
+  local ms, sequence = string.match(id, '(%d+)-(%d+)')
+  return tonumber(ms), tonumber(sequence)
+end
+
+local function last_until(stop)
+  return redis.call('XREVRANGE', key, stop, '-', 'COUNT', 1)[1][1]
+end
+
+-- Returns the message before a pause longer than `gap` ms between the two times, if it finds one.
+local function find_pause(from, to, gap)
+  local step = gap * 2
+  while from + step < to and to < MAX_EXACT_TIME do
+    cost = cost + 0.25
+    local id = last_until(string.format('%.0f', from + step))
+    if from + step - parts(id) > gap then
+      return id
+    end
+    step = step * 2
+  end
+end
+
+-- Counts the messages in (id, stop], extrapolating from the first ones if there are too many. The
+-- rate is measured again after each of up to `pauses` pauses. Also returns how many are left.
+local function count_slice(id, stop, pauses)
+  local counted, is_partial, oldest, newest = count(id, stop)
+  if not is_partial then
+    return counted, false, pauses
+  end
+  local ms, sequence = parts(newest)
+  local span, last = ms - parts(oldest) + 1, last_until(stop)
+  local pause = pauses > 0 and find_pause(ms, (parts(last)), math.max(span, MIN_PAUSE_MS))
+  local last_ms, last_sequence = parts(pause or last)
+  -- Sequence numbers give the number of messages within one millisecond.
+  local _, final_sequence = parts(last_until(string.match(newest, '%d+')))
+  counted = counted + final_sequence - sequence
+  if last_ms > ms then
+    local per_ms = span > 1 and counted / span or final_sequence + 1
+    counted = counted + per_ms * (last_ms - ms - 1) + last_sequence + 1
+  end
+  if not pause then
+    return counted, true, pauses
+  end
+  local rest, _, left = count_slice(pause, stop, pauses - 1)
+  return counted + rest, true, left
+end
+
+-- Returns the number of messages after `id`, and whether that is an estimate.
+local function extrapolate(id, slices)
+  local from, to = parts(id), parts(stream['last-entry'][1])
+  local pauses = slices > 1 and MAX_PAUSES or 0
+  if to - from < slices or to > MAX_EXACT_TIME then
+    slices = 1
+  end
+  local total, is_estimate = 0, false
+  for slice = 1, slices do
+    local stop = '+'
+    if slice < slices then
+      stop = string.format('%.0f-18446744073709551615', from + math.floor((to - from) * slice / slices))
+    end
+    local counted, is_extrapolated, left = count_slice(id, stop, pauses)
+    total, is_estimate, id, pauses = total + counted, is_estimate or is_extrapolated, stop, left
+  end
+  return math.floor(total), is_estimate
+end
+
+-- Returns the lag, whether it is an estimate, and the ID of the next message.
+local function measure_lag(cursor, reported)
+  if length == 0 or cursor == stream['last-entry'][1] or not after(cursor) then
+    return 0, false, false
+  end
+  local first_id = stream['first-entry'][1]
+  local following = redis.call('XRANGE', key, after(cursor), '+', 'COUNT', 1)[1]
+  if not following then
+    return 0, false, false
+  end
+  if following[1] == first_id then
+    return length, false, first_id
+  end
+  local counted, is_partial, next_id, newest = count(cursor)
+  if not is_partial then
+    return counted, false, next_id
+  end
+  -- The lag that Redis reports can be wrong once messages have been removed.
+  local is_plausible = reported and reported >= counted and reported < length
+  if is_plausible and added == length then
+    return reported, false, next_id
+  end
+  local before, has_more_before = count('0-0', cursor)
+  if not has_more_before then
+    return length - before, false, next_id
+  end
+  if is_plausible then
+    return reported, true, next_id
+  end
+  -- Counting stops early at large messages, which are expensive to read.
+  local rest, is_estimate = extrapolate(newest, counted < MAX_COUNT and 1 or SLICES)
+  return math.min(counted + rest, length - before), is_estimate, next_id
+end
+
+local function oldest_pending(name)
+  local start = '-'
+  for _ = 0, MAX_DANGLING_RUNS do
+    local entry = redis.call('XPENDING', key, name, start, '+', 1)[1]
+    local message = entry and redis.call('XRANGE', key, entry[1], '+', 'COUNT', 1)[1]
+    if not message then
+      return false
+    end
+    if message[1] == entry[1] then
+      return entry[1]
+    end
+    start = message[1]
+  end
+  return false
+end
+
+local function measure(group)
+  cost = cost + 1
+  local cursor = group['last-delivered-id']
+  local lag, is_estimate, next_id = measure_lag(cursor, group.lag)
+  -- Messages that were neither delivered nor are still there.
+  local read = group['entries-read'] or (cursor == '0-0' and 0)
+  local skipped = added and read and not is_estimate and added - read - lag
+  if not skipped or skipped < 0 or skipped > added - length then
+    skipped = false
+  end
+  return { group.name, cursor, lag, is_estimate and 1 or 0, group.pending, next_id,
+    group.pending > 0 and oldest_pending(group.name), lag == length and 1 or 0, skipped }
+end
+
+local wanted, rows, deferred = {}, {}, {}
+for _, name in ipairs(ARGV) do
+  wanted[name] = true
+end
+local limit = cost + math.max(MAX_COST, cost)
+for _, info in ipairs(all_groups) do
+  local group = to_table(info)
+  if #ARGV == 0 or wanted[group.name] then
+    if cost < limit then
+      rows[#rows + 1] = measure(group)
+    else
+      deferred[#deferred + 1] = group.name
+    end
+  end
+end
+local has_deletions = (stream['max-deleted-entry-id'] or '0-0') ~= '0-0'
+return { 'stream', time_ms(), length, stream['last-generated-id'],
+  added or false, has_deletions and 1 or 0, rows, math.floor(cost), deferred }

@@ -1,0 +1,74 @@
+//! Runs `sample.lua` and parses its reply.
+
+use redis::Value;
+use rsc_protocol::Timestamp;
+use rsc_redis::{CommandError, ConnectionRole};
+
+use super::RedisStore;
+use super::reply::{list, number, text, unexpected};
+use super::scripts::SCRIPTS;
+use super::stream_reads::{optional, parse_id};
+use crate::api::sample::{GroupSample, ShardSample, StreamSample};
+use crate::api::types::StoreError;
+
+impl RedisStore {
+    /// Samples `key`, calling the script again for the groups that it deferred.
+    pub(super) async fn sample(&self, key: &str, groups: &[String]) -> Result<ShardSample, StoreError> {
+        let (mut sample, mut deferred) = self.sample_once(key, groups).await?;
+        while let ShardSample::Stream(stream) = &mut sample
+            && !deferred.is_empty()
+        {
+            match self.sample_once(key, &deferred).await? {
+                (ShardSample::Stream(more), rest) => {
+                    stream.groups.extend(more.groups);
+                    stream.cost += more.cost;
+                    deferred = rest;
+                }
+                (other, _) => return Ok(other),
+            }
+        }
+        Ok(sample)
+    }
+
+    async fn sample_once(
+        &self,
+        key: &str,
+        groups: &[String],
+    ) -> Result<(ShardSample, Vec<String>), StoreError> {
+        let reply = self.run_on(ConnectionRole::Monitoring, &SCRIPTS.sample, &[key], groups).await;
+        let mut items = list(reply.map_err(CommandError::into_error)?)?.into_iter();
+        let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
+        match text(next()?)?.as_str() {
+            "absent" => return Ok((ShardSample::Absent, Vec::new())),
+            "wrong_type" => return Ok((ShardSample::OtherType(text(next()?)?), Vec::new())),
+            _ => {}
+        }
+        let stream = StreamSample {
+            now: Timestamp::from_millis(i64::try_from(number(next()?)?).unwrap_or(i64::MAX)),
+            length: number(next()?)?,
+            last_generated_id: parse_id(next()?)?,
+            entries_added: optional(next()?, number)?,
+            has_deletions: number(next()?)? != 0,
+            groups: list(next()?)?.into_iter().map(parse_group).collect::<Result<_, _>>()?,
+            cost: number(next()?)?,
+        };
+        Ok((ShardSample::Stream(stream), list(next()?)?.into_iter().map(text).collect::<Result<_, _>>()?))
+    }
+}
+
+fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
+    let row: [Value; 9] =
+        list(value)?.try_into().map_err(|_| unexpected("expected 9 elements in a group sample"))?;
+    let [name, cursor, lag, is_estimate, pending, next_id, oldest_pending_id, is_at_start, skipped] = row;
+    let sample = GroupSample {
+        cursor: parse_id(cursor)?,
+        lag: number(lag)?,
+        lag_is_estimate: number(is_estimate)? != 0,
+        pending: number(pending)?,
+        next_id: optional(next_id, parse_id)?,
+        oldest_pending_id: optional(oldest_pending_id, parse_id)?,
+        is_at_start: number(is_at_start)? != 0,
+        skipped: optional(skipped, number)?,
+    };
+    Ok((text(name)?, sample))
+}

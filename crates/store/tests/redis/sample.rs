@@ -1,0 +1,101 @@
+//! Lag samples, on servers with and without the `lag` of `XINFO GROUPS`.
+
+use crate::support::stores::store;
+use rsc_store::{GroupSample, ShardSample, StreamReads, StreamSample};
+use rsc_testkit::RedisServer;
+
+fn run(server: &RedisServer, command: &str) {
+    server.exec(&command.split(' ').collect::<Vec<_>>());
+}
+
+/// Adds `count` messages from time `from`, with `per_ms` of them in every `step`th millisecond.
+fn add(server: &RedisServer, count: u32, from: u32, step: u32, per_ms: u32) {
+    let script = format!(
+        "for i = 0, {count} - 1 do
+           redis.call('XADD', KEYS[1], ({from} + math.floor(i / {per_ms}) * {step}) .. '-' .. i % {per_ms}, 'a', 'b')
+         end"
+    );
+    server.exec(&["EVAL", &script, "1", "orders:0"]);
+}
+
+fn start() -> RedisServer {
+    let server = RedisServer::start();
+    run(&server, "XGROUP CREATE orders:0 billing 0 MKSTREAM");
+    server
+}
+
+async fn stream(server: &RedisServer, groups: &[String]) -> StreamSample {
+    match store(server.url()).sample_shard("orders", 0, groups).await.unwrap() {
+        ShardSample::Stream(stream) => stream,
+        other => panic!("{other:?}"),
+    }
+}
+
+async fn billing(server: &RedisServer) -> GroupSample {
+    stream(server, &["billing".to_owned()]).await.groups["billing"]
+}
+
+#[tokio::test]
+async fn counts_exactly_near_either_end_despite_deletions() {
+    let server = start();
+    let lag = async || {
+        let sample = billing(&server).await;
+        (sample.lag, sample.lag_is_estimate)
+    };
+    assert_eq!(lag().await, (0, false));
+    add(&server, 14_090, 1, 1, 1);
+    assert_eq!(lag().await, (14_090, false));
+    run(&server, "XREADGROUP GROUP billing a COUNT 10 STREAMS orders:0 >");
+    run(&server, "XDEL orders:0 1-0 2-0 500-0 14090-0");
+    assert_eq!(lag().await, (14_078, false));
+    let sample = billing(&server).await;
+    let ids = [sample.oldest_pending_id, sample.next_id].map(|id| id.unwrap().to_string());
+    assert_eq!(
+        (sample.pending, ids),
+        (10, ["3-0", "11-0"].map(String::from)),
+        "deleted messages have no age"
+    );
+    run(&server, "XREADGROUP GROUP billing a COUNT 14000 NOACK STREAMS orders:0 >");
+    assert_eq!(lag().await, (78, false));
+    run(&server, "XGROUP SETID orders:0 billing 18446744073709551615-18446744073709551615");
+    assert_eq!(lag().await, (0, false));
+}
+
+#[tokio::test]
+async fn estimates_long_backlogs_at_bounded_cost() {
+    // Each case is a list of `add` arguments. The group has read the first 5,000 messages.
+    for (name, runs) in [
+        ("steady", &[(20_000, 1, 7, 1)][..]),
+        ("one millisecond", &[(20_000, 1, 1, 20_000)]),
+        ("burst after a pause", &[(4_990, 1, 10, 1), (15_010, 9_000_000, 1, 400)]),
+        ("burst, then a trickle", &[(19_900, 1, 1, 50), (100, 60_000, 60_000, 1)]),
+    ] {
+        let server = start();
+        runs.iter().for_each(|&(count, from, step, per_ms)| add(&server, count, from, step, per_ms));
+        run(&server, "XREADGROUP GROUP billing a COUNT 5000 NOACK STREAMS orders:0 >");
+        if server.reports_lag("orders:0") {
+            let sample = billing(&server).await;
+            assert_eq!((sample.lag, sample.lag_is_estimate), (15_000, false), "{name}");
+        }
+        // After this, no version of Redis knows the lag.
+        run(&server, "XADD orders:0 99000000-0 a b");
+        run(&server, "XDEL orders:0 99000000-0");
+        let found = stream(&server, &[]).await;
+        let sample = found.groups["billing"];
+        assert!(sample.lag_is_estimate && sample.lag.abs_diff(15_000) <= 1_500, "{name}: {sample:?}");
+        assert!(found.cost <= 130, "{name}: cost {}", found.cost);
+    }
+}
+
+#[tokio::test]
+async fn splits_many_groups_over_several_calls() {
+    let server = start();
+    add(&server, 150, 1, 1, 1);
+    let names: Vec<String> = (0..60).map(|number| format!("g{number}")).collect();
+    names.iter().for_each(|name| run(&server, &format!("XGROUP CREATE orders:0 {name} 60-0")));
+    let sample = stream(&server, &[names.clone(), vec!["absent".to_owned()]].concat()).await;
+    assert_eq!(sample.groups.len(), 60);
+    assert!(sample.groups.values().all(|group| group.lag == 90), "{sample:?}");
+    assert!(server.call_count("xinfo") + server.call_count("xinfo|groups") >= 3);
+    assert_eq!(stream(&server, &[]).await.groups.len(), 61);
+}

@@ -1,0 +1,28 @@
+# Scales the consumers of the group billing on the stream orders by their lag.
+apiVersion: keda.sh/v1alpha1
+kind: ScaledObject
+metadata:
+  name: billing
+spec:
+  scaleTargetRef:
+    name: billing
+  minReplicaCount: 1
+  # The shard count. Further consumers would get no shard.
+  maxReplicaCount: 12
+  pollingInterval: 15
+  advanced:
+    horizontalPodAutoscalerConfig:
+      behavior:
+        # Each change of the replica count starts a rebalance.
+        scaleDown:
+          stabilizationWindowSeconds: 300
+  triggers:
+    - type: prometheus
+      metadata:
+        serverAddress: http://prometheus-operated.monitoring:9090
+        # Every coordinator exports the same group, so take the maximum rather than the sum.
+        query: max(rsc_group_lag{stream="orders", group="billing"})
+        # Undelivered messages per consumer.
+        threshold: "1000"
+        # A stale sample has no series. Treat that as an error rather than as no lag.
+        ignoreNullValues: "false"

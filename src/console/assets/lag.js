@@ -1,0 +1,92 @@
+// Renders lag samples: status, problems and the sortable shard table.
+
+import { h, badge, button, replace, table } from "./dom.js";
+import { ago, amount, count, duration, plural } from "./format.js";
+import { chip } from "./map.js";
+import { lagText, PROBLEMS } from "./model.js";
+
+const PAGE_SIZE = 25;
+const KINDS = { DEGRADED: "bad", STALE: "bad", BEHIND: "busy", OK: "good" };
+
+export function isDegraded(flow) {
+  return KINDS[flow?.status] === "bad";
+}
+
+export function flowBadge(flow, size = "") {
+  const status = flow?.status ?? "UNKNOWN";
+  return badge(status === "UNKNOWN" ? "not sampled" : status.toLowerCase(), `${size} ${KINDS[status] ?? "off"}`);
+}
+
+export function lagOf(backlog) {
+  return backlog ? h("span", { class: "number", title: backlog.lagIsEstimate ? "estimate" : null }, lagText(backlog)) : amount(null);
+}
+
+export function oldestOf(backlog) {
+  if (!backlog) return amount(null);
+  return backlog.lag + backlog.pending ? h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs)) : h("span", { class: "muted" }, "none");
+}
+
+/** Renders the age of the sample. It keeps counting if the coordinator stops responding. */
+export function sampleAge(flow, receivedAt) {
+  return flow?.total ? ago(receivedAt - flow.sampleAgeMs) : amount(null, { reason: "not sampled yet" });
+}
+
+export function needsRepair({ kind }) {
+  return kind === "KEY_MISSING" || kind === "GROUP_MISSING";
+}
+
+/** Sort values by column name. Unknown values sort as the lowest. */
+const COLUMNS = {
+  Shard: (row) => row.shardIndex,
+  Owner: (row) => row.owner ?? "",
+  Lag: (row) => row.backlog?.lag ?? -1,
+  Pending: (row) => row.backlog?.pending ?? -1,
+  Length: (row) => row.backlog?.length ?? -1,
+  Oldest: (row) => row.backlog?.oldestUnackedAgeMs ?? -1,
+};
+const LEFT = ["Shard", "Owner"];
+
+export class ShardTable {
+  constructor(tags) {
+    Object.assign(this, { tags, rows: [], sort: "Lag", descending: true, page: 0, element: h("div", { class: "shard-lag" }) });
+  }
+
+  update(flow) {
+    const renderKey = JSON.stringify(flow.shards ?? []);
+    if (renderKey === this.renderKey) return;
+    this.renderKey = renderKey;
+    this.rows = flow.shards ?? [];
+    this.show();
+  }
+
+  sortBy(name) {
+    this.descending = name === this.sort ? !this.descending : !LEFT.includes(name);
+    Object.assign(this, { sort: name, page: 0 });
+    this.show();
+  }
+
+  show() {
+    if (!this.rows.length) return replace(this.element, h("p", { class: "placeholder" }, "No shard has been sampled."));
+    const value = COLUMNS[this.sort];
+    const sorted = this.rows.toSorted((a, b) => ((value(a) > value(b)) - (value(a) < value(b))) * (this.descending ? -1 : 1));
+    const pages = Math.ceil(sorted.length / PAGE_SIZE);
+    this.page = Math.min(this.page, pages - 1);
+    const columns = Object.keys(COLUMNS).map((name) => ({
+      name,
+      class: LEFT.includes(name) ? null : "right",
+      sort: name === this.sort ? (this.descending ? "descending" : "ascending") : null,
+      head: button(name, () => this.sortBy(name), { class: "sort", "data-key": `sort-${name}` }),
+    }));
+    const rows = sorted.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE).map(({ shardIndex, owner, backlog, hot, paused, problem }) => ({
+      key: shardIndex,
+      cells: [
+        [String(shardIndex), " ", problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null, paused ? badge("paused", "off") : null, hot ? badge("hot", "busy") : null],
+        owner === null ? h("span", { class: "muted" }, "none") : [chip(this.tags, owner), " ", h("span", { class: "name" }, owner)],
+        lagOf(backlog), amount(backlog?.pending), amount(backlog?.length), oldestOf(backlog),
+      ],
+    }));
+    const turn = (text, by) => button(text, () => { this.page += by; this.show(); }, { disabled: !sorted[(this.page + by) * PAGE_SIZE], "data-key": `lag-${text}` });
+    replace(this.element, table("Lag by shard", columns, rows),
+      pages > 1 ? h("div", { class: "pager" }, turn("Previous", -1), h("span", {}, `page ${count(this.page + 1)} of ${count(pages)}, ${plural(sorted.length, "shard")}`), turn("Next", 1)) : null);
+  }
+}

@@ -1,0 +1,46 @@
+// From the front page to a stuck shard, and the repair of a missing key.
+
+import assert from "node:assert/strict";
+import { createStream, Member, settle } from "../lib/member.mjs";
+
+export default async function ({ page, url, ask, until }) {
+  await createStream(url, "audit", 1);
+  await createStream(url, "orders", 3);
+  await settle(url, [new Member(url, "worker-a")]);
+  await page.goto(`${url}/console`);
+  const verdict = page.locator(".verdict");
+  const says = (pattern) => until(`the verdict is ${pattern}`, async () => pattern.test(await verdict.innerText()));
+  await says(/^Nothing is behind or stuck\s*Total lag 0, sampled \d+ s ago/);
+
+  await ask("backlog");
+  await says(/^1 group is degraded\s*Total lag 14,093/);
+  const first = page.locator(".groups tbody tr").first();
+  assert.match(await first.innerText(), /orders[\s\S]*degraded[\s\S]*shards 1-2 of member "worker-a": no progress[\s\S]*restart it[\s\S]*14,093/);
+  await first.locator("a").click();
+  await until("the actor is one click away", async () => /Actor\s+\w+/.test(await page.locator(".group-head").innerText()));
+  await until("the map marks the shard", async () => /no progress\s+hot: 14,090/.test(await page.locator('#shard-1[data-flow="degraded"]').innerText()));
+  assert.equal(await page.locator("#shard-0[data-flow]").count(), 0);
+
+  const order = () => page.locator(".shard-lag tbody tr").evaluateAll((rows) => rows.map((row) => row.dataset.row).join());
+  assert.equal(await order(), "1,2,0");
+  for (const [column, direction, expected] of [["Lag", "ascending", "0,2,1"], ["Shard", "ascending", "0,1,2"], ["Shard", "descending", "2,1,0"]]) {
+    await page.locator(`[data-key="sort-${column}"]`).click();
+    assert.deepEqual([await order(), await page.locator(".shard-lag th[aria-sort]").getAttribute("aria-sort")], [expected, direction]);
+  }
+
+  await ask("DEL orders:0");
+  await page.getByRole("button", { name: "Repair shards" }).click();
+  const dialog = page.locator("dialog");
+  await dialog.getByLabel("Requested by").fill("ops");
+  await dialog.getByLabel("Reason").fill("the key was deleted");
+  await dialog.getByRole("button", { name: "Show plan" }).click();
+  await until("the plan is shown", async () => (await dialog.innerText()).includes("Recreate billing on shard 0"));
+  await dialog.getByRole("button", { name: "Repair", exact: true }).click();
+  await page.locator('[data-problem="KEY_MISSING"]').waitFor({ state: "detached" });
+  await page.getByRole("button", { name: "Delete group" }).click();
+  assert.match(await dialog.innerText(), /leaves 14,093 unprocessed messages/);
+
+  await ask("ACL SETUSER default -xinfo");
+  await page.goto(`${url}/console#/`);
+  await says(/^2 groups have stale samples/);
+}

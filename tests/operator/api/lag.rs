@@ -1,0 +1,288 @@
+//! Lag samples, message-flow health, shard repair and warnings about unread messages.
+
+use std::time::Instant;
+
+use rsc_protocol::lag::{FlowProblem, FlowProblemKind as Kind, FlowStatus, GroupLag};
+use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_testkit::{
+    Api, Cli, Daemon, DaemonBuilder, Member, RedisServer, Stream, group_path, heartbeat_until_stable,
+    monitoring_path, wait_until,
+};
+use serde_json::{Value, json};
+
+const HEALTH: &str = "/coord/v1/monitoring/health";
+
+fn daemon(redis: &RedisServer) -> DaemonBuilder {
+    let daemon = Daemon::redis(redis).long_lease().short_routing_ttl();
+    daemon.set("lag", "sample-interval", "50ms").set("lag", "stall-timeout", "1s")
+}
+
+async fn run(redis: &RedisServer, command: &str) {
+    let _: redis::Value = redis.command(&command.split(' ').collect::<Vec<_>>()).await;
+}
+
+async fn add(redis: &RedisServer, key: &str, count: u32) {
+    let script = format!("for i = 1, {count} do redis.call('XADD', KEYS[1], '*', 'a', 'b') end");
+    let _: redis::Value = redis.command(&["EVAL", &script, "1", key]).await;
+}
+
+/// Waits for a sample that satisfies `condition`.
+async fn sample(api: &Api, group: &GroupKey, condition: impl Fn(&GroupLag) -> bool) -> GroupLag {
+    let mut found = None;
+    wait_until("the sample is as expected", async || {
+        let lag: GroupLag = api.get(&format!("{}/lag", monitoring_path(group))).await.parse();
+        found = Some(lag).filter(&condition);
+        found.is_some()
+    })
+    .await;
+    found.unwrap()
+}
+
+async fn problem(api: &Api, group: &GroupKey, kind: Kind) -> FlowProblem {
+    let lag = sample(api, group, |lag| lag.problems.iter().any(|problem| problem.kind == kind)).await;
+    assert!(lag.status.is_degraded(), "{lag:?}");
+    lag.problems.into_iter().find(|problem| problem.kind == kind).unwrap()
+}
+
+/// Creates `orders` with three shards and these groups. Member `m1` owns the first group's shards.
+async fn consumed_stream(api: &Api, groups: &[&str]) -> Stream {
+    let stream = Stream::create(api, "orders", 3, groups).await;
+    heartbeat_until_stable(api, stream.group(), &mut [Member::new(api, stream.group(), "m1")]).await;
+    stream
+}
+
+#[tokio::test]
+async fn hung_consumer_shows_in_every_view() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing", "idle"]).await;
+    add(&redis, "orders:1", 14_100).await;
+    run(&redis, "XREADGROUP GROUP billing m1 COUNT 10 STREAMS orders:1 >").await;
+
+    let billing = stream.group();
+    let lag =
+        sample(&api, billing, |lag| lag.status == FlowStatus::Degraded && lag.total.unwrap().pending == 10)
+            .await;
+    let (total, stalled) = (lag.total.unwrap(), &lag.problems[0]);
+    assert_eq!((total.lag, total.lag_is_estimate, total.length), (14_090, false, 14_100));
+    assert!((900..600_000).contains(&total.oldest_unacked_age_ms), "{total:?}");
+    assert_eq!((stalled.kind, stalled.member_id.as_deref()), (Kind::Stalled, Some("m1")));
+    assert_eq!(lag.shards.iter().map(|shard| shard.hot).collect::<Vec<_>>(), [false, true, false]);
+    assert!(problem(&api, &stream.groups[1], Kind::NoConsumer).await.hint.contains("start a consumer"));
+
+    wait_until("health names both groups", async || {
+        let health = api.get(HEALTH).await.success();
+        health["status"] == "DEGRADED" && health["degradedGroups"][1]["consumerGroup"].is_string()
+    })
+    .await;
+    api.get("/readyz").await.success();
+    api.get("/livez").await.success();
+    for (metric, sum) in
+        [("rsc_group_lag", 28_190.0), ("rsc_shard_pending", 10.0), ("rsc_group_degraded", 2.0)]
+    {
+        wait_until(metric, async || api.metric(metric).await == sum).await;
+    }
+    let cli = Cli::for_daemon(&daemon);
+    for command in
+        ["lag", "lag orders billing", "group orders billing", "groups", "explain orders billing --shard 1"]
+    {
+        let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
+        for part in ["14090", "shard 1 of member \"m1\": no progress", "restart it"] {
+            assert!(text.contains(part), "{command}: {part} is missing in\n{text}");
+        }
+    }
+    let sorted = cli.run(&["lag", "orders", "billing", "--sort", "lag"]).await.expect_success().stdout;
+    assert!(sorted.lines().nth(2).unwrap().starts_with("1 "), "{sorted}");
+    let list = cli.run(&["lag", "orders", "--limit", "1", "--output", "json"]).await.expect_success().json();
+    assert_eq!((&list["groupCount"], list["groups"].as_array().unwrap().len()), (&json!(2), 1));
+    assert_eq!(
+        (cli.run(&["lag", "nope"]).await.code, cli.run(&["lag", "orders", "nope"]).await.code),
+        (3, 3)
+    );
+
+    run(&redis, "XGROUP SETID orders:1 idle $").await;
+    sample(&api, &stream.groups[1], |lag| lag.status == FlowStatus::Ok).await;
+}
+
+#[tokio::test]
+async fn repair_restores_keys_and_groups_without_skipping() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing", "other"]).await;
+    add(&redis, "orders:2", 5).await;
+    run(&redis, "XREADGROUP GROUP other a NOACK STREAMS orders:2 >").await;
+    run(&redis, "DEL orders:1").await;
+    run(&redis, "XGROUP DESTROY orders:2 billing").await;
+    for (kind, shard) in [(Kind::KeyMissing, "1"), (Kind::GroupMissing, "2")] {
+        let found = problem(&api, stream.group(), kind).await;
+        assert_eq!((found.shards.to_string().as_str(), found.member_id.as_deref()), (shard, Some("m1")));
+        assert!(found.hint.contains("rsc repair shards orders"), "{found:?}");
+    }
+    let cli = Cli::for_daemon(&daemon);
+    let repair = async |flags: &[&str]| {
+        cli.run(&[&["repair", "shards", "orders", "--reason", "test"], flags].concat()).await
+    };
+    let plan = repair(&["--dry-run"]).await.expect_success().stdout;
+    assert!(plan.contains("\"billing\" at the start of shards 1-2, with 5 messages"), "{plan}");
+    run(&redis, "RENAME orders:0 saved").await;
+    run(&redis, "SET orders:0 text").await;
+    problem(&api, stream.group(), Kind::WrongType).await;
+    assert!(repair(&[]).await.stderr.contains("orders:0 holds a string"));
+    assert!(!redis.exists("orders:1"), "neither a dry run nor a rejected repair changes anything");
+    run(&redis, "RENAME saved orders:0").await;
+
+    repair(&[]).await.expect_success();
+    let lag =
+        sample(&api, stream.group(), |lag| lag.problems.iter().all(|it| it.kind == Kind::Stalled)).await;
+    assert_eq!(lag.total.unwrap().lag, 5);
+    let other = sample(&api, &stream.groups[1], |lag| lag.status == FlowStatus::Ok).await;
+    assert_eq!(other.total.unwrap().lag, 0, "existing cursors stay");
+    let audit = api.get("/coord/v1/monitoring/audit").await.success();
+    let entry = &audit["entries"][0]["entry"];
+    assert_eq!(
+        (&entry["action"], &entry["after"]["groups"][0]["messages"]),
+        (&json!("repair_shards"), &json!(5))
+    );
+    assert_eq!(repair(&["--output", "json"]).await.expect_success().json()["groups"], json!([]));
+    let body = json!({"requestedBy": "test", "reason": "test"});
+    api.post("/coord/v1/streams/nope/repair", &body).await.expect_error(ErrorCode::StreamNotFound);
+}
+
+#[tokio::test]
+async fn reports_trimming_to_the_group_that_had_not_read() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing", "done"]).await;
+    add(&redis, "orders:0", 50).await;
+    run(&redis, "XREADGROUP GROUP done a NOACK STREAMS orders:0 >").await;
+    sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.lag == 50)).await;
+    run(&redis, "XTRIM orders:0 MAXLEN 10").await;
+    let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
+    assert_eq!(message, "shard 0 of member \"m1\": trimming removed at least 40 unread messages");
+    let late = GroupKey::new("orders", "late").unwrap();
+    api.create_group(&late, 3).await;
+    for group in [&stream.groups[1], &late] {
+        let lag = sample(&api, group, |lag| lag.total.is_some_and(|total| total.length == 10)).await;
+        assert!(lag.problems.iter().all(|problem| problem.kind != Kind::Trimmed), "{lag:?}");
+    }
+}
+
+#[tokio::test]
+async fn reports_stalled_scale_in_and_late_messages() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = Stream::create(&api, "orders", 3, &["billing"]).await;
+    run(&redis, "XGROUP CREATE orders:2 legacy 0").await;
+    add(&redis, "orders:2", 250).await;
+    run(&redis, "XGROUP SETID orders:2 billing $").await;
+    let accepted = stream.scale_with(2, &json!({})).await;
+    let expected =
+        "waits for group \"legacy\", which is unmanaged, to finish 250 unprocessed messages in shard 2";
+    assert!(accepted.warnings[0].contains(expected), "{accepted:?}");
+    let stalled = problem(&api, stream.group(), Kind::ScaleInStalled).await;
+    assert!(stalled.message.contains("\"legacy\" is not draining shard 2"), "{stalled:?}");
+    run(&redis, "XGROUP DESTROY orders:2 legacy").await;
+    stream.wait_for(&accepted.resharding_id, MigrationState::Deprecated).await;
+    sample(&api, stream.group(), |lag| lag.status == FlowStatus::Ok).await;
+    add(&redis, "orders:2", 1).await;
+    assert!(problem(&api, stream.group(), Kind::Stranded).await.hint.contains("rsc scale orders 3"));
+}
+
+#[tokio::test]
+async fn paused_shard_is_not_stuck_until_resumed() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let group = api.create_stream("orders", 2).await;
+    cli.run(&["pause", "orders", "orders", "--shard", "0", "--reason", "test"]).await.expect_success();
+    add(&redis, "orders:0", 1).await;
+    add(&redis, "orders:1", 1).await;
+    assert_eq!(problem(&api, &group, Kind::NoConsumer).await.shards.to_string(), "1");
+    run(&redis, "XGROUP SETID orders:1 orders $").await;
+    assert!(sample(&api, &group, |lag| lag.status == FlowStatus::Behind).await.shards[0].paused);
+    cli.run(&["resume", "orders", "orders", "--reason", "test"]).await.expect_success();
+    assert_eq!(problem(&api, &group, Kind::NoConsumer).await.shards.to_string(), "0");
+}
+
+#[tokio::test]
+async fn stale_sample_is_not_healthy() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let group = api.create_stream("orders", 2).await;
+    sample(&api, &group, |lag| lag.status == FlowStatus::Ok).await;
+    run(&redis, "ACL SETUSER default -xinfo").await;
+    let lag = sample(&api, &group, |lag| lag.status == FlowStatus::Stale).await;
+    assert!(lag.sample_age_ms.unwrap() >= 1_000 && lag.problems[0].hint.contains("rsc doctor"), "{lag:?}");
+    assert_eq!(api.get(HEALTH).await.success()["degradedGroups"][0]["status"], "STALE");
+    let metrics = String::from_utf8(api.get("/metrics").await.body).unwrap();
+    assert!(metrics.contains("kind=\"SAMPLE_STALE\"") && !metrics.contains("rsc_group_lag{"), "{metrics}");
+    run(&redis, "ACL SETUSER default +@all").await;
+    sample(&api, &group, |lag| lag.status == FlowStatus::Ok).await;
+}
+
+#[tokio::test]
+async fn degraded_group_keeps_its_series_under_the_cap() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).set("telemetry", "max-metric-groups", "1").start();
+    let api = daemon.api();
+    consumed_stream(&api, &["billing"]).await;
+    api.create_stream("parcels", 1).await;
+    add(&redis, "parcels:0", 7).await;
+    wait_until("the degraded group is scraped", async || api.metric("rsc_group_lag").await == 7.0).await;
+}
+
+#[tokio::test]
+async fn sampler_stays_within_its_budget() {
+    let redis = RedisServer::start();
+    let daemon =
+        daemon(&redis).set("lag", "sample-interval", "1ms").set("lag", "max-reads-per-second", "100").start();
+    let started = Instant::now();
+    daemon.api().create_stream("orders", 20).await;
+    // Each shard costs two XINFO calls, which Redis 6.2 counts together.
+    let reads = || redis.call_count("xinfo|stream") + redis.call_count("xinfo") / 2;
+    wait_until("100 shards were read", async || reads() >= 100).await;
+    assert!(started.elapsed().as_millis() >= 850, "{:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn operations_warn_about_unread_messages() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let expect =
+        |warnings: &Value, part: &str| assert!(warnings.to_string().contains(part), "{part}: {warnings}");
+    add(&redis, "orders:3", 300).await;
+    let created = cli.run(&["create", "orders", "billing", "--shards", "2"]).await.expect_success();
+    expect(&json!(created.stderr), "will not read 300 unprocessed messages in shard 3");
+    let stream = Stream {
+        api: api.clone(),
+        prefix: "orders".to_owned(),
+        groups: vec![GroupKey::new("orders", "billing").unwrap()],
+    };
+
+    run(&redis, "XGROUP CREATE orders:0 legacy 0").await;
+    run(&redis, "XGROUP CREATE orders:1 legacy 0").await;
+    let missed = "does not exist on shards 2-3, and misses the messages in 2 of 4 shards";
+    expect(&json!(stream.plan(4).await.warnings), missed);
+    let scaled = stream.scale_with(4, &json!({"deprecatedAfter": "2100-01-01T00:00:00Z"})).await;
+    expect(&json!(scaled.warnings), missed);
+    let rolled_back = json!(stream.roll_back(&scaled.resharding_id).await.warnings);
+    expect(&rolled_back, "which has no consumers, to finish 300 unprocessed messages in shard 3");
+    expect(&rolled_back, "will never read 300 unprocessed messages in shard 3");
+
+    let body = json!({"requestedBy": "test", "reason": "test", "force": true});
+    let deleted = api.delete(&group_path(stream.group()), &body).await.success();
+    expect(&deleted["warnings"], "leaves 300 unprocessed messages in shard 3");
+
+    let parcels = Stream::create(&api, "parcels", 1, &["billing"]).await;
+    assert_eq!(parcels.plan(2).await.warnings, [""; 0]);
+    add(&redis, "parcels:0", 1).await;
+    let emptied = cli.run(&["scale", "parcels", "0", "--reason", "test"]).await.expect_success();
+    expect(&json!(emptied.stderr), "to finish 1 unprocessed message in shard 0");
+}
