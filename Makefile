@@ -64,9 +64,10 @@ fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)
 	scripts/fuzz $(FUZZ)
 
 BENCH_SECONDS ?= 5
-bench: redis ## Measure heartbeat cost and write target/bench/report.md (BENCH_SECONDS)
+bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	$(CARGO) build --locked --release -p redis-stream-coordinator -p rsc-bench
 	target/release/rsc-bench run --seconds $(BENCH_SECONDS)
+	target/release/rsc-bench messages
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads

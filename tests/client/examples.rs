@@ -80,9 +80,8 @@ async fn examples_publish_and_consume() {
     let output = consumer.wait().await;
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success(), "{stdout}");
-    // Shards may have moved between the consumer's two members.
     let count = |prefix: &str| stdout.lines().filter(|line| line.starts_with(prefix)).count();
-    assert!(count("+ orders:") >= 4 && count("! orders:") == 0, "{stdout}");
+    assert!(count("+ orders:") == 4 && count("! orders:") == 0, "{stdout}");
     assert_eq!(count("+ orders:"), count("- orders:"), "{stdout}");
     assert_eq!(stdout.lines().filter(|line| line.ends_with(" fields")).count(), 110, "{stdout}");
     assert!(stdout.contains("abandoned []"), "{stdout}");

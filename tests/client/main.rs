@@ -19,3 +19,4 @@ mod other_languages;
 mod producer;
 mod server_versions;
 mod support;
+mod traces;

@@ -67,16 +67,17 @@ async fn emitted_metrics_match_documentation() {
         value(&handle, "rsc_client_dead_letters_total", &[]) == 2.0
     })
     .await;
+    wait_until("the buffer is reported", async || handle.render().contains("rsc_client_buffered_bytes"))
+        .await;
     for (name, labels, min) in [
         ("rsc_client_messages_read_total", &[][..], 10.0),
         ("rsc_client_messages_handled_total", &["done"], 8.0),
         ("rsc_client_messages_handled_total", &["failed"], 2.0),
         ("rsc_client_messages_handled_total", &["undecodable"], 2.0),
         ("rsc_client_messages_handled_total", &["panicked"], 1.0),
-        ("rsc_client_redeliveries_total", &[], 5.0),
-        ("rsc_client_messages_claimed_total", &["self"], 5.0),
-        ("rsc_client_shards", &["a-m0", "owned"], 2.0),
-        ("rsc_client_lease_remaining_seconds", &["a-m0"], 1.0),
+        ("rsc_client_redeliveries_total", &[], 3.0),
+        ("rsc_client_shards", &["member=\"a\"", "owned"], 2.0),
+        ("rsc_client_lease_remaining_seconds", &["member=\"a\""], 1.0),
         ("rsc_client_producer_routing_valid_seconds", &[], 1.0),
     ] {
         wait_until(&format!("{name} {labels:?} is emitted"), async || value(&handle, name, labels) >= min)

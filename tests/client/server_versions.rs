@@ -7,8 +7,8 @@ use rsc_client::producer::Producer;
 use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
 
 use crate::support::{
-    EventLog, add_message, consumer_builder, ms, pending_entries, recording_handler, wait_for_heartbeats,
-    wait_until_acked,
+    EventLog, add_message, consumer_builder, failing_handler, ms, pending_entries, recording_handler,
+    wait_for_heartbeats, wait_until_acked,
 };
 
 /// A one-shard stream. The coordinator uses a separate Redis, so all commands are the client's.
@@ -53,12 +53,12 @@ fn documented(text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uses_xackdel_if_supported() {
+async fn deletes_on_ack_only_if_asked_and_supported() {
     let fixture = Fixture::new().await;
     let (redis, log) = (&fixture.redis, &fixture.log);
     let can = redis.has_command("XACKDEL").await;
-    let consumer =
-        consumer_builder(&fixture.daemon, redis, log, "a").start(recording_handler(log)).await.unwrap();
+    let builder = consumer_builder(&fixture.daemon, redis, log, "a").ack_mode(AckMode::Auto);
+    let consumer = builder.start(recording_handler(log)).await.unwrap();
     for number in 0..10 {
         add_message(redis, 0, number).await;
     }
@@ -71,15 +71,12 @@ async fn uses_xackdel_if_supported() {
         .start(recording_handler(log))
         .await;
     assert_eq!(result.is_ok(), can, "{:?}", result.err());
-    // `AckMode::Xack` never deletes.
     if let Ok(consumer) = result {
         consumer.stop().await;
     }
-    let consumer = consumer_builder(&fixture.daemon, redis, log, "c")
-        .ack_mode(AckMode::Xack)
-        .start(recording_handler(log))
-        .await
-        .unwrap();
+    // The default never deletes.
+    let consumer =
+        consumer_builder(&fixture.daemon, redis, log, "c").start(recording_handler(log)).await.unwrap();
     add_message(redis, 0, 10).await;
     log.wait_for_messages(11).await;
     wait_until_acked(redis, 1).await;
@@ -98,6 +95,7 @@ async fn falls_back_to_xack_without_xackdel_permission() {
     let url = fixture.user("~* +@all -xackdel").await;
     let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
         .redis(&url)
+        .ack_mode(AckMode::Auto)
         .start(recording_handler(log))
         .await
         .unwrap();
@@ -206,24 +204,19 @@ async fn documented_permissions_are_sufficient() {
     let _: redis::Value = redis.command(&read).await;
     redis.command::<i64>(&["XDEL", "orders:0", &deleted]).await;
     redis.command::<()>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "unused"]).await;
-    let seen = log.clone();
     let consumer = consumer_builder(&fixture.daemon, redis, log, "a")
         .redis(&url)
         .redeliver_after(ms(200))
         .remove_idle_consumers_after(ms(1))
-        .dead_letter_stream(2, "orders-dead")
-        .start(move |message: Message| {
-            seen.record_delivery(&message);
-            let fails = message.text("number").is_ok_and(|number| number == "7");
-            std::future::ready(if fails { Err(BoxError::from("never")) } else { Ok(()) })
-        })
+        .max_deliveries(2)
+        .start(failing_handler(log, 7))
         .await
         .unwrap();
     for number in 1..10 {
         add_message(redis, 0, number).await;
     }
     wait_until("the failing message is dead-lettered", async || {
-        redis.command::<u64>(&["XLEN", "orders-dead"]).await == 1
+        redis.command::<u64>(&["XLEN", "orders:g:dlq"]).await == 1
     })
     .await;
     wait_until_acked(redis, 1).await;

@@ -1,6 +1,5 @@
 //! Helpers for running the client library's consumer in the test process.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -18,6 +17,11 @@ pub(crate) enum ConsumerEvent {
     Revoked { member: String, shard: u32 },
     Lost { member: String, shard: u32 },
     Delivered { member: String, stream: String, id: String, number: u64, deliveries: u64 },
+}
+
+/// Returns a message's `number` field, or 0.
+pub(crate) fn number(message: &Message) -> u64 {
+    message.json("number").unwrap_or_default()
 }
 
 /// Consumer events in order of occurrence. Clones share state.
@@ -38,18 +42,23 @@ impl EventLog {
             member: message.member_id().to_owned(),
             stream: message.stream_key().to_owned(),
             id: message.id().to_owned(),
-            number: message.text("number").map_or(0, |number| number.parse().unwrap_or_default()),
+            number: number(message),
             deliveries: message.delivery_count(),
         });
     }
 
     /// Returns the `number` field of each delivered message, in order.
     pub(crate) fn numbers(&self) -> Vec<u64> {
-        let number = |event: ConsumerEvent| match event {
-            ConsumerEvent::Delivered { number, .. } => Some(number),
+        self.deliveries().into_iter().map(|(number, _)| number).collect()
+    }
+
+    /// Returns the `number` field and the delivery count of each delivered message, in order.
+    pub(crate) fn deliveries(&self) -> Vec<(u64, u64)> {
+        let delivery = |event: ConsumerEvent| match event {
+            ConsumerEvent::Delivered { number, deliveries, .. } => Some((number, deliveries)),
             _ => None,
         };
-        self.all().into_iter().filter_map(number).collect()
+        self.all().into_iter().filter_map(delivery).collect()
     }
 
     /// Assigned, revoked and lost shards, in order: `+3`, `-3`, `!3`.
@@ -125,9 +134,21 @@ pub(crate) fn recording_handler(
     }
 }
 
-/// Waits for `count` more successful heartbeats of the consumer's first member.
+/// Like [`recording_handler`], but the message with this number always fails.
+pub(crate) fn failing_handler(
+    log: &EventLog,
+    failing: u64,
+) -> impl Fn(Message) -> std::future::Ready<Result<(), &'static str>> + use<> {
+    let log = log.clone();
+    move |message| {
+        log.record_delivery(&message);
+        std::future::ready(if number(&message) == failing { Err("out of stock") } else { Ok(()) })
+    }
+}
+
+/// Waits for `count` more successful heartbeats.
 pub(crate) async fn wait_for_heartbeats(consumer: &Consumer, count: usize) {
-    let age = || async { consumer.health().await.members[0].since_heartbeat.unwrap_or(Duration::MAX) };
+    let age = || async { consumer.health().await.member.since_heartbeat.unwrap_or(Duration::MAX) };
     for _ in 0..count {
         let mut oldest = age().await;
         wait_until("a heartbeat succeeds", async || {
@@ -140,15 +161,13 @@ pub(crate) async fn wait_for_heartbeats(consumer: &Consumer, count: usize) {
     }
 }
 
-/// Waits until each of the consumer's members owns exactly one of the `shards` shards.
-pub(crate) async fn wait_for_one_shard_each(consumer: &Consumer, shards: usize) {
-    wait_until("each member has a shard", async || {
-        let owned = consumer.health().await.shards;
-        let members: BTreeSet<&str> = owned.iter().map(|shard| shard.member_id.as_str()).collect();
-        let indexes: BTreeSet<u32> = consumer.owned_shards().into_iter().collect();
-        owned.len() == shards && members.len() == shards && indexes.len() == shards
-    })
-    .await;
+/// Appends one message per key to shard 0, numbered from 0, and returns their IDs.
+pub(crate) async fn add_keyed(redis: &RedisServer, keys: impl IntoIterator<Item = &str>) -> Vec<String> {
+    let mut pipeline = ::redis::pipe();
+    for (number, key) in keys.into_iter().enumerate() {
+        pipeline.cmd("XADD").arg(&["orders:0", "*", "rsc-key", key, "number"]).arg(number);
+    }
+    pipeline.query_async(&mut redis.connection().await).await.unwrap()
 }
 
 /// Appends a message with the given `number` field and returns its id.

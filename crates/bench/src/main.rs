@@ -13,6 +13,7 @@ mod http_only;
 mod idle;
 mod load;
 mod member;
+mod messages;
 mod naive;
 mod process;
 mod reads;
@@ -51,6 +52,14 @@ enum Command {
         /// Number of groups.
         #[arg(long, default_value_t = 10_000)]
         groups: usize,
+    },
+    /// Compare the consumer's throughput and latency with a plain Redis loop.
+    Messages {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+        messages: u64,
     },
     /// Repeat a workload, for instruction counting.
     Count {
@@ -125,6 +134,7 @@ fn main() -> anyhow::Result<()> {
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),
+        Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Count { work, times } => count::run(work, times),
         Command::HttpOnly(args) => http_only::serve(&args),
         Command::Naive { args, redis_port, members } => naive::serve(&args, redis_port, members),

@@ -26,11 +26,11 @@ async fn main() -> Result<(), BoxError> {
         .redis(redis)
         .stream(stream)
         .group(group)
-        .concurrency(2)
+        .concurrency(16)
         .on_assigned(|shard: Shard| async move { println!("+ {}", shard.stream_key()) })
         .on_revoked(|shard: Shard| async move { println!("- {}", shard.stream_key()) })
         .on_lost(|shard: Shard| async move { println!("! {}", shard.stream_key()) })
-        .dead_letter_stream(5, "dead-letters")
+        .max_deliveries(5)
         .start(|message: Message| async move {
             println!("{} {} {} fields", message.stream_key(), message.id(), message.fields().len());
             Ok::<(), BoxError>(())

@@ -32,7 +32,7 @@ fn monotonic_now() -> Duration {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn reading() -> Duration {
+fn monotonic_now() -> Duration {
     static ORIGIN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     ORIGIN.get_or_init(std::time::Instant::now).elapsed()
 }

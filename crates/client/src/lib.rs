@@ -4,7 +4,8 @@
 //! - [`producer`] publishes each message to the shard for its partition key.
 //!
 //! Both drive an I/O-free state machine (`state`) and reach the coordinator and Redis through
-//! `transport`. Enable the `https` feature for `https://` coordinator URLs.
+//! `transport`. Enable the `https` feature for `https://` coordinator URLs. The default
+//! `opentelemetry` feature links handler spans to the spans that published their messages.
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/consuming.md")]
@@ -27,6 +28,7 @@ pub mod http;
 pub mod producer;
 #[doc(hidden)]
 pub mod state;
+mod trace_context;
 mod transport;
 
 pub use credentials::Credentials;

@@ -129,30 +129,18 @@ impl RedisClient {
         }
     }
 
-    /// Interrupts the blocking command on `key` as if it had timed out.
+    /// Reserves a blocking connection for `key` on the server that owns it.
     ///
-    /// Returns `false` if no command is blocked, which includes one that is still in transit.
-    ///
-    /// # Errors
-    /// Fails if the server is unavailable or denies `CLIENT UNBLOCK`.
-    pub async fn unblock(&self, key: &str, deadline: Instant) -> Result<bool, CommandError> {
-        match self {
-            RedisClient::Single(node) => node.unblock(key, deadline).await,
-            RedisClient::Cluster(cluster) => {
-                // Try every node even if one is down.
-                let (mut unblocked, mut last_error) = (false, None);
-                for node in cluster.cached_nodes() {
-                    match node.unblock(key, deadline).await {
-                        Ok(ended) => unblocked |= ended,
-                        Err(failure) => last_error = Some(failure),
-                    }
-                }
-                if let Some(failure) = last_error.filter(|_| !unblocked) {
-                    return Err(failure);
-                }
-                Ok(unblocked)
-            }
+    /// Returns `false` if the owner is unknown, or would then have more than `max_connections`
+    /// default, monitoring and blocking connections.
+    pub fn reserve_blocking(&self, key: &str, max_connections: usize) -> bool {
+        let owner = self.cached_owner(key);
+        // The key's slot may have moved.
+        if let RedisClient::Cluster(cluster) = self {
+            let is_former = |node: &Arc<Node>| owner.as_ref().is_none_or(|owner| !Arc::ptr_eq(owner, node));
+            cluster.cached_nodes().into_iter().filter(is_former).for_each(|node| node.close_blocking(key));
         }
+        owner.is_some_and(|owner| owner.reserve_blocking(key, max_connections))
     }
 
     /// Closes the blocking connection for `key` once its in-flight command completes.

@@ -53,7 +53,6 @@ impl Deployment {
                 runtime: runtime.clone(),
                 kind,
                 scripts: settings.scripts.clone(),
-                fetch_client_id: settings.enable_unblock,
                 suppress_warnings: Arc::clone(&suppress_warnings),
                 name_style: settings.name_style,
                 probe_cache: parking_lot::Mutex::default(),

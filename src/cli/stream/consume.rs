@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use bytesize::ByteSize;
 use clap::{Args, ValueEnum};
 use rsc_client::consumer::{
-    AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Shard,
+    AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Order, Shard,
 };
 use rsc_protocol::FencingToken;
 use rsc_protocol::pluralize;
@@ -25,6 +26,8 @@ use crate::telemetry::logging::report_lost_lines;
 
 /// The exit code when shards were abandoned or their release was not confirmed.
 const EXIT_UNCLEAN: u8 = 3;
+/// The delivery limit if only `--dead-letter-stream` is given.
+const DEFAULT_MAX_DELIVERIES: u64 = 5;
 
 /// Consume and acknowledge messages as a member of a consumer group.
 ///
@@ -42,46 +45,63 @@ pub(crate) struct ConsumeArguments {
     group: String,
     #[command(flatten)]
     pub(crate) connection: ConnectionArguments,
-    /// Member ID prefix, unique among running consumers; a stable ID moves fewer shards after a
+    /// Member ID, unique among running consumers; a stable ID moves fewer shards after a
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID")]
     member_id: Option<String>,
-    /// Number of messages handled concurrently
+    /// Number of messages handled at the same time
     #[arg(long, value_name = "N", default_value_t = 1)]
     concurrency: u32,
-    /// Maximum number of messages prefetched into memory per shard
-    #[arg(long, value_name = "N", default_value_t = 64)]
-    batch: usize,
-    /// How long a read blocks waiting for messages
+    /// Which messages are handled one at a time, in order
+    #[arg(long, value_enum, default_value_t = OrderArg::Key)]
+    order: OrderArg,
+    /// Maximum number of messages read ahead per shard [default: 128, and up to 10000 while all
+    /// buffered keys are busy]
+    #[arg(long, value_name = "N")]
+    batch: Option<usize>,
+    /// Memory for messages that are read ahead or being handled
+    #[arg(long, value_name = "SIZE", default_value = "64MiB")]
+    max_buffer_bytes: ByteSize,
+    /// Maximum number of connections to each Redis node; a single server needs three
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    max_connections: usize,
+    /// How long to wait for a message before checking an idle shard again
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
     block: Duration,
     /// Simulated processing time per message
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
     handler_delay: Duration,
+    /// Time after which a handler is cancelled and counts as failed
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
+    handler_timeout: Duration,
     /// Fail every Nth message on its first delivery [default: none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     fail_every: Option<u64>,
-    /// Delay before a failed message is redelivered
+    /// Delay before the first retry of a failed message; it doubles with each attempt
+    #[arg(long, value_name = "DURATION", default_value = "250ms", value_parser = humantime::parse_duration)]
+    retry_delay: Duration,
+    /// Longest delay before a failed message is retried
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     redeliver_after: Duration,
     /// How long a handler may keep running after its shard is revoked
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
     drain_timeout: Duration,
     /// How messages are acknowledged
-    #[arg(long, value_enum, default_value_t = AckModeArg::Auto)]
+    #[arg(long, value_enum, default_value_t = AckModeArg::Xack)]
     ack_mode: AckModeArg,
     /// Action for failed messages
-    #[arg(long, value_enum, default_value_t = FailureModeArg::LeavePending)]
+    #[arg(long, value_enum, default_value_t = FailureModeArg::RetryInPlace)]
     failure_mode: FailureModeArg,
     /// Maximum duration of a heartbeat long poll; 0s disables it [default: the coordinator's limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     max_wait: Option<Duration>,
-    /// Move messages to this stream after --max-deliveries failed deliveries
+    /// Stream for dead letters [default: STREAM:GROUP:dlq]
     #[arg(long, value_name = "KEY")]
     dead_letter_stream: Option<String>,
-    /// Number of deliveries before a message is dead-lettered
-    #[arg(long, value_name = "N", default_value_t = 5, requires = "dead_letter_stream")]
-    max_deliveries: u64,
+    /// Dead-letter a message after N failed deliveries [default: 5 with --dead-letter-stream,
+    /// otherwise retry forever]
+    #[arg(long, value_name = "N")]
+    max_deliveries: Option<u64>,
     /// Exit after handling N messages [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
@@ -95,20 +115,30 @@ pub(crate) struct ConsumeArguments {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
+enum OrderArg {
+    /// Messages with the same key; messages without a key keep shard order
+    Key,
+    /// All messages of a shard
+    Shard,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
 enum AckModeArg {
-    /// XACKDEL if the server supports it, otherwise XACK
-    Auto,
     /// Keep the message in the stream
     Xack,
+    /// Like xackdel if the server supports it, otherwise like xack
+    Auto,
     /// Delete the message once every group has acknowledged it
     Xackdel,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum FailureModeArg {
-    /// Leave the message pending under this consumer's name
+    /// Retry with backoff while later messages with the same key wait
+    RetryInPlace,
+    /// Continue with later messages and retry after --redeliver-after, out of order
     LeavePending,
-    /// Release the message to the group
+    /// Like leave-pending, but release the message to the group
     Xnack,
 }
 
@@ -159,7 +189,7 @@ impl<'a> LogLine<'a> {
             fencing_token: message.fencing_token(),
             id: Some(message.id()),
             deliveries: Some(message.delivery_count()),
-            key: message.field("key").map(Key::new),
+            key: message.field("key").or(message.key()).map(Key::new),
             sequence: message.text("sequence").ok().and_then(|text| text.parse().ok()),
         }
     }
@@ -226,7 +256,7 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNCLEAN) })
 }
 
-/// The message handler, shared by all members.
+/// The message handler.
 struct Handler {
     log: Arc<DeliveryLog>,
     delay: Duration,
@@ -238,18 +268,26 @@ struct Handler {
     count_reached: Notify,
 }
 
+/// Frees a slot of `--count` if its handler fails or is cancelled.
+struct Slot<'a>(&'a AtomicU64);
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl Handler {
     async fn handle(&self, message: &Message) -> Result<(), BoxError> {
-        // Members run concurrently, so reserve a slot first to avoid exceeding `--count`.
+        // Handlers run concurrently, so reserve a slot first to avoid exceeding `--count`.
+        let slot = Slot(&self.started);
         let started = self.started.fetch_add(1, Ordering::Relaxed);
         if self.count.is_some_and(|count| started >= count) {
             return Err(Declined.into());
         }
-        let handled = self.process(message).await;
-        if handled.is_err() {
-            self.started.fetch_sub(1, Ordering::Relaxed);
-        }
-        handled
+        self.process(message).await?;
+        std::mem::forget(slot);
+        Ok(())
     }
 
     async fn process(&self, message: &Message) -> Result<(), BoxError> {
@@ -279,7 +317,14 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
         .stream(&arguments.stream)
         .group(&arguments.group)
         .concurrency(arguments.concurrency)
-        .batch(arguments.batch)
+        .order(match arguments.order {
+            OrderArg::Key => Order::Key,
+            OrderArg::Shard => Order::Shard,
+        })
+        .max_buffer_bytes(usize::try_from(arguments.max_buffer_bytes.as_u64()).unwrap_or(usize::MAX))
+        .max_connections(arguments.max_connections)
+        .handler_timeout(arguments.handler_timeout)
+        .retry_delay(arguments.retry_delay)
         .block(arguments.block)
         .redeliver_after(arguments.redeliver_after)
         .drain_timeout(arguments.drain_timeout)
@@ -289,6 +334,7 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
             AckModeArg::Xackdel => AckMode::XackDel,
         })
         .failure_mode(match arguments.failure_mode {
+            FailureModeArg::RetryInPlace => FailureMode::RetryInPlace,
             FailureModeArg::LeavePending => FailureMode::LeavePending,
             FailureModeArg::Xnack => FailureMode::Xnack,
         });
@@ -304,10 +350,14 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     if let Some(duration) = arguments.max_wait {
         builder = builder.max_wait(duration);
     }
-    if let Some(key) = &arguments.dead_letter_stream {
-        builder = builder.dead_letter_stream(arguments.max_deliveries, key);
+    if let Some(messages) = arguments.batch {
+        builder = builder.batch(messages);
     }
-    builder
+    match (&arguments.dead_letter_stream, arguments.max_deliveries) {
+        (Some(key), max) => builder.dead_letter_stream(max.unwrap_or(DEFAULT_MAX_DELIVERIES), key),
+        (None, Some(max)) => builder.max_deliveries(max),
+        (None, None) => builder,
+    }
 }
 
 fn callbacks(builder: ConsumerBuilder, log: &Arc<DeliveryLog>) -> ConsumerBuilder {

@@ -37,7 +37,6 @@ pub(crate) fn start_error(error: StartError) -> anyhow::Error {
             let flag = match setting {
                 "bearer_token" => "token",
                 "redis" => "redis-url",
-                "dead_letters" => "max-deliveries",
                 "trim" => "max-len",
                 setting => &setting.replace('_', "-"),
             };

@@ -237,9 +237,13 @@ const CLIENT: &[Metric] = define! {
         "Times messages were reclaimed after a former owner's late read or a lost reply.";
     Counter rsc_client_messages_claimed_total(from)
         "Pending messages claimed from `others` or `self`.";
-    Counter rsc_client_redeliveries_total() "Messages queued that had been delivered before.";
+    Counter rsc_client_redeliveries_total() "Deliveries of messages that had been delivered before.";
+    Gauge rsc_client_retrying_seconds(member)
+        "Time since the first failure of the message that has blocked its key the longest.";
+    Gauge rsc_client_buffered_bytes(member)
+        "Memory used by messages that are read ahead or being processed.";
     Counter rsc_client_messages_handled_total(outcome)
-        "Handler results: `done`, `failed`, `panicked`, `undecodable`, `cancelled`.";
+        "Handler results: `done`, `failed`, `panicked`, `undecodable`, `timed_out`, `cancelled`.";
     Histogram rsc_client_handler_seconds() "Duration of a handler call.";
     Counter rsc_client_acks_expired_total()
         "Handled messages whose acknowledgement was skipped or confirmed late because the lease \
@@ -250,8 +254,8 @@ const CLIENT: &[Metric] = define! {
     Counter rsc_client_producer_published_total() "Messages accepted by Redis.";
     Counter rsc_client_producer_failed_total(reason)
         "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
-         `stream_full`, `out_of_memory`, `too_large`, `no_fields`, `rejected`, `unavailable`, \
-         `closed`, `unknown` (may have succeeded).";
+         `stream_full`, `out_of_memory`, `too_large`, `no_fields`, `reserved_field`, `rejected`, \
+         `unavailable`, `closed`, `unknown` (may have succeeded).";
     Histogram rsc_client_producer_publish_seconds()
         "Latency of a successful publish. Each message of a batch reports the batch's latency.";
     Counter rsc_client_producer_refresh_total(outcome) "Routing requests: `done`, `failed`.";

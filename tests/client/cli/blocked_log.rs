@@ -42,7 +42,7 @@ async fn blocked_consumer_keeps_heartbeating_and_stops_on_signal() {
     let (reader, writer) = nearly_full();
     let running = start(&fixture, "consume", Path::new("-"), writer.into(), &["--member-id", "c"]);
     wait_until_full(&reader).await;
-    fixture.assert_stays_active("c-m0").await;
+    fixture.assert_stays_active("c").await;
     let (code, stderr) = stop_with(running, Signal::TERM).await;
     assert_eq!(code, Some(1), "{stderr}");
     assert!(stderr.contains("the reader stalled for 5 s during shutdown"), "{stderr}");

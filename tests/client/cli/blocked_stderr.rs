@@ -20,14 +20,14 @@ async fn consumer_runs_with_blocked_stderr() {
     let arguments = ["--member-id", "a", "--log-filter", "trace", "--block", "100ms"];
     let process = spawn(fixture.command("consume", &arguments).stderr(writer));
     wait_until_nearly_full(&reader, LINE).await;
-    fixture.assert_stays_active("a-m0").await;
+    fixture.assert_stays_active("a").await;
     let arguments = ["--member-id", "b", "--block", "100ms"];
     let _other = spawn(fixture.command("consume", &arguments).stderr(Stdio::null()));
     let api = fixture.daemon.api();
     let assignments = "/coord/v1/monitoring/streams/orders/groups/g/assignments";
     wait_until("a shard was handed over", async || {
         let current = api.get(assignments).await.success()["currentAssignments"].to_string();
-        current.contains("a-m0") && current.contains("b-m0")
+        current.contains("\"a\"") && current.contains("\"b\"")
     })
     .await;
     let (code, _) = stop_with(process, Signal::TERM).await;
@@ -97,8 +97,8 @@ async fn flushes_all_lines_to_slow_reader() {
     let (reader, writer) = std::io::pipe().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let log = directory.path().join("log");
-    let arguments = ["--fail-every", "1", "--redeliver-after", "10m", "--log", log.to_str().unwrap()];
-    let mut slow = spawn(fixture.command("consume", &arguments).stderr(writer));
+    let arguments = ["--fail-every", "1", "--failure-mode", "leave-pending", "--redeliver-after", "10m"];
+    let mut slow = spawn(fixture.command("consume", &arguments).arg("--log").arg(&log).stderr(writer));
     wait_until("every message was handled", async || {
         let reported = std::fs::read_to_string(&log).unwrap_or_default();
         reported.matches("\"event\":\"failed\"").count() == MESSAGES
@@ -110,7 +110,7 @@ async fn flushes_all_lines_to_slow_reader() {
     let output = slow.wait().await;
     assert_eq!(output.status.code(), Some(0));
     let stderr = reading.join().unwrap();
-    assert_eq!(stderr.matches("handler failed; message stays pending").count(), MESSAGES);
+    assert_eq!(stderr.matches("handler failed; message will be retried").count(), MESSAGES);
     assert!(stderr.ends_with("handled 0 messages; released 1 shard, abandoned 0\n"), "{stderr}");
 }
 

@@ -1,39 +1,27 @@
 //! `rsc consume`.
 
-use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
 use rsc_testkit::{ChildGuard, wait_until};
 use rustix::process::Signal;
 
 use super::fixture::{Fixture, finish, spawn};
-use crate::support::{add_messages, pending_entries};
+use crate::support::{add_message, add_messages, pending_entries};
 
 #[tokio::test]
 async fn consumes_until_signal_and_releases_shards() {
     let fixture = Fixture::new(3).await;
     let mut consumer = fixture.consume(&["--member-id", "c", "--concurrency", "3"]);
-    // The first member to join briefly owns all shards.
-    wait_until("each member has a shard", async || {
-        let mut owned = BTreeMap::<String, i32>::new();
-        for (event, change) in [("assigned", 1), ("revoked", -1)] {
-            for line in fixture.events(event) {
-                *owned.entry(line["member"].to_string()).or_default() += change;
-            }
-        }
-        owned.len() == 3 && owned.values().all(|count| *count == 1)
-    })
-    .await;
+    wait_until("the shards are assigned", async || fixture.events("assigned").len() == 3).await;
     add_messages(&fixture.redis, 3, 0..30).await;
     wait_until("all messages are handled", async || fixture.events("handled").len() == 30).await;
     consumer.signal(Signal::TERM);
     let (exit_code, stderr) = finish(consumer).await;
     assert_eq!(exit_code, Some(0), "{stderr}");
     assert!(stderr.contains("handled 30 messages; released 3 shards, abandoned 0"), "{stderr}");
-    assert!(fixture.events("assigned").len() >= 3, "{:?}", fixture.log());
     assert_eq!(fixture.events("assigned").len(), fixture.events("revoked").len(), "{:?}", fixture.log());
     let line = &fixture.events("handled")[0];
-    assert!(line["member"].as_str().unwrap().starts_with("c-m"), "{line}");
+    assert_eq!(line["member"], "c");
     assert_eq!(line["deliveries"], 1);
     assert!(line["fencingToken"].as_u64().unwrap() > 0 && line["atUs"].as_u64().unwrap() > 0, "{line}");
     assert!(line["stream"].as_str().unwrap().starts_with("orders:"), "{line}");
@@ -167,6 +155,15 @@ async fn fail_every_causes_redeliveries() {
 }
 
 #[tokio::test]
+async fn warns_about_handler_that_runs_for_30_seconds() {
+    let fixture = Fixture::new(1).await;
+    let id = add_message(&fixture.redis, 0, 0).await;
+    let _running = fixture.spawn_observed(fixture.command("consume", &["--handler-delay", "10m"]));
+    let expected = format!("its key is blocked stream=\"orders:0\" id={id} running_for_ms=30000");
+    wait_until("the warning is logged", async || fixture.stderr().contains(&expected)).await;
+}
+
+#[tokio::test]
 async fn exits_2_on_invalid_arguments() {
     let fixture = Fixture::new(1).await;
     if !fixture.redis.has_command("XACKDEL").await {
@@ -182,6 +179,7 @@ async fn exits_2_on_invalid_arguments() {
         (&["--redis-mode", "sentinel"], "--sentinel-master"),
         (&["--dead-letter-stream", "dead", "--max-deliveries", "0"], "error: --max-deliveries: "),
         (&["--coordinator", "ftp://user:secret@x"], "error: --coordinator: the URL must start with"),
+        (&["--max-buffer-bytes", "0"], "error: --max-buffer-bytes: "),
         (&["--block", "soon"], "--block"),
         (&["--log-filter", "=="], "--log-filter"),
         (&["--count", "0"], "--count"),
@@ -213,7 +211,7 @@ async fn exits_1_on_duplicate_member_id() {
     let output = if one.has_exited() { one.wait().await } else { other.wait().await };
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("error: the coordinator rejected member same-m0: INVALID_REQUEST"), "{stderr}");
+    assert!(stderr.contains("error: the coordinator rejected member same: INVALID_REQUEST"), "{stderr}");
 }
 
 #[tokio::test]
@@ -242,11 +240,10 @@ async fn logs_missing_group() {
     assert_eq!(running.wait().await.status.code(), Some(0));
 }
 
-/// The blocked read fails with `UNBLOCKED` and later reads with `NOGROUP`, for the same cause.
 #[tokio::test]
 async fn logs_deleted_stream_once() {
     let fixture = Fixture::new(1).await;
-    let mut running = fixture.spawn_observed(fixture.command("consume", &[]));
+    let mut running = fixture.spawn_observed(fixture.command("consume", &["--block", "500ms"]));
     let info = async |section: &str, field: &str| {
         let text: String = fixture.redis.command(&["INFO", section]).await;
         text.lines().find(|line| line.starts_with(field)).unwrap_or_default().to_owned()

@@ -9,7 +9,7 @@ use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
 use crate::support::{
     ConsumerEvent, EventLog, Release, ThreadBlocker, add_message, consumer_builder, consumer_builder_at, ms,
-    pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats, wait_for_one_shard_each,
+    pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,14 +32,14 @@ async fn partitioned_consumer_stops_before_new_owner_starts() {
     let lost = log
         .all()
         .iter()
-        .position(|event| matches!(event, ConsumerEvent::Lost { member, .. } if member == "a-m0"));
+        .position(|event| matches!(event, ConsumerEvent::Lost { member, .. } if member == "a"));
     let taken = log
         .all()
         .iter()
-        .position(|event| matches!(event, ConsumerEvent::Assigned { member, .. } if member == "b-m0"));
+        .position(|event| matches!(event, ConsumerEvent::Assigned { member, .. } if member == "b"));
     assert!(lost.unwrap() < taken.unwrap(), "{:?}", log.all());
     assert!(
-        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 2, .. }) if member == "b-m0")
+        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 2, .. }) if member == "b")
     );
     // The consumer rejoins when the partition heals.
     network.set_partitioned(false);
@@ -47,7 +47,7 @@ async fn partitioned_consumer_stops_before_new_owner_starts() {
     wait_until("a has the shard again", async || a.owned_shards() == [0]).await;
     add_message(&redis, 0, 3).await;
     wait_until("a reads again", async || {
-        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 3, .. }) if member == "a-m0")
+        matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, number: 3, .. }) if member == "a")
     })
     .await;
     a.stop().await;
@@ -99,15 +99,14 @@ async fn handler_outliving_lease_is_not_acked_and_delays_rejoin() {
         .unwrap();
     log.wait_for_messages(1).await;
     network.set_partitioned(true);
-    wait_until("the lease expires", async || consumer.health().await.members[0].lease_remaining.is_zero())
-        .await;
+    wait_until("the lease expires", async || consumer.health().await.member.lease_remaining.is_zero()).await;
     network.set_partitioned(false);
     // The coordinator is reachable, but joining would declare that all old work has stopped.
     wait_until("health reports the running handler", async || {
         consumer.health().await.to_string().contains("rejoin is waiting for a handler")
     })
     .await;
-    assert!(consumer.health().await.members[0].lease_remaining.is_zero());
+    assert!(consumer.health().await.member.lease_remaining.is_zero());
     drop(release);
     wait_until("the message is handled again and acknowledged", async || {
         log.numbers() == [1, 1] && pending_entries(&redis, 0).await.is_empty()
@@ -223,7 +222,7 @@ async fn message_lost_resolves_on_release_and_drain_timeout() {
         })
         .await
         .unwrap();
-    wait_for_one_shard_each(&consumer, 2).await;
+    wait_until("the consumer has its shards", async || consumer.owned_shards() == [0, 1]).await;
     add_message(&redis, 0, 0).await;
     add_message(&redis, 1, 1).await;
     log.wait_for_messages(2).await;

@@ -14,10 +14,6 @@ use crate::support::{
     recording_handler, setup, setup_with, wait_for_heartbeats,
 };
 
-async fn longest_read(consumer: &Consumer) -> Option<Duration> {
-    consumer.health().await.shards.iter().map(|shard| shard.since_read).max()
-}
-
 #[tokio::test]
 async fn reading_and_handoff_wait_for_callbacks() {
     let (redis, daemon, _stream, log) = setup(2).await;
@@ -90,7 +86,7 @@ async fn callbacks_and_handlers_can_call_consumer_methods() {
         let stopped = Arc::new(Mutex::new(Vec::new()));
         let use_all = move |consumer: Option<Consumer>, stopped: Arc<Mutex<Vec<usize>>>| async move {
             let consumer = consumer.unwrap();
-            let _ = (consumer.member_ids(), consumer.owned_shards(), consumer.health().await);
+            let _ = (consumer.member_id(), consumer.owned_shards(), consumer.health().await);
             consumer.begin_stop();
             let ends = consumer.stop().await;
             stopped.lock().unwrap().push(ends.drained.len() + ends.abandoned.len());
@@ -183,13 +179,10 @@ async fn releases_prefetched_messages_without_counting_delivery() {
     log.wait_for_messages(1).await;
     wait_until("messages are prefetched", async || pending_entries(&redis, 0).await.len() == 20).await;
     a.begin_stop();
-    wait_until("the prefetched messages are released", async || {
-        pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count() == 19
-    })
-    .await;
     gate.add_permits(1);
     assert_eq!(a.stop().await.drained, [0]);
     assert_eq!(log.numbers(), [0]);
+    assert_eq!(pending_entries(&redis, 0).await.iter().filter(|(_, _, count)| *count == 0).count(), 19);
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(20).await;
     assert_eq!(log.numbers(), (0..20).collect::<Vec<_>>());
@@ -197,57 +190,6 @@ async fn releases_prefetched_messages_without_counting_delivery() {
         |event: &ConsumerEvent| matches!(event, ConsumerEvent::Delivered { deliveries: 2.., .. });
     assert!(!log.all().iter().any(is_redelivery), "{:?}", log.all());
     b.stop().await;
-}
-
-#[tokio::test]
-async fn blocking_read_outlasts_command_timeout_but_not_handoff() {
-    let (redis, daemon, _stream, log) = setup(2).await;
-    let a = consumer_builder(&daemon, &redis, &log, "a")
-        .block(Duration::from_secs(50))
-        .redeliver_after(Duration::MAX)
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
-    // Longer than the command timeout and the 500 ms default of redis-rs.
-    wait_until("a read has blocked for 2.6 s", async || {
-        longest_read(&a).await.is_some_and(|since| since > ms(2_600))
-    })
-    .await;
-    add_message(&redis, 0, 1).await;
-    log.wait_for_messages(1).await;
-    let stats: String = redis.command(&["INFO", "commandstats"]).await;
-    let reads = stats.lines().find(|line| line.starts_with("cmdstat_xreadgroup:")).unwrap();
-    let calls: u64 = reads.split(['=', ',']).nth(1).unwrap().parse().unwrap();
-    assert!(calls <= 4, "{reads}");
-    // `wait_until` would time out if the handoff had to wait for the read.
-    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
-    assert_eq!(a.stop().await.drained.len(), 1);
-    b.stop().await;
-}
-
-#[tokio::test]
-async fn hands_off_without_client_unblock_permission() {
-    let (redis, daemon, _stream, log) = setup(2).await;
-    redis
-        .command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client", "+client|id"])
-        .await;
-    let a = consumer_builder(&daemon, &redis, &log, "a")
-        .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
-        .block(ms(900))
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    wait_until("a owns both shards", async || a.owned_shards() == [0, 1]).await;
-    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b owns one shard", async || b.owned_shards().len() == 1).await;
-    add_message(&redis, 0, 1).await;
-    add_message(&redis, 1, 2).await;
-    log.wait_for_messages(2).await;
-    a.stop().await;
-    b.stop().await;
-    assert!(!log.shard_events().iter().any(|shard| shard.starts_with('!')), "{:?}", log.shard_events());
 }
 
 #[tokio::test]
@@ -261,7 +203,7 @@ async fn dropped_consumer_loses_shards_and_stops_reading() {
     add_message(&redis, 0, 1).await;
     let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
     log.wait_for_messages(1).await;
-    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b-m0"));
+    assert!(matches!(log.all().last(), Some(ConsumerEvent::Delivered { member, .. }) if member == "b"));
     b.stop().await;
 }
 
@@ -276,7 +218,10 @@ async fn rejects_invalid_settings() {
         (builder().concurrency(0), "concurrency: must be between 1 and 1000"),
         (builder().batch(0), "batch: must be between 1 and 10000"),
         (builder().block(Duration::ZERO), "block: must be at least 1 ms"),
-        (builder().dead_letter_stream(0, "dead"), "dead_letters"),
+        (builder().dead_letter_stream(0, "dead"), "max_deliveries"),
+        (builder().max_buffer_bytes(0), "max_buffer_bytes: must be at least 1"),
+        (builder().max_connections(1), "max_connections: must be at least 2"),
+        (builder().handler_timeout(Duration::ZERO), "handler_timeout: must be at least 1 ms"),
         (builder().stream(".."), "stream: must not be `.` or `..`"),
         (builder().group("."), "group: must not be `.` or `..`"),
         (builder().stream(""), "streamPrefix is blank"),
@@ -312,7 +257,8 @@ async fn rejects_invalid_settings() {
     let error = start_error(builder().redis(unreachable).ack_mode(AckMode::XackDel)).await;
     assert!(error.starts_with("failed to check whether the server supports XACKDEL: "), "{error}");
     // `AckMode::Auto` works without `COMMAND`.
-    let consumer = builder().redis(url("pw")).start(recording_handler(&log)).await.unwrap();
+    let consumer =
+        builder().redis(url("pw")).ack_mode(AckMode::Auto).start(recording_handler(&log)).await.unwrap();
     add_message(&redis, 0, 1).await;
     wait_until("the message is acknowledged", async || {
         log.numbers() == [1] && pending_entries(&redis, 0).await.is_empty()
@@ -379,7 +325,7 @@ async fn stops_promptly_if_never_joined() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("a heartbeat fails", async || consumer.health().await.members[0].last_error.is_some()).await;
+    wait_until("a heartbeat fails", async || consumer.health().await.member.last_error.is_some()).await;
     let stopped = tokio::time::timeout(rsc_testkit::DEADLINE, consumer.stop()).await.unwrap();
     assert_eq!((stopped.drained.len(), stopped.abandoned.len()), (0, 0));
 }
@@ -417,7 +363,7 @@ async fn errors_omit_url_credentials() {
         .start(recording_handler(&log))
         .await
         .unwrap();
-    let last_error = || async { secret.health().await.members[0].last_error.clone() };
+    let last_error = || async { secret.health().await.member.last_error.clone() };
     wait_until("a heartbeat fails", async || last_error().await.is_some()).await;
     let reported = last_error().await.unwrap();
     assert!(reported.contains("127.0.0.1") && !reported.contains("hunter2"), "{reported}");
@@ -434,7 +380,7 @@ async fn default_member_ids_are_unique() {
         builder.retry_backoff(ms(50)).start(recording_handler(&log)).await.unwrap()
     };
     let (a, b) = (start().await, start().await);
-    assert_ne!(a.member_ids(), b.member_ids());
+    assert_ne!(a.member_id(), b.member_id());
     wait_until("each owns one shard", async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1)
         .await;
     assert_eq!(a.stop().await.drained.len(), 1);

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::ConnectionSettings;
 use rsc_client::consumer::{BoxError, Message, Shard};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
@@ -64,6 +63,7 @@ async fn keeps_claimed_messages_in_order_across_disconnect() {
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .command_timeout(ms(300))
+        .block(ms(300))
         .redeliver_after(Duration::from_secs(600))
         .start(move |message: Message| {
             let (seen, gated) = (seen.clone(), Arc::clone(&gated));
@@ -116,8 +116,7 @@ async fn does_not_ack_after_lease_expiry() {
     proxy.set_upstream(None);
     network.set_partitioned(true);
     gate.add_permits(1);
-    wait_until("the lease expires", async || consumer.health().await.members[0].lease_remaining.is_zero())
-        .await;
+    wait_until("the lease expires", async || consumer.health().await.member.lease_remaining.is_zero()).await;
     proxy.set_upstream(Some(redis.port()));
     network.set_partitioned(false);
     // Another member could have claimed the message in the meantime.
@@ -129,14 +128,10 @@ async fn does_not_ack_after_lease_expiry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn read_ends_before_lease_without_client_unblock() {
+async fn reads_nothing_after_lease_expiry() {
     let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_500, 3_000)).await;
-    redis
-        .command::<String>(&["ACL", "SETUSER", "app", "on", ">pw", "~*", "+@all", "-client", "+client|id"])
-        .await;
     let network = Proxy::start(daemon.port());
     let consumer = consumer_builder_at(network.http_url(), &redis, &log, "a")
-        .redis(format!("redis://app:pw@127.0.0.1:{}", redis.port()))
         .block(Duration::from_secs(60))
         .start(recording_handler(&log))
         .await
@@ -146,40 +141,13 @@ async fn read_ends_before_lease_without_client_unblock() {
     log.wait_for_messages(1).await;
     wait_for_heartbeats(&consumer, 1).await;
     network.set_partitioned(true);
-    wait_until("the lease expires", async || consumer.health().await.members[0].lease_remaining.is_zero())
-        .await;
-    // A read that was still blocked would take this message immediately.
+    wait_until("the lease expires", async || consumer.health().await.member.lease_remaining.is_zero()).await;
     add_message(&redis, 0, 2).await;
+    wait_until("the shard is lost", async || log.shard_events() == ["+0", "!0"]).await;
     assert_eq!(pending_entries(&redis, 0).await, []);
     network.set_partitioned(false);
     log.wait_for_messages(2).await;
     consumer.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closes_connection_of_released_shard() {
-    let (redis, daemon, _stream, log) = setup(4).await;
-    let settings =
-        ConnectionSettings { client_name: "consumer-a".to_owned(), ..ConnectionSettings::new(redis.url()) };
-    let a = consumer_builder(&daemon, &redis, &log, "a")
-        .redis_settings(settings)
-        .start(recording_handler(&log))
-        .await
-        .unwrap();
-    let connections = async || {
-        let list: String = redis.command(&["CLIENT", "LIST"]).await;
-        list.lines()
-            .filter(|row| row.contains(" name=consumer-a ") && row.contains(" cmd=xreadgroup"))
-            .count()
-    };
-    wait_until("each shard is read on a connection of its own", async || connections().await == 4).await;
-    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
-    wait_until("b owns two shards", async || b.owned_shards().len() == 2).await;
-    wait_until("a's connections for them are closed", async || connections().await == 2).await;
-    b.stop().await;
-    wait_until("a owns all shards again", async || connections().await == 4).await;
-    a.stop().await;
-    wait_until("all connections are closed", async || connections().await == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -203,7 +171,7 @@ async fn reassignment_waits_for_on_lost() {
         .unwrap();
     wait_until("the consumer has the shard", async || log.shard_events() == ["+0"]).await;
     network.set_partitioned(true);
-    let lease = async || consumer.health().await.members[0].lease_remaining;
+    let lease = async || consumer.health().await.member.lease_remaining;
     wait_until("the lease expires", async || lease().await.is_zero()).await;
     network.set_partitioned(false);
     wait_until("the consumer is a member again", async || !lease().await.is_zero()).await;
@@ -220,13 +188,16 @@ async fn reassignment_waits_for_on_lost() {
 async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
     let (redis, daemon, _stream, log) = setup(1).await;
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "recent"]).await;
+    let proxy = Proxy::start(redis.port());
     for number in 0..2 {
-        let consumer =
-            consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+        let mut listing = proxy.delay_next("CONSUMERS");
+        let builder = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url());
+        let consumer = builder.start(recording_handler(&log)).await.unwrap();
         add_message(&redis, 0, number).await;
-        // Idle names are removed before the first read.
+        listing.reached().await;
+        listing.release();
         wait_until("the message is handled", async || log.numbers().contains(&number)).await;
-        wait_until_acked(&redis, 1).await;
+        wait_for_heartbeats(&consumer, 2).await;
         consumer.stop().await;
     }
     let rows: Vec<std::collections::HashMap<String, redis::Value>> =
@@ -235,5 +206,5 @@ async fn uses_new_consumer_name_per_start_and_keeps_recent_names() {
         rows.iter().map(|row| redis::from_redis_value(row["name"].clone()).unwrap()).collect();
     names.sort();
     assert!(names.len() == 3 && names[2] == "recent", "{names:?}");
-    assert!(names[0].starts_with("a-m0:") && names[1].starts_with("a-m0:"), "{names:?}");
+    assert!(names[0].starts_with("a:") && names[1].starts_with("a:"), "{names:?}");
 }

@@ -31,7 +31,7 @@ async fn does_not_resume_revoked_shard_while_coordinator_is_down() {
     let mut new_owner = Member::new(&daemon.api(), stream.group(), "b");
     assert_eq!(new_owner.heartbeat().await.assignment.pending_shards[0].shard_index, 1);
     wait_until("the consumer reports the drain", async || {
-        redis.snapshot(stream.group()).await.unwrap()["members"]["a-m0"]["revoking"][0].is_object()
+        redis.snapshot(stream.group()).await.unwrap()["members"]["a"]["revoking"][0].is_object()
     })
     .await;
     daemon.kill();

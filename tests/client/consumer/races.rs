@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_client::consumer::{AckMode, BoxError, ConsumerBuilder, Message};
+use rsc_client::consumer::{AckMode, BoxError, ConsumerBuilder, FailureMode, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
+    EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
     recording_handler, setup,
 };
 
@@ -40,6 +40,7 @@ async fn recovers_lost_read_reply_in_order() {
     let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     let seen = log.clone();
     let consumer = with_short_timeouts(&daemon, &redis, &log, &proxy)
+        .failure_mode(FailureMode::LeavePending)
         .start(move |message: Message| {
             seen.record_delivery(&message);
             let fails = message.text("number").is_ok_and(|number| number == "1000");
@@ -133,12 +134,7 @@ async fn recovers_previous_owners_late_read_in_order() {
     late().await;
     gate.add_permits(10);
     log.wait_for_messages(8).await;
-    let given = |event: ConsumerEvent| match event {
-        ConsumerEvent::Delivered { number, deliveries, .. } => Some((number, deliveries)),
-        _ => None,
-    };
-    let given: Vec<_> = log.all().into_iter().filter_map(given).collect();
-    assert_eq!(given, [(0, 1), (1, 1), (2, 2), (3, 2), (4, 1), (5, 1), (6, 2), (7, 2)]);
+    assert_eq!(log.deliveries(), [(0, 1), (1, 1), (2, 2), (3, 2), (4, 1), (5, 1), (6, 2), (7, 2)]);
     wait_until("all messages are acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
     consumer.stop().await;
 }

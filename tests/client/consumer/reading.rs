@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rsc_client::consumer::{BoxError, DecodeError, Message};
+use rsc_client::consumer::{BoxError, DecodeError, FailureMode, Message};
 use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries,
-    recording_handler, setup, setup_with, wait_until_acked,
+    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, failing_handler, gated_handler, ms,
+    pending_entries, recording_handler, setup, setup_with, wait_until_acked,
 };
 
 /// Returns the delivered message numbers of each shard, in delivery order.
@@ -76,7 +76,7 @@ async fn delivers_once_and_in_order_across_rebalances() {
 }
 
 #[tokio::test]
-async fn redelivers_failed_messages_without_blocking_others() {
+async fn leave_pending_redelivers_failed_messages_without_blocking_others() {
     let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..6 {
         add_message(&redis, 0, number).await;
@@ -84,6 +84,7 @@ async fn redelivers_failed_messages_without_blocking_others() {
     redis.command::<String>(&["XADD", "orders:0", "*", "something", "else"]).await;
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
+        .failure_mode(FailureMode::LeavePending)
         .redeliver_after(ms(200))
         .start_decoded(
             |message: &Message| message.text("number").map(str::to_owned),
@@ -103,16 +104,8 @@ async fn redelivers_failed_messages_without_blocking_others() {
         .unwrap();
     log.wait_for_messages(8).await;
     assert_eq!(log.numbers()[..6], [0, 1, 2, 3, 4, 5]);
-    let mut again: Vec<(u64, u64)> = log
-        .all()
-        .into_iter()
-        .filter_map(|event| match event {
-            ConsumerEvent::Delivered { number, deliveries, .. } if deliveries > 1 => {
-                Some((number, deliveries))
-            }
-            _ => None,
-        })
-        .collect();
+    let mut again = log.deliveries();
+    again.retain(|(_, deliveries)| *deliveries > 1);
     again.sort_unstable();
     assert_eq!(again, [(1, 2), (3, 2)]);
     wait_until(
@@ -184,14 +177,6 @@ async fn acks_only_after_dead_letter_is_stored() {
     let (redis, daemon, _stream, log) = setup(1).await;
     let id = add_message(&redis, 0, 7).await;
     add_message(&redis, 0, 8).await;
-    let failing = |log: &EventLog| {
-        let log = log.clone();
-        move |message: Message| {
-            log.record_delivery(&message);
-            let is_bad = message.text("number").is_ok_and(|number| number == "7");
-            std::future::ready(if is_bad { Err(BoxError::from("no")) } else { Ok(()) })
-        }
-    };
     let hook_failures = Arc::new(AtomicU64::new(0));
     let failures = Arc::clone(&hook_failures);
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
@@ -201,17 +186,17 @@ async fn acks_only_after_dead_letter_is_stored() {
             failures.fetch_add(1, Ordering::Relaxed);
             std::future::ready(Err(BoxError::from("archive unavailable")))
         })
-        .start(failing(&log))
+        .start(failing_handler(&log, 7))
         .await
         .unwrap();
     wait_until("the hook has failed twice", async || hook_failures.load(Ordering::Relaxed) >= 2).await;
     assert_eq!(log.numbers().iter().filter(|number| **number == 7).count(), 2, "the delivery limit is 2");
     consumer.stop().await;
-    assert_eq!(pending_entries(&redis, 0).await.len(), 1, "the message stays pending while the hook fails");
+    assert_eq!(pending_entries(&redis, 0).await.len(), 2, "both stay pending while the hook fails");
     let consumer = consumer_builder(&daemon, &redis, &log, "b")
         .redeliver_after(ms(50))
         .dead_letter_stream(2, "orders-dead")
-        .start(failing(&log))
+        .start(failing_handler(&log, 7))
         .await
         .unwrap();
     wait_until_acked(&redis, 1).await;
@@ -221,7 +206,7 @@ async fn acks_only_after_dead_letter_is_stored() {
     assert_eq!(dead.len(), 1);
     assert_eq!(dead[0].1[..4], ["rsc-stream", "orders:0", "rsc-id", id.as_str()]);
     assert_eq!(dead[0].1[4..6], ["rsc-deliveries", "2"], "deliveries to a handler");
-    assert_eq!(dead[0].1[6..], ["number", "7"]);
+    assert_eq!(dead[0].1[10..], ["number", "7"]);
 }
 
 #[tokio::test]
@@ -298,6 +283,7 @@ async fn redeliveries_do_not_starve_new_messages() {
     let seen = log.clone();
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .batch(16)
+        .failure_mode(FailureMode::LeavePending)
         .redeliver_after(ms(50))
         .start(move |message: Message| {
             let seen = seen.clone();

@@ -1,14 +1,14 @@
 //! The consumer recovers from Redis failures without a restart or a busy loop.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
-use rsc_client::consumer::{BoxError, Message};
-use rsc_testkit::{Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
 use crate::support::{
-    EventLog, add_message, add_messages, consumer_builder, ms, pending_entries, recording_handler,
-    setup_with, wait_until_acked,
+    EventLog, add_message, add_messages, consumer_builder, failing_handler, ms, pending_entries,
+    recording_handler, setup_with, wait_until_acked,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,7 +108,7 @@ async fn starts_before_redis() {
     add_message(&redis, 0, 1).await;
     log.wait_for_messages(1).await;
     wait_until("the message is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
-    assert_eq!(redis.call_count("xack"), u64::from(!redis.has_command("XACKDEL").await));
+    assert_eq!(redis.call_count("xack"), 1);
     consumer.stop().await;
 }
 
@@ -125,15 +125,10 @@ async fn drains_backlog_while_redis_is_full() {
 
     let daemon = Daemon::redis(&redis).lease(20_000, 20_000).start();
     let start = async |id: &str| {
-        let log = log.clone();
         consumer_builder(&daemon, &redis, &log, id)
             .redeliver_after(ms(200))
             .dead_letter_stream(1, "orders-dead")
-            .start(move |message: Message| {
-                log.record_delivery(&message);
-                let fails = message.text("number").is_ok_and(|number| number == "7");
-                std::future::ready(if fails { Err(BoxError::from("never")) } else { Ok(()) })
-            })
+            .start(failing_handler(&log, 199))
             .await
             .unwrap()
     };
@@ -155,4 +150,35 @@ async fn drains_backlog_while_redis_is_full() {
     wait_until_acked(&redis, 2).await;
     assert!(redis.exists("orders-dead"));
     b.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn releases_shards_while_only_it_cannot_use_redis() {
+    const LEASE_MS: u64 = 4_000;
+    let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(LEASE_MS, 60_000)).await;
+    let set_user =
+        |rules: &str| redis.exec(&format!("ACL SETUSER app {rules}").split(' ').collect::<Vec<_>>());
+    set_user("on >pw ~* +@all");
+    let proxy = Proxy::start(redis.port());
+    let builder = consumer_builder(&daemon, &redis, &log, "a")
+        .redis(format!("redis://app:pw@127.0.0.1:{}", proxy.port()));
+    let a = builder.start(recording_handler(&log)).await.unwrap();
+    let b = consumer_builder(&daemon, &redis, &log, "b").start(recording_handler(&log)).await.unwrap();
+    let lose_password = |is_lost| {
+        set_user(if is_lost { "resetpass >other" } else { ">pw" });
+        redis.exec(&["CLIENT", "KILL", "USER", "app"]);
+    };
+    let partition = |is_partitioned| proxy.set_partitioned(is_partitioned);
+    let is_balanced = async || a.owned_shards().len() == 1 && b.owned_shards().len() == 1;
+    wait_until("each owns one shard", is_balanced).await;
+    for set_fault in [&lose_password as &dyn Fn(bool), &partition] {
+        let started = Instant::now();
+        set_fault(true);
+        wait_until("b owns both shards", async || b.owned_shards().len() == 2).await;
+        assert!(started.elapsed() < ms(2 * LEASE_MS), "released after {:?}", started.elapsed());
+        assert!(a.health().await.to_string().contains("left the group: redis"), "{}", a.health().await);
+        set_fault(false);
+        wait_until("a rejoins", is_balanced).await;
+    }
+    assert_eq!(a.stop().await.drained.len(), 1);
 }

@@ -9,7 +9,6 @@ use rsc_testkit::wait_until;
 
 use crate::support::{
     Release, ThreadBlocker, add_messages, consumer_builder, ms, pending_entries, recording_handler, setup,
-    wait_for_one_shard_each,
 };
 
 /// The drain timeout plus the ten seconds of `stop()`, with 50% slack.
@@ -71,7 +70,7 @@ async fn returns_when_handlers_block_all_threads() {
         })
         .await
         .unwrap();
-    wait_for_one_shard_each(&consumer, 2).await;
+    wait_until("the consumer has its shards", async || consumer.owned_shards() == [0, 1]).await;
     // Use another runtime, because this one is about to be blocked.
     std::thread::scope(|scope| {
         scope.spawn(|| {

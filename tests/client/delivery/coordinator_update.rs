@@ -66,7 +66,7 @@ async fn moves_no_shard_and_delivers_exactly_once() {
     let api = deployment.coordinators.api(0);
     wait_until("every member reads its shards", async || {
         let group = api.group(&group).await;
-        group.live_members == CONSUMERS * 2 && group.state == GroupState::Stable
+        group.live_members == CONSUMERS && group.state == GroupState::Stable
     })
     .await;
     let before = api.group(&group).await;

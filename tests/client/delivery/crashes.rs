@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::delivery::harness::{Deployment, FaultInjector, Load, Report, check};
-use rsc_testkit::{DaemonBuilder, seed};
+use rsc_testkit::{DaemonBuilder, seed, wait_until};
 
 /// The members' lease.
 const LEASE: Duration = Duration::from_secs(2);
@@ -109,7 +109,7 @@ async fn run(plan: &Plan, report: Option<&Path>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loses_nothing_and_redelivers_only_in_flight_messages() {
+async fn keeps_key_order_loses_nothing_and_redelivers_only_in_flight_messages() {
     let plan = Plan {
         seed: seed(),
         messages: 100_000,
@@ -117,10 +117,24 @@ async fn loses_nothing_and_redelivers_only_in_flight_messages() {
         batch: 50,
         pause_ms: (100, 700),
         timeout: Duration::from_secs(15 * 60),
-        arguments: &["--concurrency", "3", "--fail-every", "499", "--redeliver-after", "500ms"],
+        arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
         trims: false,
     };
     run(&plan, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn order_check_fails_if_retries_are_not_in_place() {
+    let arguments = ["--fail-every", "100", "--failure-mode", "leave-pending", "--redeliver-after", "200ms"];
+    let mut deployment = Deployment::start(1, 2, DaemonBuilder::long_lease, &arguments).await;
+    deployment.consumers.start();
+    let publisher =
+        deployment.publish(Load { max_messages: 3_000, batch: 50, backlog: 3_000, margin: MARGIN }).await;
+    wait_until("all messages are published", async || publisher.accepted() == 3_000).await;
+    let published = publisher.end().await;
+    deployment.wait_until_caught_up().await;
+    let findings = check(&deployment.consumers.end().await, &published);
+    assert!(findings.lost == 0 && findings.reordered > 0, "{findings:?}");
 }
 
 /// Configured by `MESSAGES` (message count) and `TEST_SEED`. Writes `target/delivery-report.md`.
@@ -135,16 +149,7 @@ async fn long_run() {
         batch: 500,
         pause_ms: (1_000, 8_000),
         timeout: Duration::from_secs(3_600),
-        arguments: &[
-            "--concurrency",
-            "3",
-            "--batch",
-            "256",
-            "--fail-every",
-            "9973",
-            "--redeliver-after",
-            "2s",
-        ],
+        arguments: &["--concurrency", "8", "--fail-every", "997", "--retry-delay", "20ms"],
         trims: true,
     };
     let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/delivery-report.md");

@@ -6,22 +6,25 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
+use tokio::runtime::Handle;
 
-use super::context::Context;
-use super::handle::{Callbacks, Consumer, Shard};
-use super::message::{BoxError, DecodeError, Message};
-use super::options::{AckMode, FailureMode, Options};
-use super::runtime::callbacks::{DeadLetterSink, Handler, RebalanceEvent};
+use super::context::{Context, DeadLetterSink, RedisActivity};
+use super::handle::{Callbacks, Consumer, Receiver, Shard};
+use super::message::{BoxError, DecodeError, Handler, Message};
+use super::metrics::Metrics;
+use super::options::{AckMode, FailureMode, Options, Order};
+use super::runtime::callbacks::RebalanceEvent;
+use super::runtime::worker;
 use crate::clock::Clock;
 use crate::credentials::Credentials;
 use crate::error::StartError;
 use crate::transport::coordinator::{CoordinatorClient, CoordinatorSettings};
 use crate::transport::redis::{Capabilities, Redis};
 
-const MAX_MEMBERS: u32 = 1_000;
+const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_BATCH: usize = 10_000;
 
 /// Configures and starts a [`Consumer`]. Created by [`Consumer::builder`].
@@ -48,7 +51,13 @@ impl Consumer {
                 member_id: random_member_id(),
                 member_name: None,
                 concurrency: 1,
-                batch: 64,
+                order: Order::default(),
+                batch: 128,
+                max_buffered: MAX_BATCH,
+                max_buffer_bytes: 64 << 20,
+                max_connections: 16,
+                handler_timeout: Duration::from_secs(300),
+                retry_delay: Duration::from_millis(250),
                 block: Duration::from_secs(5),
                 drain_timeout: Duration::from_secs(30),
                 redeliver_after: Duration::from_secs(30),
@@ -125,10 +134,10 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the prefix of the member IDs. Default: the host name plus a random suffix.
+    /// Sets the member ID. Default: the host name plus a random suffix.
     ///
-    /// Members are named `{id}-m0`, `{id}-m1` and so on. Two running consumers must never share an
-    /// ID. Keeping the ID across restarts moves fewer shards after a crash.
+    /// Two running consumers must never share an ID. Keeping the ID across restarts moves fewer
+    /// shards after a crash.
     pub fn member_id(mut self, id: impl Into<String>) -> Self {
         self.options.member_id = id.into();
         self
@@ -140,21 +149,56 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how many messages are handled concurrently, from 1 to 1000. Default: 1.
+    /// Sets how many handler calls run at the same time, from 1 to 1000. Default: 1.
     ///
-    /// Each unit of concurrency is a separate group member with its own shards.
-    pub fn concurrency(mut self, members: u32) -> Self {
-        self.options.concurrency = members;
+    /// It does not affect how many shards the consumer is assigned.
+    pub fn concurrency(mut self, handlers: u32) -> Self {
+        self.options.concurrency = handlers;
         self
     }
 
-    /// Sets the maximum number of messages prefetched per shard, from 1 to 10000. Default: 64.
+    /// Sets which messages are processed one at a time, in order. Default: [`Order::Key`].
+    pub fn order(mut self, order: Order) -> Self {
+        self.options.order = order;
+        self
+    }
+
+    /// Sets the maximum number of messages read ahead per shard, from 1 to 10000.
+    ///
+    /// By default a shard reads 128 messages ahead, and up to 10000 while handlers are idle because
+    /// all buffered keys are busy.
     pub fn batch(mut self, messages: usize) -> Self {
-        self.options.batch = messages;
+        (self.options.batch, self.options.max_buffered) = (messages, messages);
         self
     }
 
-    /// Sets how long a read blocks waiting for messages, capped by the lease. Default: 5 s.
+    /// Limits the memory for messages that are read ahead or being processed. Default: 64 MiB.
+    ///
+    /// The shards share it equally. A message that exceeds its shard's share is read on its own.
+    pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.options.max_buffer_bytes = bytes;
+        self
+    }
+
+    /// Limits the connections to each Redis node, to at least 2. Default: 16.
+    ///
+    /// A single server needs three. In a cluster, two per node carry commands, and each of the others
+    /// waits for messages on one shard. The remaining shards are polled up to 100 ms apart when idle.
+    pub fn max_connections(mut self, per_node: usize) -> Self {
+        self.options.max_connections = per_node;
+        self
+    }
+
+    /// Sets how long a handler or dead-letter hook may run. Default: 5 min.
+    ///
+    /// After that it is cancelled, which counts as a failure.
+    pub fn handler_timeout(mut self, duration: Duration) -> Self {
+        self.options.handler_timeout = duration;
+        self
+    }
+
+    /// Sets how long the consumer waits for a message before it checks an idle shard again.
+    /// Default: 5 s.
     pub fn block(mut self, duration: Duration) -> Self {
         self.options.block = duration;
         self
@@ -169,13 +213,33 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the delay before a failed message is redelivered. Default: 30 s.
+    /// Sets the delay before the first retry of a failed message. Default: 250 ms.
+    ///
+    /// It doubles with each attempt, up to [`redeliver_after`](Self::redeliver_after).
+    pub fn retry_delay(mut self, duration: Duration) -> Self {
+        self.options.retry_delay = duration;
+        self
+    }
+
+    /// Sets the longest delay before a failed message is retried. Default: 30 s.
+    ///
+    /// [`FailureMode::LeavePending`] and [`FailureMode::Xnack`] always wait this long.
     pub fn redeliver_after(mut self, duration: Duration) -> Self {
         self.options.redeliver_after = duration;
         self
     }
 
-    /// Passes a message to `hook` after `max_deliveries` unsuccessful deliveries.
+    /// Moves a message to the group's dead-letter stream, `{stream}:{group}:dlq`, after this many
+    /// unsuccessful deliveries or a [`Permanent`](super::Permanent) error. Default: retry forever.
+    ///
+    /// A dead letter also has the source, the attempts and the last error (protocol: "Message
+    /// envelope"). A crash between the write and the acknowledgement duplicates it.
+    pub fn max_deliveries(mut self, max_deliveries: u64) -> Self {
+        self.options.max_deliveries = Some(max_deliveries);
+        self
+    }
+
+    /// Like [`max_deliveries`](Self::max_deliveries), but passes the message to `hook`.
     ///
     /// The message is acknowledged once `hook` succeeds, so the hook should store it durably.
     pub fn dead_letters<F, R, E>(mut self, max_deliveries: u64, hook: F) -> Self
@@ -189,10 +253,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Moves a message to the stream `key` after `max_deliveries` unsuccessful deliveries.
-    ///
-    /// The fields `rsc-stream`, `rsc-id` and `rsc-deliveries` are prepended. A crash between the
-    /// write and the acknowledgement produces a duplicate dead letter.
+    /// Like [`max_deliveries`](Self::max_deliveries), but moves the message to the stream `key`.
     pub fn dead_letter_stream(mut self, max_deliveries: u64, key: impl Into<String>) -> Self {
         self.options.max_deliveries = Some(max_deliveries);
         self.dead_letters = Some(DeadLetterSink::Stream(key.into()));
@@ -234,13 +295,13 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how messages are acknowledged. Default: [`AckMode::Auto`].
+    /// Sets how messages are acknowledged. Default: [`AckMode::Xack`].
     pub fn ack_mode(mut self, mode: AckMode) -> Self {
         self.options.ack_mode = mode;
         self
     }
 
-    /// Sets what happens to failed messages. Default: [`FailureMode::LeavePending`].
+    /// Sets what happens to failed messages. Default: [`FailureMode::RetryInPlace`].
     pub fn failure_mode(mut self, mode: FailureMode) -> Self {
         self.options.failure_mode = mode;
         self
@@ -254,14 +315,16 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets how long a backlog may go unread before [`Consumer::health`] reports the shard as
-    /// stalled. Default: 30 s.
+    /// Sets the time after which a running handler is logged as slow, and [`Consumer::health`]
+    /// reports an idle backlog or a failing message. Default: 30 s.
     pub fn stalled_after(mut self, duration: Duration) -> Self {
         self.options.stalled_after = duration;
         self
     }
 
-    /// Sets the timeout of a Redis command, excluding blocking time. Default: 2 s.
+    /// Sets the timeout of a Redis command. Default: 2 s.
+    ///
+    /// A command that returns messages gets twice this plus [`block`](Self::block).
     pub fn command_timeout(mut self, duration: Duration) -> Self {
         self.options.command_timeout = duration;
         self
@@ -292,11 +355,11 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Starts the consumer.
+    /// Starts the consumer and calls `handler` for each message, on the current tokio runtime.
     ///
-    /// Each member calls `handler` with one message at a time, in shard order, on the current tokio
-    /// runtime. `Ok` acknowledges the message. An error or panic leaves it pending until
-    /// `redeliver_after` has passed. If the shard is lost, the handler's future is dropped.
+    /// `Ok` acknowledges the message. An error, a panic or a timeout is a failure, which the
+    /// [`failure_mode`](Self::failure_mode) applies to. If the shard is lost, the handler's future
+    /// is dropped.
     ///
     /// If Redis or the coordinators are unreachable, the consumer starts and keeps retrying.
     ///
@@ -312,7 +375,35 @@ impl ConsumerBuilder {
         R: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError>,
     {
-        self.start_boxed(boxed_handler(handler)).await
+        let (handler, Receiver(consumer)) = (boxed_handler(handler), self.subscribe().await?);
+        for _ in 0..consumer.member().context.options.concurrency {
+            tokio::spawn(worker::run(Arc::clone(consumer.member()), Arc::clone(&handler)));
+        }
+        Ok(consumer)
+    }
+
+    /// Like [`start`](Self::start), but passes from 1 to `max` available messages to each call.
+    ///
+    /// A batch can span shards. Messages with the same key are in order, and are never in two
+    /// running batches. If a batch of several messages fails, each of them is delivered again in a
+    /// batch of its own, so that only the faulty ones are retried or dead-lettered.
+    ///
+    /// # Errors
+    /// See [`start`](Self::start). `max` must be at least 1.
+    pub async fn start_batched<F, R, E>(self, max: usize, handler: F) -> Result<Consumer, StartError>
+    where
+        F: Fn(Vec<Message>) -> R + Send + Sync + 'static,
+        R: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError>,
+    {
+        if max == 0 {
+            return Err(StartError::invalid_setting("start_batched", "the batch size must be at least 1"));
+        }
+        let (handler, Receiver(consumer)) = (boxed_handler(handler), self.subscribe().await?);
+        for _ in 0..consumer.member().context.options.concurrency {
+            tokio::spawn(worker::run_batches(Arc::clone(consumer.member()), max, Arc::clone(&handler)));
+        }
+        Ok(consumer)
     }
 
     /// Like [`start`](Self::start), but passes each message through `decode` first.
@@ -330,41 +421,73 @@ impl ConsumerBuilder {
         E: Into<BoxError>,
     {
         let handler = Arc::new(handler);
-        let handler: Handler = Arc::new(move |message| {
+        self.start(move |message: Message| {
             let decoded = decode(&message);
             let handler = Arc::clone(&handler);
-            Box::pin(async move { handler(decoded?, message).await.map_err(Into::into) })
-        });
-        self.start_boxed(handler).await
+            async move { handler(decoded?, message).await.map_err(Into::<BoxError>::into) }
+        })
+        .await
     }
 
-    async fn start_boxed(mut self, handler: Handler) -> Result<Consumer, StartError> {
+    /// Starts the consumer without a handler. The application pulls messages from the [`Receiver`].
+    ///
+    /// [`concurrency`](Self::concurrency) and [`handler_timeout`](Self::handler_timeout) do not
+    /// limit how many deliveries the application holds, or for how long.
+    ///
+    /// # Errors
+    /// See [`start`](Self::start).
+    pub async fn subscribe(mut self) -> Result<Receiver, StartError> {
         let group = GroupKey::new(self.stream.clone(), self.group.clone())?;
         self.validate()?;
         let coordinator = CoordinatorClient::new(&self.coordinator, &self.stream, Some(&self.group))?;
         let Some(mut settings) = self.redis.take() else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };
-        // These connections are shared. Each shard gets an extra one for blocking reads.
-        settings.connections = settings.connections.max(2);
-        settings.enable_unblock = true;
+        // One connection per node is reserved for reads.
+        settings.connections = settings.connections.min(self.options.max_connections - 1);
         if settings.client_name == ConnectionSettings::new("").client_name {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
         self.options.clamp_durations();
         let redis = Redis::new(&settings, self.options.command_timeout)?;
         let use_xackdel = self.detect_xackdel(&redis, &group).await?.into();
-        let context = Context { clock: Clock::new(), redis, group, options: self.options, use_xackdel };
-        Consumer::spawn(context, coordinator, handler, self.dead_letters, self.callbacks)
-            .map_err(StartError::Thread)
+        if self.options.max_deliveries.is_some() {
+            self.dead_letters.get_or_insert_with(|| DeadLetterSink::Stream(dead_letter_key(&group)));
+        }
+        let application = Handle::current();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("rsc-consumer")
+            .enable_all()
+            .build()
+            .map_err(StartError::Thread)?;
+        let context = Context {
+            clock: Clock::new(),
+            redis,
+            redis_activity: RedisActivity::default(),
+            consumer_name: format!("{}:{:08x}", self.options.member_id, rand::random::<u32>()),
+            metrics: Metrics::new(&group, &self.options.member_id),
+            group,
+            options: self.options,
+            dead_letters: self.dead_letters,
+            use_xackdel,
+            background: runtime.handle().clone(),
+            application,
+        };
+        Ok(Receiver(Consumer::spawn(runtime, context, coordinator, self.callbacks)))
     }
 
     fn validate(&self) -> Result<(), StartError> {
         let options = &self.options;
-        if !(1..=MAX_MEMBERS).contains(&options.concurrency) {
+        if !(1..=MAX_CONCURRENCY).contains(&options.concurrency) {
             return Err(StartError::invalid_setting("concurrency", "must be between 1 and 1000"));
         }
-        check_member_id(&format!("{}-m{}", options.member_id, options.concurrency))?;
+        if options.max_buffer_bytes == 0 {
+            return Err(StartError::invalid_setting("max_buffer_bytes", "must be at least 1"));
+        }
+        if options.max_connections < 2 {
+            return Err(StartError::invalid_setting("max_connections", "must be at least 2"));
+        }
         if !(1..=MAX_BATCH).contains(&options.batch) {
             return Err(StartError::invalid_setting("batch", "must be between 1 and 10000"));
         }
@@ -379,11 +502,14 @@ impl ConsumerBuilder {
         if options.member_id.is_empty() {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));
         }
+        check_member_id(&options.member_id)?;
         if options.max_deliveries == Some(0) {
-            return Err(StartError::invalid_setting("dead_letters", "the delivery limit must be at least 1"));
+            return Err(StartError::invalid_setting("max_deliveries", "must be at least 1"));
         }
         for (name, duration) in [
             ("block", options.block),
+            ("handler_timeout", options.handler_timeout),
+            ("retry_delay", options.retry_delay),
             ("redeliver_after", options.redeliver_after),
             ("command_timeout", options.command_timeout),
             ("request_timeout", options.request_timeout),
@@ -402,6 +528,7 @@ impl ConsumerBuilder {
         let needs_xnack = self.options.failure_mode == FailureMode::Xnack;
         let found = match redis.connect().await {
             Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
+            _ if self.options.ack_mode == AckMode::Xack && !needs_xnack => return Ok(false),
             Err(error) => Err(error),
             Ok(()) => redis
                 .capabilities(&shard_key(group.stream_prefix(), 0))
@@ -439,9 +566,9 @@ fn random_member_id() -> String {
     format!("{host}-{:016x}", rand::random::<u64>())
 }
 
-fn boxed_handler<F, R, E>(handler: F) -> Handler
+fn boxed_handler<T, F, R, E>(handler: F) -> Handler<T>
 where
-    F: Fn(Message) -> R + Send + Sync + 'static,
+    F: Fn(T) -> R + Send + Sync + 'static,
     R: Future<Output = Result<(), E>> + Send + 'static,
     E: Into<BoxError>,
 {

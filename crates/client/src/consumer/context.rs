@@ -1,9 +1,16 @@
 //! The settings and connections that every task of a consumer needs.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use ::redis::{Cmd, Value};
+use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
+use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
+use tokio::runtime::Handle;
 
+use super::message::{Handler, Message};
+use super::metrics::Metrics;
 use super::options::Options;
 use crate::clock::Clock;
 use crate::transport::redis::Redis;
@@ -11,8 +18,77 @@ use crate::transport::redis::Redis;
 pub(crate) struct Context {
     pub(crate) clock: Clock,
     pub(crate) redis: Redis,
+    pub(crate) redis_activity: RedisActivity,
     pub(crate) group: GroupKey,
+    /// The name used in Redis. It is unique per start, which separates this process's in-flight
+    /// messages from those that a previous process left pending.
+    pub(crate) consumer_name: String,
     pub(crate) options: Options,
+    pub(crate) dead_letters: Option<DeadLetterSink>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
+    pub(crate) metrics: Metrics,
+    /// Runs heartbeats, reads and acknowledgements.
+    pub(crate) background: Handle,
+    /// Runs handlers and callbacks.
+    pub(crate) application: Handle,
+}
+
+/// The destination of messages that cannot be processed.
+#[derive(Clone)]
+pub(crate) enum DeadLetterSink {
+    Hook(Handler<Message>),
+    Stream(String),
+}
+
+impl Context {
+    /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.
+    ///
+    /// Commands that return messages use [`ConnectionRole::Monitoring`], where they cannot delay
+    /// acknowledgements and get more time for a large reply.
+    pub(crate) async fn send(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+    ) -> Vec<Result<Value, CommandError>> {
+        let Options { command_timeout, block, .. } = self.options;
+        let extra_time =
+            if role == ConnectionRole::Default { Duration::ZERO } else { command_timeout + block };
+        self.redis.send_on(role, key, commands, send_within, extra_time).await
+    }
+}
+
+/// The results of recent Redis commands, from which the watchdog decides whether Redis is usable.
+#[derive(Default)]
+pub(crate) struct RedisActivity {
+    has_succeeded: AtomicBool,
+    has_failed: AtomicBool,
+    error: Mutex<Option<RedisClientError>>,
+}
+
+impl RedisActivity {
+    pub(crate) fn record_success(&self) {
+        self.has_succeeded.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_failure(&self) {
+        self.has_failed.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether any command succeeded and whether any failed since the last call.
+    pub(crate) fn take(&self) -> (bool, bool) {
+        (self.has_succeeded.swap(false, Ordering::Relaxed), self.has_failed.swap(false, Ordering::Relaxed))
+    }
+
+    /// Returns the error for which the consumer has left its group, until Redis works again.
+    pub(crate) fn error(&self) -> Option<RedisClientError> {
+        self.error.lock().clone()
+    }
+
+    /// Replaces the error, and returns whether there was one.
+    pub(crate) fn set_error(&self, error: Option<RedisClientError>) -> bool {
+        std::mem::replace(&mut *self.error.lock(), error).is_some()
+    }
 }

@@ -1,35 +1,34 @@
 //! The application's handle to a running consumer.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{fmt, io};
 
-use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
-use futures_util::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use rsc_protocol::{FencingToken, Status};
 use thiserror::Error;
-use tokio::runtime::{Handle, Runtime};
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use super::health::{self, Health};
 use super::lease::Phase;
-use super::runtime::callbacks::{self, DeadLetterSink, Handler, RebalanceEvent, RebalanceListener};
-use super::runtime::member::{Command, Member};
-use super::runtime::shared::Shared;
-use super::runtime::{heartbeat, worker};
+use super::runtime::callbacks::{self, RebalanceEvent, RebalanceListener};
+use super::runtime::delivery::{self, Delivery};
+use super::runtime::member::Member;
+use super::runtime::{heartbeat, watchdog};
 use super::shard::reader::Outcome;
+use super::shard::ready::BatchLimits;
 use super::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::Termination;
 use crate::transport::coordinator::CoordinatorClient;
 
-/// How long to wait, after draining, for the coordinator to confirm that the members have left.
+/// How long to wait, after draining, for the coordinator to confirm that the member has left.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the final callbacks when the consumer is stopped or dropped.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
@@ -45,10 +44,61 @@ pub(super) type Callbacks =
 pub struct Consumer(Arc<Inner>);
 
 struct Inner {
-    shared: Arc<Shared>,
-    members: Vec<Arc<Member>>,
+    member: Arc<Member>,
     /// The background runtime. Taken on drop.
     runtime: Option<Runtime>,
+}
+
+/// A running consumer from which the application pulls messages. Clones share the messages.
+///
+/// ```no_run
+/// # async fn run(builder: rsc_client::consumer::ConsumerBuilder) -> Result<(), rsc_client::consumer::BoxError> {
+/// let receiver = builder.subscribe().await?;
+/// while let Some(batch) = receiver.receive(100).await {
+///     for delivery in batch {
+///         match delivery.text("amount") {
+///             Ok(amount) => {
+///                 println!("{amount}");
+///                 let _ = delivery.ack();
+///             }
+///             Err(error) => delivery.fail(error),
+///         }
+///     }
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Receiver(pub(super) Consumer);
+
+impl Receiver {
+    /// Waits for messages and returns from one to `max` of them, or `None` once the consumer is
+    /// stopping or has terminated. A `max` of 0 counts as 1.
+    ///
+    /// All unsettled deliveries have different keys, so they may be processed in any order or in
+    /// parallel. The next message of a key becomes available when the previous one is acknowledged.
+    ///
+    /// This method is cancel-safe: if its future is dropped, no message is lost or counted.
+    pub async fn receive(&self, max: usize) -> Option<Vec<Delivery>> {
+        delivery::receive(&self.0.member().ready, BatchLimits { messages: max.max(1), per_key: 1 }).await
+    }
+
+    /// Like [`receive`](Self::receive), but a batch may contain several messages with the same key.
+    ///
+    /// Process such a batch in order. If a message fails, the later ones with its key are delivered
+    /// again after it, even if they were acknowledged.
+    pub async fn receive_in_order(&self, max: usize) -> Option<Vec<Delivery>> {
+        let max = max.max(1);
+        delivery::receive(&self.0.member().ready, BatchLimits { messages: max, per_key: max }).await
+    }
+
+    /// Returns the consumer, for stopping it or checking its health.
+    ///
+    /// Settle all deliveries before awaiting [`Consumer::stop`], which waits for them.
+    #[must_use]
+    pub fn consumer(&self) -> &Consumer {
+        &self.0
+    }
 }
 
 /// The result of stopping a consumer.
@@ -62,12 +112,12 @@ pub struct StopReport {
     /// Shards from either list whose callback was still running. If it was `on_revoked`, the shard
     /// is reassigned only after the lease expires.
     pub unfinished: Vec<u32>,
-    /// Whether the coordinator failed to confirm that all members left. If so, their shards are
-    /// reassigned only after their leases expire.
+    /// Whether the coordinator failed to confirm that the member left. If so, its shards are
+    /// reassigned only after its lease expires.
     pub unconfirmed: bool,
 }
 
-/// The coordinator permanently rejected a member.
+/// The coordinator permanently rejected the member.
 #[derive(Clone, Debug, Error)]
 #[non_exhaustive]
 pub enum MemberRejected {
@@ -92,49 +142,32 @@ pub enum MemberRejected {
 }
 
 impl Consumer {
-    /// Starts the background runtime and each member's tasks.
+    /// Starts the member's tasks on the background `runtime`.
     pub(super) fn spawn(
+        runtime: Runtime,
         context: Context,
         coordinator: CoordinatorClient,
-        handler: Handler,
-        dead_letters: Option<DeadLetterSink>,
         callbacks: Callbacks,
-    ) -> io::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("rsc-consumer")
-            .enable_all()
-            .build()?;
-        let mut receivers = Vec::new();
-        let inner = Arc::new_cyclic(|inner| {
-            let shared = Arc::new(Shared {
-                context: Arc::new(context),
-                coordinator,
-                handler,
-                dead_letters,
-                listener: listener(callbacks, Weak::clone(inner)),
-                background: runtime.handle().clone(),
-                application: Handle::current(),
-                stop_outcomes: Mutex::new(None),
-            });
-            let options = &shared.context.options;
-            let members;
-            (members, receivers) = (0..options.concurrency)
-                .map(|number| Member::new(&shared, format!("{}-m{number}", options.member_id)))
-                .unzip();
-            Inner { shared, members, runtime: Some(runtime) }
-        });
-        for (member, commands) in inner.members.iter().zip(receivers) {
-            inner.shared.application.spawn(worker::run(Arc::clone(member)));
-            inner.shared.background.spawn(heartbeat::run(Arc::clone(member), commands));
-        }
-        Ok(Consumer(inner))
+    ) -> Self {
+        let (sender, commands) = mpsc::unbounded_channel();
+        let consumer = Consumer(Arc::new_cyclic(|inner| {
+            let member = Member::new(context, coordinator, listener(callbacks, Weak::clone(inner)), sender);
+            Inner { member: Arc::new(member), runtime: Some(runtime) }
+        }));
+        let member = consumer.member();
+        member.context.background.spawn(heartbeat::run(Arc::clone(member), commands));
+        member.context.background.spawn(watchdog::run(Arc::clone(member)));
+        consumer
     }
 
-    /// Returns the IDs of the consumer's members.
+    pub(super) fn member(&self) -> &Arc<Member> {
+        &self.0.member
+    }
+
+    /// Returns the consumer's member ID.
     #[must_use]
-    pub fn member_ids(&self) -> Vec<String> {
-        self.0.members.iter().map(|member| member.id().to_owned()).collect()
+    pub fn member_id(&self) -> &str {
+        self.member().id()
     }
 
     /// Returns the shards currently being read, in ascending order.
@@ -147,15 +180,14 @@ impl Consumer {
 
     /// Returns a health report. Queries Redis for each shard's lag.
     pub async fn health(&self) -> Health {
-        let members = self.0.members.iter().map(|member| health::member(member)).collect();
+        let member = health::member(self.member());
         let sessions = self.0.sessions(|session| session.lease.phase() != Phase::Lost);
-        Health { members, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
+        Health { member, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
     }
 
     /// Starts a graceful shutdown without waiting for it.
     pub fn begin_stop(&self) {
-        self.0.shared.stop_outcomes.lock().get_or_insert_default();
-        self.0.members.iter().for_each(|member| member.send(Command::Leave));
+        self.member().begin_stop();
     }
 
     /// Finishes the running handlers, releases all shards and leaves the group.
@@ -171,33 +203,27 @@ impl Consumer {
         // Use the background runtime, whose timers fire even if every application thread is
         // blocked. The set aborts the task if this future is dropped.
         let (mut task, inner) = (JoinSet::new(), Arc::clone(&self.0));
-        task.spawn_on(async move { inner.shut_down().await }, &self.0.shared.background);
+        task.spawn_on(async move { inner.shut_down().await }, &self.member().context.background);
         task.join_next().await.and_then(Result::ok).unwrap_or_else(|| self.0.report())
     }
 
-    /// Waits until all members have terminated, normally because of [`stop`](Self::stop).
+    /// Waits until the consumer has terminated, normally because of [`stop`](Self::stop).
     ///
     /// # Errors
-    /// Returns early if the coordinator rejects a member. The other members keep running.
+    /// Fails if the coordinator has permanently rejected the member.
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
-        let mut members: FuturesUnordered<_> =
-            self.0.members.iter().map(|member| async move { (member, member.terminated().await) }).collect();
-        while let Some((member, termination)) = members.next().await {
-            let member_id = member.id().to_owned();
-            if let Termination::Rejected { status, reason } = termination {
-                return Err(MemberRejected::Protocol { member_id, status, reason });
-            }
-            if let Some(cause) = member.status.lock().fatal_error.clone() {
-                return Err(MemberRejected::Credentials { member_id, cause });
-            }
+        let (member, member_id) = (self.member(), self.member_id().to_owned());
+        if let Termination::Rejected { status, reason } = member.terminated().await {
+            return Err(MemberRejected::Protocol { member_id, status, reason });
         }
-        Ok(())
+        let cause = member.status.lock().fatal_error.clone();
+        cause.map_or(Ok(()), |cause| Err(MemberRejected::Credentials { member_id, cause }))
     }
 
     /// Runs until the process receives SIGTERM or SIGINT, then stops.
     ///
     /// # Errors
-    /// If the coordinator rejects a member, stops the other members and returns the rejection.
+    /// Fails if the coordinator permanently rejects the member.
     pub async fn run_until_signal(&self) -> Result<StopReport, MemberRejected> {
         let result = tokio::select! {
             () = shutdown_signal() => {
@@ -215,40 +241,35 @@ impl fmt::Debug for Consumer {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter
             .debug_struct("Consumer")
-            .field("group", &self.0.shared.context.group)
-            .field("members", &self.0.members.len())
+            .field("group", &self.member().context.group)
+            .field("member_id", &self.member_id())
             .finish_non_exhaustive()
     }
 }
 
 impl Inner {
-    /// Returns the matching sessions of all members, ordered by shard.
+    /// Returns the matching sessions, ordered by shard.
     fn sessions(&self, filter: impl FnMut(&Arc<ShardSession>) -> bool) -> Vec<Arc<ShardSession>> {
-        let mut sessions: Vec<_> =
-            self.members.iter().flat_map(|member| member.all_sessions()).filter(filter).collect();
-        sessions.sort_by_key(|session| session.lease.index);
-        sessions
+        self.member.all_sessions().into_iter().filter(filter).collect()
     }
 
     async fn shut_down(&self) -> StopReport {
         let mut drain_timed_out = false;
         let deadline = async {
-            let limit = self.shared.context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);
+            let limit = self.member.context.options.drain_timeout.saturating_add(SHUTDOWN_GRACE);
             drain_timed_out = timeout(limit, self.drained()).await.is_err();
             if !drain_timed_out {
                 sleep(LEAVE_TIMEOUT).await;
             }
         };
         let unconfirmed = tokio::select! {
-            _ = join_all(self.members.iter().map(|member| member.terminated())) => {
-                self.members.iter().any(|member| member.status.lock().fatal_error.is_some())
-            }
+            _ = self.member.terminated() => self.member.status.lock().fatal_error.is_some(),
             () = deadline => true,
         };
         if unconfirmed {
             tracing::warn!("leave not confirmed; shards are reassigned when the lease expires");
         }
-        self.members.iter().for_each(|member| member.abort());
+        self.member.abort();
         // Wait for `on_lost`, but not again for callbacks that have already timed out.
         let remaining = self.sessions(|session| !drain_timed_out || session.lease.phase() == Phase::Lost);
         let _ = timeout(SHUTDOWN_GRACE, all_finished(&remaining)).await;
@@ -263,14 +284,14 @@ impl Inner {
             if sessions.iter().all(|session| session.lease.phase() == Phase::Lost) {
                 return;
             }
-            // Let the heartbeat loops remove the drained sessions.
+            // Let the heartbeat loop remove the drained sessions.
             sleep(Duration::from_millis(5)).await;
         }
     }
 
     fn report(&self) -> StopReport {
         let mut report = StopReport::default();
-        for (shard, outcome) in self.shared.stop_outcomes.lock().iter().flatten() {
+        for (shard, outcome) in &*self.member.stop_outcomes.lock() {
             match outcome {
                 Outcome::Drained => report.drained.push(*shard),
                 Outcome::Abandoned => report.abandoned.push(*shard),
@@ -287,7 +308,7 @@ impl Inner {
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.members.iter().for_each(|member| member.abort());
+        self.member.abort();
         let Some(runtime) = self.runtime.take() else { return };
         let sessions = self.sessions(|_| true);
         // Wait for `on_lost` on another thread, because `drop` may run in an async context.

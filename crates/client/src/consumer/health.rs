@@ -3,26 +3,25 @@
 use std::fmt;
 use std::time::Duration;
 
-use ::redis::Value;
 use rsc_protocol::pluralize;
-use rsc_redis::{CommandError, RedisClientError, text};
+use rsc_redis::{CommandError, RedisClientError};
 
+use super::entries;
 use super::lease::Phase;
 use super::runtime::member::Member;
-use super::shard::entries::{self, MessageId};
 use super::shard::session::ShardSession;
 
-/// The health of a consumer's members and shards.
+/// The health of a consumer's membership and shards.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Health {
-    /// One entry per member.
-    pub members: Vec<MemberHealth>,
+    /// The consumer's membership in its group.
+    pub member: MemberHealth,
     /// One entry per shard being read or drained.
     pub shards: Vec<ShardHealth>,
 }
 
-/// The health of one member.
+/// The health of a consumer's membership.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct MemberHealth {
@@ -32,9 +31,10 @@ pub struct MemberHealth {
     pub lease_remaining: Duration,
     /// Time since the last successful heartbeat was sent, if any.
     pub since_heartbeat: Option<Duration>,
-    /// The error from the last heartbeat, or the reason given in its response.
+    /// The Redis error for which the member has left, the error from the last heartbeat, or the
+    /// reason given in its response.
     pub last_error: Option<String>,
-    /// Whether the member has left or was permanently rejected.
+    /// Whether the member has stopped or was permanently rejected.
     pub is_terminated: bool,
 }
 
@@ -44,8 +44,6 @@ pub struct MemberHealth {
 pub struct ShardHealth {
     /// The shard's stream key.
     pub stream_key: String,
-    /// The member that owns the shard.
-    pub member_id: String,
     /// The number of undelivered messages, if known. Before Redis 7, any backlog is reported as 1.
     pub lag: Option<u64>,
     /// Time since the last successful read, including empty reads.
@@ -54,18 +52,34 @@ pub struct ShardHealth {
     pub since_handled: Duration,
     /// The number of messages read but not yet acknowledged.
     pub in_flight: u64,
-    /// Whether the shard has a backlog and has not been read for `stalled_after`.
+    /// Whether the shard has a backlog and has been neither read nor handled for `stalled_after`.
     pub is_stalled: bool,
+    /// The oldest message that is being retried, once it has been failing for `stalled_after`.
+    pub failing: Option<FailingMessage>,
     /// The error from querying `lag`, if any.
     pub last_error: Option<RedisClientError>,
 }
 
+/// A message that keeps failing and blocks its key.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FailingMessage {
+    /// The message ID.
+    pub id: String,
+    /// The number of attempts so far.
+    pub deliveries: u64,
+    /// The error of the last attempt.
+    pub error: String,
+}
+
 impl Health {
-    /// Returns whether every member has a lease and every shard is reachable and not stalled.
+    /// Returns whether the member has a lease, and no shard is unreachable, stalled or blocked by a
+    /// failing message.
     #[must_use]
     pub fn is_ok(&self) -> bool {
-        self.members.iter().all(|member| !member.lease_remaining.is_zero())
-            && self.shards.iter().all(|shard| !shard.is_stalled && shard.last_error.is_none())
+        let is_ok =
+            |shard: &ShardHealth| !shard.is_stalled && shard.failing.is_none() && shard.last_error.is_none();
+        !self.member.lease_remaining.is_zero() && self.shards.iter().all(is_ok)
     }
 }
 
@@ -76,20 +90,23 @@ impl fmt::Display for Health {
             return formatter.write_str("ok");
         }
         let mut lines = Vec::new();
-        for member in self.members.iter().filter(|member| member.lease_remaining.is_zero()) {
+        let member = &self.member;
+        if member.lease_remaining.is_zero() {
             let reason = member.last_error.as_deref().unwrap_or("no heartbeat response yet");
             lines.push(format!("{}: no lease: {reason}", member.member_id));
         }
         for shard in &self.shards {
             if let Some(last_error) = &shard.last_error {
                 lines.push(format!("{}: {last_error}", shard.stream_key));
+            } else if let Some(FailingMessage { id, deliveries, error }) = &shard.failing {
+                let times = pluralize(*deliveries, "time");
+                lines.push(format!("{}: message {id} has failed {times}: {error}", shard.stream_key));
             } else if shard.is_stalled {
                 lines.push(format!(
-                    "{}: {} waiting, none read for {} s ({})",
+                    "{}: {} waiting, none read for {} s",
                     shard.stream_key,
                     pluralize(shard.lag.unwrap_or_default(), "message"),
-                    shard.since_read.as_secs(),
-                    shard.member_id
+                    shard.since_read.as_secs()
                 ));
             }
         }
@@ -99,12 +116,13 @@ impl fmt::Display for Health {
 
 pub(super) fn member(member: &Member) -> MemberHealth {
     let status = member.status.lock().clone();
-    let now = member.shared.context.clock.now();
+    let now = member.context.clock.now();
+    let redis_error = member.context.redis_activity.error();
     MemberHealth {
         member_id: member.id().to_owned(),
         lease_remaining: member.lease.remaining(),
         since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
-        last_error: status.last_error,
+        last_error: redis_error.map(|error| format!("left the group: {error}")).or(status.last_error),
         is_terminated: member.is_terminated(),
     }
 }
@@ -118,17 +136,26 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     };
     let (now, progress) = (context.clock.now(), session.progress());
     let since_read = now.saturating_sub(progress.read_at);
-    let is_reading = session.lease.phase() == Phase::Reading;
+    let since_handled = now.saturating_sub(progress.handled_at);
+    let failing = session.oldest_failure().and_then(|slot| {
+        let failure =
+            slot.failure.filter(|it| now.saturating_sub(it.since) >= context.options.stalled_after)?;
+        Some(FailingMessage {
+            id: slot.entry.id.clone(),
+            deliveries: slot.attempts,
+            error: failure.error.to_string(),
+        })
+    });
     ShardHealth {
         stream_key: session.key().to_owned(),
-        member_id: session.lease.member.member_id.clone(),
         lag,
         since_read,
-        since_handled: now.saturating_sub(progress.handled_at),
+        since_handled,
         in_flight: session.in_flight(),
-        is_stalled: is_reading
-            && since_read >= context.options.stalled_after
+        is_stalled: session.lease.phase() == Phase::Reading
+            && since_read.min(since_handled) >= context.options.stalled_after
             && lag.is_some_and(|count| count > 0),
+        failing,
         last_error,
     }
 }
@@ -136,42 +163,15 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
 /// Queries the number of undelivered messages in the shard.
 async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
     let context = &session.context;
-    let mut groups = ::redis::cmd("XINFO");
-    groups.arg("GROUPS").arg(session.key());
-    let mut last = ::redis::cmd("XREVRANGE");
-    last.arg(session.key()).arg("+").arg("-").arg("COUNT").arg(1);
-    let replies =
-        context.redis.pipeline(session.key(), &[groups, last]).await.map_err(CommandError::into_error)?;
-    let mut replies = replies.into_iter().map(|reply| reply.map_err(RedisClientError::Rejected));
-    let (Some(groups), Some(last)) = (replies.next(), replies.next()) else { return Ok(None) };
-    parse_lag(groups?, last, context.group.consumer_group())
-}
-
-fn parse_lag(
-    groups: Value,
-    last: Result<Value, RedisClientError>,
-    group: &str,
-) -> Result<Option<u64>, RedisClientError> {
-    for row in entries::sequence(groups)? {
-        let (mut name, mut delivered, mut lag) = (String::new(), String::new(), None);
-        for (field, value) in entries::pairs(row)? {
-            match field.as_str() {
-                "name" => name = text(value)?,
-                "last-delivered-id" => delivered = text(value)?,
-                "lag" => lag = entries::integer(&value).ok().and_then(|lag| u64::try_from(lag).ok()),
-                _ => {}
-            }
-        }
-        if name != group {
-            continue;
-        }
-        if lag.is_some() {
-            return Ok(lag);
-        }
-        let last = entries::parse_entries(last?)?.into_iter().next();
-        return Ok(Some(u64::from(
-            last.is_some_and(|last| MessageId::parse(&last.id) > MessageId::parse(&delivered)),
-        )));
+    let (key, group) = (session.key(), context.group.consumer_group());
+    let query = async |command| context.redis.command(key, command).await.map_err(CommandError::into_error);
+    let (mut groups, mut last) = (::redis::cmd("XINFO"), ::redis::cmd("XREVRANGE"));
+    groups.arg("GROUPS").arg(key);
+    last.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
+    let Some(group) = entries::parse_group(query(&groups).await?, group)? else { return Ok(None) };
+    if group.lag.is_some() {
+        return Ok(group.lag);
     }
-    Ok(None)
+    let last = entries::parse_entries(query(&last).await?)?.pop();
+    Ok(Some(u64::from(last.is_some_and(|last| last.position > group.last_delivered))))
 }

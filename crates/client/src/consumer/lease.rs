@@ -11,16 +11,32 @@ use tokio::sync::watch;
 
 use crate::clock::Clock;
 
-/// A member's lease, which covers all of its shards.
+/// The lease duration assumed until the coordinator provides one.
+const DEFAULT_DURATION_MS: u64 = 13_500;
+
+/// The member's lease, which covers all of its shards.
 pub(crate) struct MemberLease {
     pub(crate) member_id: String,
-    clock: Clock,
+    pub(crate) clock: Clock,
     expires_at_micros: AtomicU64,
+    duration_ms: AtomicU64,
 }
 
 impl MemberLease {
     pub(crate) fn new(member_id: String, clock: Clock) -> Self {
-        MemberLease { member_id, clock, expires_at_micros: AtomicU64::new(0) }
+        MemberLease { member_id, clock, expires_at_micros: 0.into(), duration_ms: DEFAULT_DURATION_MS.into() }
+    }
+
+    /// Records the `assignmentLeaseMs` of a response. Zero means that it has none.
+    pub(crate) fn set_duration(&self, millis: u64) {
+        if millis > 0 {
+            self.duration_ms.store(millis, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the length of a fresh lease.
+    pub(crate) fn duration(&self) -> Duration {
+        Duration::from_millis(self.duration_ms.load(Ordering::Relaxed))
     }
 
     /// Sets the expiry time. `None` ends the lease.
@@ -30,7 +46,15 @@ impl MemberLease {
     }
 
     pub(crate) fn remaining(&self) -> Duration {
-        Duration::from_micros(self.expires_at_micros.load(Ordering::Acquire)).saturating_sub(self.clock.now())
+        self.expiry().saturating_sub(self.clock.now())
+    }
+
+    pub(crate) fn is_valid_at(&self, now: Duration) -> bool {
+        now < self.expiry()
+    }
+
+    fn expiry(&self) -> Duration {
+        Duration::from_micros(self.expires_at_micros.load(Ordering::Acquire))
     }
 }
 
@@ -38,7 +62,7 @@ impl MemberLease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Reading,
-    /// No new messages are read while the running handler finishes.
+    /// No new messages are read while the running handlers finish.
     Draining,
     /// Nothing is in flight. The shard is released once its last callback returns.
     Revoked,
@@ -103,9 +127,20 @@ impl ShardLease {
         })
     }
 
-    /// Cancels the running handler because the drain has timed out.
-    pub(crate) fn cancel(&self) {
-        self.state.send_modify(|state| state.drain_timed_out = true);
+    /// Ends the time for draining, which cancels the running handlers. Returns `false` if the shard
+    /// is not draining or its time has already ended.
+    pub(crate) fn cancel(&self) -> bool {
+        self.state.send_if_modified(|state| {
+            state.phase == Phase::Draining && !std::mem::replace(&mut state.drain_timed_out, true)
+        })
+    }
+
+    pub(crate) fn has_drain_timed_out(&self) -> bool {
+        self.state.borrow().drain_timed_out
+    }
+
+    pub(crate) async fn drain_timed_out(&self) {
+        self.wait_for(|state| state.drain_timed_out).await;
     }
 
     /// Waits until the phase is no longer `phase`.

@@ -4,16 +4,36 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rsc_protocol::FencingToken;
+use futures_util::future::BoxFuture;
+use rsc_protocol::{FencingToken, envelope};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
+use super::entries::{Entry, find_field};
 use super::lease::ShardLease;
 
 /// A type-erased handler error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A handler error that leaves the message pending without counting a delivery.
+/// A type-erased handler or dead-letter hook that takes a `T`.
+pub(super) type Handler<T> = Arc<dyn Fn(T) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+
+/// A handler error that no retry can fix. The message is dead-lettered immediately.
+///
+/// Without a dead-letter policy, the message is retried at the longest interval, so that it is never
+/// lost.
+#[derive(Debug, Error)]
+#[error(transparent)]
+pub struct Permanent(BoxError);
+
+impl Permanent {
+    /// Marks `error` as permanent.
+    pub fn new(error: impl Into<BoxError>) -> Self {
+        Permanent(error.into())
+    }
+}
+
+/// A handler error that has the message delivered again without counting a delivery.
 ///
 /// Return it when the handler did not start on the message, for example during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -51,13 +71,10 @@ pub enum DecodeError {
 #[derive(Clone)]
 pub struct Message {
     pub(super) lease: Arc<ShardLease>,
-    pub(super) id: String,
-    pub(super) fields: Fields,
+    pub(super) entry: Arc<Entry>,
     pub(super) delivery_count: u64,
+    pub(super) last_error: Option<Arc<str>>,
 }
-
-/// Field names and values, in the order they were published.
-pub type Fields = Arc<[(Vec<u8>, Vec<u8>)]>;
 
 impl Message {
     /// Returns the shard index.
@@ -75,7 +92,32 @@ impl Message {
     /// Returns the entry ID, in the form `milliseconds-sequence`.
     #[must_use]
     pub fn id(&self) -> &str {
-        &self.id
+        &self.entry.id
+    }
+
+    /// Returns the partition key, if the producer stored it (protocol: "Message envelope").
+    #[must_use]
+    pub fn key(&self) -> Option<&[u8]> {
+        self.entry.reserved(envelope::KEY)
+    }
+
+    /// Returns the W3C `traceparent` of the span that published the message, if any.
+    #[must_use]
+    pub fn traceparent(&self) -> Option<&str> {
+        std::str::from_utf8(self.entry.reserved(envelope::TRACEPARENT)?).ok()
+    }
+
+    /// Returns the W3C `tracestate` of the span that published the message, if any.
+    #[must_use]
+    pub fn tracestate(&self) -> Option<&str> {
+        std::str::from_utf8(self.entry.reserved(envelope::TRACESTATE)?).ok()
+    }
+
+    /// Returns the error of the previous attempt, if that failed in this consumer and was retried
+    /// in place. In a dead-letter hook, this is the reason for dead-lettering.
+    #[must_use]
+    pub fn last_error(&self) -> Option<&str> {
+        self.last_error.as_deref()
     }
 
     /// Returns the ID of the member handling the message.
@@ -86,9 +128,8 @@ impl Message {
 
     /// Returns the number of deliveries, including this one.
     ///
-    /// The count is exact if [`dead_letters`](super::ConsumerBuilder::dead_letters) or a
-    /// dead-letter stream is configured. Otherwise it can include reads that never reached a
-    /// handler.
+    /// The count is exact if a dead-letter policy is configured. Otherwise it can include reads
+    /// that never reached a handler.
     #[must_use]
     pub fn delivery_count(&self) -> u64 {
         self.delivery_count
@@ -103,20 +144,16 @@ impl Message {
         self.lease.fencing_token()
     }
 
-    /// Returns all fields.
+    /// Returns the fields in the order they were published, without the envelope.
     #[must_use]
     pub fn fields(&self) -> &[(Vec<u8>, Vec<u8>)] {
-        &self.fields
+        &self.entry.fields
     }
 
     /// Returns a field's value. If the name is repeated, the last value wins.
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&[u8]> {
-        self.fields
-            .iter()
-            .rev()
-            .find(|(field, _)| field == name.as_bytes())
-            .map(|(_, value)| value.as_slice())
+        find_field(&self.entry.fields, name)
     }
 
     /// Returns a field's value as text.
@@ -159,7 +196,7 @@ impl Message {
     fn required(&self, name: &str) -> Result<&[u8], DecodeError> {
         self.field(name).ok_or_else(|| DecodeError::Missing {
             stream_key: self.stream_key().to_owned(),
-            id: self.id.clone(),
+            id: self.id().to_owned(),
             field: name.to_owned(),
         })
     }
@@ -167,7 +204,7 @@ impl Message {
     fn malformed(&self, name: &str, cause: BoxError) -> DecodeError {
         DecodeError::Malformed {
             stream_key: self.stream_key().to_owned(),
-            id: self.id.clone(),
+            id: self.id().to_owned(),
             field: name.to_owned(),
             cause,
         }
@@ -180,8 +217,8 @@ impl fmt::Debug for Message {
         formatter
             .debug_struct("Message")
             .field("stream_key", &self.stream_key())
-            .field("id", &self.id)
-            .field("fields", &self.fields.len())
+            .field("id", &self.id())
+            .field("fields", &self.fields().len())
             .field("delivery_count", &self.delivery_count)
             .finish_non_exhaustive()
     }

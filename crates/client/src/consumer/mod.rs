@@ -21,10 +21,13 @@
 //! # }
 //! ```
 //!
+//! [`start_batched`](ConsumerBuilder::start_batched) passes batches to the handler, and
+//! [`subscribe`](ConsumerBuilder::subscribe) lets the application pull messages itself.
+//!
 //! # Guarantees
 //!
-//! - A shard's messages are handled one at a time, in order. A failed message is retried after
-//!   later ones.
+//! - Messages with the same key are handled one at a time, in order, including through retries,
+//!   handoffs and crashes. Messages with different keys run in parallel.
 //! - Delivery is at least once. A successfully handled message is repeated only after a crash,
 //!   lease expiry, drain timeout or lost Redis reply.
 //! - Messages are read, claimed and acknowledged only while the lease is valid (protocol: "Client
@@ -36,10 +39,11 @@
 //! The consumer reports `rsc_client_*` metrics through the `metrics` facade.
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
 
-// From the bottom up: `options`, `context`, `lease`, `message` and `metrics` are leaves; `shard`
-// does the Redis I/O; `runtime` runs the tasks; `health`, `handle` and `builder` are the API.
+// From the bottom up: `options`, `entries`, `lease`, `message`, `metrics` and `context` are data;
+// `shard` does the Redis I/O; `runtime` runs the tasks; `health`, `handle` and `builder` are the API.
 mod builder;
 mod context;
+mod entries;
 mod handle;
 mod health;
 mod lease;
@@ -50,7 +54,8 @@ mod runtime;
 mod shard;
 
 pub use self::builder::ConsumerBuilder;
-pub use self::handle::{Consumer, MemberRejected, Shard, StopReport};
-pub use self::health::{Health, MemberHealth, ShardHealth};
-pub use self::message::{BoxError, Declined, DecodeError, Fields, Message};
-pub use self::options::{AckMode, FailureMode};
+pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};
+pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
+pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
+pub use self::options::{AckMode, FailureMode, Order};
+pub use self::runtime::delivery::{Delivery, ShardLost};

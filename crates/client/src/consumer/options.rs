@@ -7,23 +7,37 @@ use crate::clock::MAX_DURATION;
 /// The command used to acknowledge messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AckMode {
-    /// `XACKDEL` if the server supports it (Redis 8.2), otherwise `XACK`.
+    /// `XACK`: the message stays in the stream, where it can be replayed or read by new groups.
     #[default]
-    Auto,
-    /// `XACK`: the message stays in the stream.
     Xack,
+    /// [`XackDel`](Self::XackDel) if the server supports it, otherwise [`Xack`](Self::Xack).
+    Auto,
     /// `XACKDEL ... ACKED`: the message is deleted once every group has acknowledged it. Requires
     /// Redis 8.2.
     XackDel,
 }
 
-/// The action taken when a handler fails. The message is redelivered in both modes.
+/// The messages that are processed one at a time, in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Order {
+    /// Messages with the same key. A message without a key is processed after all earlier messages
+    /// of its shard and before all later ones.
+    #[default]
+    Key,
+    /// All messages of a shard.
+    Shard,
+}
+
+/// The action taken when a handler fails. The message is redelivered in every mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FailureMode {
-    /// Leaves the message pending under this consumer's name.
+    /// Retries with exponential backoff while later messages with the same key wait.
     #[default]
+    RetryInPlace,
+    /// Continues with later messages and retries after `redeliver_after`, which gives up ordering.
     LeavePending,
-    /// Releases the message to the group with `XNACK ... FAIL`. Requires Redis 8.8.
+    /// Like [`LeavePending`](Self::LeavePending), but releases the message to the group with
+    /// `XNACK ... FAIL`. Requires Redis 8.8.
     Xnack,
 }
 
@@ -33,7 +47,15 @@ pub(crate) struct Options {
     pub(crate) member_id: String,
     pub(crate) member_name: Option<String>,
     pub(crate) concurrency: u32,
+    pub(crate) order: Order,
+    /// The number of messages that a shard normally reads ahead.
     pub(crate) batch: usize,
+    /// The number of messages that a shard may read ahead while all of its keys are busy.
+    pub(crate) max_buffered: usize,
+    pub(crate) max_buffer_bytes: usize,
+    pub(crate) max_connections: usize,
+    pub(crate) handler_timeout: Duration,
+    pub(crate) retry_delay: Duration,
     pub(crate) block: Duration,
     pub(crate) drain_timeout: Duration,
     pub(crate) redeliver_after: Duration,
@@ -53,6 +75,8 @@ impl Options {
     pub(crate) fn clamp_durations(&mut self) {
         for duration in [
             &mut self.block,
+            &mut self.handler_timeout,
+            &mut self.retry_delay,
             &mut self.drain_timeout,
             &mut self.redeliver_after,
             &mut self.remove_idle_consumers_after,

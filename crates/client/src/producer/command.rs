@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ::redis::{Cmd, Value, cmd};
+use rsc_protocol::envelope;
 use rsc_redis::{ServerError, text};
 
 use super::error::PublishError;
@@ -99,6 +100,9 @@ impl XaddOptions {
         if message.fields.is_empty() {
             return Err(PublishError::NoFields);
         }
+        if let Some((name, _)) = message.fields.iter().find(|(name, _)| envelope::is_reserved(name)) {
+            return Err(PublishError::ReservedField { name: String::from_utf8_lossy(name).into_owned() });
+        }
         let too_large = |size, max, unit| Err(PublishError::TooLarge { size, max, unit });
         if message.size() > self.max_message_size {
             return too_large(message.size(), self.max_message_size, "bytes");
@@ -126,8 +130,8 @@ impl XaddOptions {
                 add
             }
         };
-        for (name, value) in &message.fields {
-            command.arg(name.as_slice()).arg(value.as_slice());
+        for (name, value) in message.stored_fields() {
+            command.arg(name).arg(value);
         }
         command
     }

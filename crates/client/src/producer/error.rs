@@ -78,6 +78,12 @@ pub enum PublishError {
     /// The message has no fields.
     #[error("message not published: it needs at least one field")]
     NoFields,
+    /// A field has the name of an envelope field (protocol: "Message envelope").
+    #[error("message not published: the field name {name:?} is reserved")]
+    ReservedField {
+        /// The field name.
+        name: String,
+    },
     /// Redis returned an error such as `WRONGTYPE`, `NOPERM` or `READONLY`.
     #[error("message not published to {stream_key}: {cause}")]
     Rejected {
@@ -142,6 +148,7 @@ impl PublishError {
             | PublishError::StaleRoute { .. }
             | PublishError::TooLarge { .. }
             | PublishError::NoFields
+            | PublishError::ReservedField { .. }
             | PublishError::Closed => false,
         }
     }
@@ -157,6 +164,7 @@ impl PublishError {
             PublishError::OutOfMemory { .. } => "out_of_memory",
             PublishError::TooLarge { .. } => "too_large",
             PublishError::NoFields => "no_fields",
+            PublishError::ReservedField { .. } => "reserved_field",
             PublishError::Rejected { .. } | PublishError::Misconfigured { .. } => "rejected",
             PublishError::Unavailable { .. } => "unavailable",
             PublishError::Indeterminate { .. } => "unknown",

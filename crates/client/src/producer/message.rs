@@ -1,8 +1,13 @@
 //! The input and result of a publish.
 
+use rsc_protocol::envelope;
+
+use crate::trace_context::{self, TraceContext};
+
 /// A message to publish: a partition key, which selects the shard, and the entry's fields.
 ///
-/// The key is not stored unless you also add it as a field.
+/// The key and the trace context of the span that creates the message are stored in reserved fields
+/// (protocol: "Message envelope").
 ///
 /// ```
 /// use rsc_client::producer::Message;
@@ -13,12 +18,13 @@
 pub struct Message {
     pub(super) key: Vec<u8>,
     pub(super) fields: Vec<(Vec<u8>, Vec<u8>)>,
+    trace: Option<TraceContext>,
 }
 
 impl Message {
     /// Creates a message. Add at least one field before publishing it.
     pub fn new(key: impl AsRef<[u8]>) -> Self {
-        Message { key: key.as_ref().to_vec(), fields: Vec::new() }
+        Message { key: key.as_ref().to_vec(), fields: Vec::new(), trace: trace_context::current() }
     }
 
     /// Appends a field. Names may repeat.
@@ -28,9 +34,28 @@ impl Message {
         self
     }
 
-    /// Returns the total bytes of all field names and values.
+    /// Sets the W3C `traceparent` and `tracestate`, instead of taking them from the current span.
+    #[must_use]
+    pub fn trace_context(mut self, traceparent: impl Into<String>, tracestate: Option<String>) -> Self {
+        self.trace = Some(TraceContext { parent: traceparent.into(), state: tracestate });
+        self
+    }
+
+    /// Returns the fields to store: the application's, then the envelope.
+    pub(super) fn stored_fields(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        let trace = self.trace.as_ref();
+        let envelope = [
+            (envelope::KEY, Some(self.key.as_slice())),
+            (envelope::TRACEPARENT, trace.map(|trace| trace.parent.as_bytes())),
+            (envelope::TRACESTATE, trace.and_then(|trace| trace.state.as_deref()).map(str::as_bytes)),
+        ];
+        let envelope = envelope.into_iter().filter_map(|(name, value)| Some((name.as_bytes(), value?)));
+        self.fields.iter().map(|(name, value)| (name.as_slice(), value.as_slice())).chain(envelope)
+    }
+
+    /// Returns the total bytes of all field names and values, or the key's length if that is larger.
     pub(super) fn size(&self) -> usize {
-        self.fields.iter().map(|(name, value)| name.len() + value.len()).sum()
+        self.key.len().max(self.fields.iter().map(|(name, value)| name.len() + value.len()).sum())
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use rsc_redis::{
     CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
-    RedisClientError, Reply,
+    RedisClientError,
 };
 use tokio::time::Instant;
 
@@ -55,10 +55,6 @@ impl Redis {
         self.client.command(ConnectionRole::Default, key, command, self.deadline()).await
     }
 
-    pub(crate) async fn pipeline(&self, key: &str, commands: &[Cmd]) -> Result<Vec<Reply>, CommandError> {
-        self.client.pipeline(ConnectionRole::Default, key, commands, self.deadline()).await
-    }
-
     /// Pipelines independent commands and returns one result each.
     ///
     /// `send_within` returns the time left for sending. Nothing is sent once it returns zero.
@@ -68,36 +64,40 @@ impl Redis {
         commands: &[Cmd],
         send_within: &(dyn Fn() -> Duration + Send + Sync),
     ) -> Vec<Result<Value, CommandError>> {
-        let deadlines = Deadlines::with_send_budget(send_within, self.deadline());
-        self.client.send_independent(ConnectionRole::Default, key, commands, deadlines).await
+        self.send_on(ConnectionRole::Default, key, commands, send_within, Duration::ZERO).await
     }
 
-    /// Like [`Self::send_independent`], on the key's dedicated connection. The first command may
-    /// block for up to `block`.
-    ///
-    /// Sending is also limited by the command timeout, so a redirection that arrives late in the
-    /// blocking period is returned instead of followed.
-    pub(crate) async fn blocking<const N: usize>(
+    /// Like [`Self::send_independent`], with a choice of connection and `extra_time` for the replies.
+    pub(crate) async fn send_on(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        send_within: &(dyn Fn() -> Duration + Send + Sync),
+        extra_time: Duration,
+    ) -> Vec<Result<Value, CommandError>> {
+        let deadlines = Deadlines::with_send_budget(send_within, self.deadline() + extra_time);
+        self.client.send_independent(role, key, commands, deadlines).await
+    }
+
+    pub(crate) fn is_cluster(&self) -> bool {
+        matches!(self.client, RedisClient::Cluster(_))
+    }
+
+    /// See [`RedisClient::reserve_blocking`].
+    pub(crate) fn reserve_blocking(&self, key: &str, max_connections: usize) -> bool {
+        self.client.reserve_blocking(key, max_connections)
+    }
+
+    /// Sends a command that blocks for up to `block` on the key's dedicated connection.
+    pub(crate) async fn blocking(
         &self,
         key: &str,
-        commands: &[Cmd; N],
+        command: &Cmd,
         block: Duration,
-        send_within: &(dyn Fn() -> Duration + Send + Sync),
-    ) -> [Result<Value, CommandError>; N] {
-        let started = Instant::now();
-        let send_within = || send_within().min(self.command_timeout.saturating_sub(started.elapsed()));
-        let deadlines = Deadlines::with_send_budget(&send_within, started + self.command_timeout * 2 + block);
-        let mut outcomes = self
-            .client
-            .send_independent(ConnectionRole::Blocking, key, commands, deadlines)
-            .await
-            .into_iter();
-        std::array::from_fn(|_| outcomes.next().unwrap_or_else(|| Err(CommandError::missing_reply())))
-    }
-
-    /// Interrupts the key's blocking read. Returns `false` if there is none.
-    pub(crate) async fn unblock(&self, key: &str) -> Result<bool, CommandError> {
-        self.client.unblock(key, self.deadline()).await
+    ) -> Result<Value, CommandError> {
+        let deadline = self.deadline() + self.command_timeout + block;
+        self.client.command(ConnectionRole::Blocking, key, command, deadline).await
     }
 
     /// Closes the key's dedicated connection.

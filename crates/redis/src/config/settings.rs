@@ -53,9 +53,6 @@ pub struct ConnectionSettings {
     pub connections: usize,
     /// Lua scripts to preload when connecting to a data server.
     pub scripts: Vec<&'static str>,
-    /// Enables [`unblock`](crate::RedisClient::unblock), which needs the `CLIENT|ID` and
-    /// `CLIENT|UNBLOCK` permissions.
-    pub enable_unblock: bool,
     /// How errors spell setting names.
     pub name_style: SettingNameStyle,
 }
@@ -76,7 +73,6 @@ impl ConnectionSettings {
             connect_timeout: Duration::from_secs(1),
             connections: 1,
             scripts: Vec::new(),
-            enable_unblock: false,
             name_style: SettingNameStyle::default(),
         }
     }

@@ -58,8 +58,6 @@ pub struct Dialer {
     pub kind: ServerKind,
     /// Lua scripts to preload on data servers.
     pub scripts: Vec<&'static str>,
-    /// Whether to fetch `CLIENT ID`, which `CLIENT UNBLOCK` needs.
-    pub fetch_client_id: bool,
     /// Suppresses the warning for failed attempts while the caller reports them itself.
     pub suppress_warnings: Arc<AtomicBool>,
     /// How errors spell setting names.
@@ -72,8 +70,6 @@ pub struct Dialer {
 pub(crate) struct Established {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) driver: Driver,
-    /// `None` if `CLIENT ID` was not requested or was denied.
-    pub(crate) client_id: Option<i64>,
 }
 
 /// The task that performs a connection's socket I/O. Aborted on drop.
@@ -168,8 +164,8 @@ impl Dialer {
             },
         };
         let (mut connection, driver) = opened.map_err(|error| self.connect_error(error, endpoint))?;
-        let client_id = self.initialize(&mut connection, endpoint).await?;
-        Ok(Established { connection, driver, client_id })
+        self.initialize(&mut connection, endpoint).await?;
+        Ok(Established { connection, driver })
     }
 
     /// Performs the TLS handshake, probing for a plaintext server if it is slow.
@@ -230,12 +226,9 @@ impl Dialer {
         &self,
         connection: &mut MultiplexedConnection,
         endpoint: &Endpoint,
-    ) -> Result<Option<i64>, RedisClientError> {
+    ) -> Result<(), RedisClientError> {
         let mut pipeline = redis::pipe();
         pipeline.cmd("CLIENT").arg("SETNAME").arg(&self.client_name);
-        if self.fetch_client_id {
-            pipeline.cmd("CLIENT").arg("ID");
-        }
         pipeline.cmd("INFO").arg("server");
         if self.kind == ServerKind::Master {
             pipeline.cmd("ROLE");
@@ -267,10 +260,6 @@ impl Dialer {
         {
             return Err(self.not_redis(endpoint, Some(reply_text(&reply))));
         }
-        let client_id = match self.fetch_client_id.then(|| replies.next()) {
-            Some(Some(Ok(Value::Int(id)))) => Some(id),
-            _ => None,
-        };
         let mut mode = match replies.next() {
             Some(Ok(info)) => parse_mode(&text(info).unwrap_or_default()),
             Some(Err(error)) if error.code() == Some("NOAUTH") => {
@@ -291,7 +280,7 @@ impl Dialer {
         self.check_mode(mode.as_deref(), endpoint)?;
         match role.filter(|role| needs_master && role != "master") {
             Some(role) => Err(ErrorDetail::at(endpoint, Cause::NotMaster(role)).unavailable()),
-            None => Ok(client_id),
+            None => Ok(()),
         }
     }
 

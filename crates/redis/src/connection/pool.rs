@@ -6,13 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
-use redis::Value;
-use tokio::time::Instant;
 
 use super::dial::Dialer;
 use super::reconnect::{Connection, Target};
 use super::runtime::{self, LocalRuntime};
-use crate::error::CommandError;
 
 /// Minimum pool size for [`ConnectionRole::Durable`].
 const DURABLE_CONNECTIONS: usize = 8;
@@ -26,7 +23,7 @@ pub enum ConnectionRole {
     Monitoring,
     /// Writes followed by `WAIT`, which blocks the connection.
     Durable,
-    /// Blocking commands such as `XREADGROUP BLOCK`. Each key has its own connection until
+    /// Blocking commands such as `XREAD BLOCK`. Each key has its own connection until
     /// [`close_blocking`](crate::RedisClient::close_blocking) is called.
     Blocking,
 }
@@ -97,14 +94,16 @@ impl Node {
         Arc::clone(thread_local.entry(local_runtime.thread_id).or_insert_with(create))
     }
 
-    /// Interrupts the blocking command on `key`. Returns whether there was one.
-    pub(crate) async fn unblock(&self, key: &str, deadline: Instant) -> Result<bool, CommandError> {
-        let blocked = self.blocking.lock().get(key).and_then(|connection| connection.client_id());
-        let Some(id) = blocked else { return Ok(false) };
-        let mut command = redis::cmd("CLIENT");
-        command.arg("UNBLOCK").arg(id);
-        let reply = self.connection(ConnectionRole::Default, key).command(&command, deadline).await?;
-        Ok(reply == Value::Int(1))
+    /// See [`RedisClient::reserve_blocking`](crate::RedisClient::reserve_blocking).
+    pub(crate) fn reserve_blocking(&self, key: &str, max_connections: usize) -> bool {
+        self.connection(ConnectionRole::Blocking, key);
+        let mut blocking = self.blocking.lock();
+        // The monitoring connection counts too.
+        let fits = blocking.len() + self.pool.len() < max_connections;
+        if !fits {
+            blocking.remove(key);
+        }
+        fits
     }
 
     pub(crate) fn close_blocking(&self, key: &str) {

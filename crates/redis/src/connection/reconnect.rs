@@ -169,7 +169,6 @@ struct Active {
     driver: Arc<Driver>,
     endpoint: Endpoint,
     generation: u64,
-    client_id: Option<i64>,
 }
 
 impl fmt::Debug for Connection {
@@ -246,16 +245,6 @@ impl Connection {
             .into_iter()
             .map(|reply| reply.map_err(|error| self.server_error(&active, &error)))
             .collect())
-    }
-
-    /// Returns the `CLIENT ID` of the open connection.
-    pub(crate) fn client_id(&self) -> Option<i64> {
-        match &self.inner.lock().state {
-            // A restarted server reuses IDs, so a closed connection's ID may belong to another
-            // client.
-            State::Connected(active) if !active.driver.is_finished() => active.client_id,
-            _ => None,
-        }
     }
 
     async fn ready(
@@ -339,7 +328,7 @@ impl Connection {
         metrics::counter!("rsc_redis_connect_total", "outcome" => outcome).increment(1);
         let mut inner = self.inner.lock();
         match result {
-            Ok((Established { connection, driver, client_id }, endpoint)) => {
+            Ok((Established { connection, driver }, endpoint)) => {
                 if inner.generation > 0 || inner.failure_logged {
                     tracing::info!(address = %endpoint, "reconnected to redis");
                 } else {
@@ -348,7 +337,7 @@ impl Connection {
                 inner.failure_logged = false;
                 inner.generation += 1;
                 let driver = Arc::new(driver);
-                let active = Active { connection, driver, endpoint, generation: inner.generation, client_id };
+                let active = Active { connection, driver, endpoint, generation: inner.generation };
                 inner.state = State::Connected(active.clone());
                 Ok(active)
             }

@@ -3,21 +3,24 @@
 //! These invariants must hold under any injected fault:
 //!
 //! 1. Every message that Redis accepted was handled.
-//! 2. Within a shard, first deliveries are in ID order.
+//! 2. Within a shard, the messages of a key are handled one at a time, in ID order. Each is
+//!    delivered directly after its predecessor succeeded. A new owner may go back, but then repeats
+//!    all later messages too.
 //! 3. Every redelivery has a cause. The previous delivery either:
 //!    - failed, or
 //!    - was still pending when its process was killed, or
-//!    - was in a shard that was lost. Acknowledgements are ordered, so such messages are the last
-//!      of their session. Their number is at most the unacknowledged count that the process logged,
-//!      plus one running handler per lost shard.
+//!    - was in a shard that was lost. Their number is at most the unacknowledged count that the
+//!      process logged, plus the handlers that were running.
 //! 4. The nth delivery has a delivery count of at least n.
 //! 5. A shard's sessions do not overlap and have increasing fencing tokens. A paused process may
-//!    log one more delivery after losing the shard. A shard may return to the same member with the
+//!    log one more delivery per handler after losing the shard. A shard may return to the same member with the
 //!    same token if the coordinator cancelled the revocation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::history::{HandlerCall, Id, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd};
+use super::history::{
+    HandlerCall, Id, MAX_CONCURRENCY, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd,
+};
 use super::publisher::Published;
 
 /// The maximum number of violations printed.
@@ -45,6 +48,8 @@ pub(crate) struct Findings {
     pub(crate) sessions: usize,
     /// Deliveries with a delivery count above 1.
     pub(crate) counted_again: u64,
+    /// Deliveries that violate invariant 2.
+    pub(crate) reordered: usize,
     pub(crate) violations: Vec<String>,
 }
 
@@ -86,9 +91,9 @@ impl Ownership<'_> {
         match (self.session.end, &self.history.end) {
             (Some((SessionEnd::Revoked, at_us)), _) => at_us,
             (None, ProcessExit::Killed { at_us, .. }) => *at_us,
-            // Ignore the last delivery: the process may have paused between checking its lease and
-            // logging it.
-            _ => self.session.delivered_us.1,
+            // Ignore each handler's last delivery: the process may have paused between checking its
+            // lease and logging it.
+            _ => self.session.delivered_us[0],
         }
     }
 }
@@ -127,6 +132,7 @@ pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Find
     });
     findings.sessions = ownerships.len();
     check_exclusive_ownership(&ownerships, &mut findings);
+    check_key_order(&ownerships, &mut findings);
     check_deliveries(&ownerships, &counts, &mut findings);
     findings
 }
@@ -187,26 +193,48 @@ fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findin
     }
 }
 
-/// Checks invariants 2 to 4.
+/// Checks invariant 2. The log parser has already checked that a key's calls do not overlap.
+fn check_key_order(ownerships: &[Ownership<'_>], findings: &mut Findings) {
+    let mut by_key: HashMap<(u32, u64), Vec<(usize, &HandlerCall)>> = HashMap::new();
+    for (index, ownership) in ownerships.iter().enumerate() {
+        for call in &ownership.session.calls {
+            by_key.entry((ownership.session.shard, call.key)).or_default().push((index, call));
+        }
+    }
+    for calls in by_key.values() {
+        let mut ids: Vec<Id> = calls.iter().map(|(_, call)| call.id()).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        // The position of the message that is due, and the owner of the previous call.
+        let (mut due, mut previous_owner) = (0, None);
+        for &(owner, call) in calls {
+            let position = ids.partition_point(|id| *id < call.id());
+            let is_new_owner = previous_owner.replace(owner) != Some(owner);
+            if position > due || (position < due && !is_new_owner) {
+                findings.reordered += 1;
+                findings
+                    .violations
+                    .push(format!("{call:?} is out of order: {}", ownerships[owner].describe()));
+            }
+            due = position + usize::from(call.outcome == Outcome::Handled);
+        }
+        if due != ids.len() {
+            findings.violations.push(format!("the last call of a key is {:?}", calls.last()));
+        }
+    }
+}
+
+/// Checks invariants 3 and 4.
 fn check_deliveries(ownerships: &[Ownership<'_>], counts: &[Count], findings: &mut Findings) {
     let mut redeliveries = Redeliveries::default();
     let mut seen: HashMap<u32, u8> = HashMap::new();
-    let mut highest: Option<(u32, Id)> = None;
     for (index, ownership) in ownerships.iter().enumerate() {
-        let shard = ownership.session.shard;
         for call in &ownership.session.calls {
             let is_redelivered = counts.get(at(call.sequence)).is_some_and(|count| count.delivered > 1);
             let nth = if is_redelivered { seen.entry(call.sequence).or_default() } else { &mut 0 };
             *nth = nth.saturating_add(1);
             if call.deliveries < *nth {
                 findings.violations.push(format!("{call:?} is delivery {nth}: {}", ownership.describe()));
-            }
-            if *nth == 1 {
-                if highest.is_some_and(|(at, id)| at == shard && id >= call.id()) {
-                    let describe = ownership.describe();
-                    findings.violations.push(format!("{call:?} comes after {highest:?}: {describe}"));
-                }
-                highest = Some((shard, call.id()));
             }
             if is_redelivered
                 && let Some((before, outcome)) =
@@ -250,27 +278,18 @@ fn check_redelivery(
     }
 }
 
-/// Checks the limits that invariant 3 sets for lost shards.
+/// Checks the limit that invariant 3 sets for lost shards.
 fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findings: &mut Findings) {
     let mut by_process = BTreeMap::<usize, u64>::new();
     for (index, ids) in &redeliveries.lost {
         let ownership = &ownerships[*index];
         *by_process.entry(ownership.process).or_default() += u64::try_from(ids.len()).unwrap();
-        let handled = ownership.session.calls.iter().filter(|call| call.outcome != Outcome::Failed);
-        let unexpected = handled.skip_while(|call| !ids.contains(&call.id()));
-        let unexpected = unexpected.filter(|call| !ids.contains(&call.id())).count();
-        if unexpected > 0 {
-            let describe = ownership.describe();
-            findings
-                .violations
-                .push(format!("{describe}: {unexpected} were acknowledged after others that were not"));
-        }
     }
     for (process, repeated) in by_process {
         let history = ownerships.iter().find(|ownership| ownership.process == process).unwrap().history;
         let is_lost = |session: &&Session| session.end.is_some_and(|(end, _)| end == SessionEnd::Lost);
         let losses = u64::try_from(history.sessions.iter().filter(is_lost).count()).unwrap();
-        if repeated > history.unacknowledged + losses {
+        if repeated > history.unacknowledged + losses * MAX_CONCURRENCY as u64 {
             let unacked = history.unacknowledged;
             findings.violations.push(format!(
                 "{}: {repeated} were redelivered after {losses} losses, and {unacked} were not acknowledged",

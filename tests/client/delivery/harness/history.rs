@@ -1,11 +1,15 @@
 //! Reconstructs the history of an `rsc consume` process from its `--log` output.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{BufRead, BufReader, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use serde::Deserialize;
+
+/// The highest `--concurrency` that the tests use.
+pub(crate) const MAX_CONCURRENCY: usize = 8;
 
 /// A stream entry ID: milliseconds and sequence number.
 pub(crate) type Id = (u64, u64);
@@ -36,6 +40,7 @@ struct Line<'a> {
     fencing_token: Option<u64>,
     id: Option<&'a str>,
     deliveries: Option<u64>,
+    key: Option<&'a str>,
     sequence: Option<u64>,
 }
 
@@ -53,6 +58,8 @@ pub(crate) enum Outcome {
 pub(crate) struct HandlerCall {
     ms: u64,
     number: u32,
+    /// A hash of the partition key.
+    pub(crate) key: u64,
     pub(crate) sequence: u32,
     pub(crate) deliveries: u8,
     pub(crate) outcome: Outcome,
@@ -79,10 +86,12 @@ pub(crate) struct Session {
     /// The first and last fencing token. They differ if the shard was regranted while draining.
     pub(crate) tokens: (u64, u64),
     pub(crate) assigned_us: u64,
-    /// The times of the last and second-to-last delivery.
-    pub(crate) delivered_us: (u64, u64),
+    /// The times of the last [`MAX_CONCURRENCY`] deliveries and of the event before them.
+    pub(crate) delivered_us: VecDeque<u64>,
     pub(crate) end: Option<(SessionEnd, u64)>,
     pub(crate) calls: Vec<HandlerCall>,
+    /// The index of each key's call that has no outcome yet.
+    running: BTreeMap<u64, usize>,
 }
 
 #[derive(Clone, Debug)]
@@ -147,9 +156,10 @@ impl ParsedLog {
                 shard: line.shard,
                 tokens: (token, token),
                 assigned_us: line.at_us,
-                delivered_us: (line.at_us, line.at_us),
+                delivered_us: [line.at_us; MAX_CONCURRENCY + 1].into(),
                 end: None,
                 calls: Vec::new(),
+                running: BTreeMap::new(),
             };
             self.sessions.push(session);
             let before = self.open.insert(holder, self.sessions.len() - 1);
@@ -172,15 +182,20 @@ impl ParsedLog {
                 let (ms, number) = id(line.id.ok_or("no id")?);
                 let number = u32::try_from(number).map_err(|_| "ID out of range")?;
                 let sequence = line.sequence.and_then(|it| u32::try_from(it).ok()).ok_or("no sequence")?;
+                let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(line.key);
                 if line.event == Event::Delivered {
-                    session.delivered_us = (line.at_us, session.delivered_us.0);
+                    session.delivered_us.pop_front();
+                    session.delivered_us.push_back(line.at_us);
+                    if session.running.insert(key, session.calls.len()).is_some() {
+                        return Err("another message with this key is running");
+                    }
                     let deliveries = u8::try_from(line.deliveries.unwrap_or(0)).unwrap_or(u8::MAX);
                     let outcome = Outcome::Open;
-                    session.calls.push(HandlerCall { ms, number, sequence, deliveries, outcome });
+                    session.calls.push(HandlerCall { ms, number, key, sequence, deliveries, outcome });
                     return Ok(());
                 }
-                let last = session.calls.last_mut().ok_or("handled and never delivered")?;
-                if last.sequence != sequence || last.outcome != Outcome::Open {
+                let last = &mut session.calls[session.running.remove(&key).ok_or("never delivered")?];
+                if last.sequence != sequence {
                     return Err("outcome does not match the last delivery");
                 }
                 last.outcome = if line.event == Event::Failed { Outcome::Failed } else { Outcome::Handled };

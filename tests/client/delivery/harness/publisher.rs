@@ -6,16 +6,18 @@ use std::time::{Duration, Instant};
 
 use redis::aio::MultiplexedConnection;
 use reqwest::{Method, StatusCode};
-use rsc_protocol::GroupKey;
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{GroupKey, envelope};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::consumers::count;
 use rsc_testkit::{Api, RedisServer, group_path};
 
+/// Few enough that every read contains several messages with the same key.
+const KEYS: u32 = 97;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than any injected coordinator outage.
 const MAX_ROUTING_OUTAGE: Duration = Duration::from_secs(60);
@@ -131,10 +133,11 @@ impl Publishing {
         let (shards, until) = (cached.routing.shard_count, cached.until);
         let mut pipeline = redis::pipe();
         for number in &numbers {
-            let text = number.to_string();
-            let shard = shard_of(text.as_bytes(), shards).unwrap();
+            let partition_key = (number % KEYS).to_string();
+            let shard = shard_of(partition_key.as_bytes(), shards).unwrap();
             let key = shard_key(self.group.stream_prefix(), shard);
-            pipeline.cmd("XADD").arg(key).arg("NOMKSTREAM").arg("*").arg("sequence").arg(text);
+            pipeline.cmd("XADD").arg(key).arg("NOMKSTREAM").arg("*").arg("sequence").arg(number);
+            pipeline.arg(envelope::KEY).arg(partition_key);
         }
         if Instant::now() >= until {
             return numbers;

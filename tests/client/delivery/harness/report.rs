@@ -36,6 +36,7 @@ impl Report<'_> {
         let rows = [
             ("messages", findings.messages.to_string()),
             ("lost", findings.lost.to_string()),
+            ("out of key order", findings.reordered.to_string()),
             ("seconds, messages/s", format!("{seconds:.0}, {per_second:.0}")),
             ("MB into Redis, out of it", format!("{}, {}", mb(self.redis_bytes.0), mb(self.redis_bytes.1))),
             ("consumers: processes, killed", format!("{}, {}", histories.len(), findings.kills)),

@@ -45,7 +45,7 @@ impl Shards {
         keys.into_iter().filter_map(|key| Some((index(&key)?, key))).collect()
     }
 
-    /// Returns the messages pending for all members of one process.
+    /// Returns the messages pending for one member.
     pub(crate) async fn pending_of(&self, member_id: &str) -> HashSet<(u32, Id)> {
         let mut connection = self.connection.clone();
         let mut findings = HashSet::new();
@@ -54,7 +54,7 @@ impl Shards {
             query.arg("CONSUMERS").arg(&key).arg(&self.group);
             let names: StreamInfoConsumersReply = query.query_async(&mut connection).await.unwrap();
             let is_member =
-                |name: &str| name.strip_prefix(member_id).is_some_and(|rest| rest.starts_with("-m"));
+                |name: &str| name.strip_prefix(member_id).is_some_and(|rest| rest.starts_with(':'));
             for name in names.consumers.into_iter().filter(|row| row.pending > 0 && is_member(&row.name)) {
                 let mut query = redis::cmd("XPENDING");
                 query.arg(&key).arg(&self.group).arg("-").arg("+").arg(MANY).arg(&name.name);

@@ -1,18 +1,20 @@
 //! Runs application code, isolating the consumer from its panics and from calls to `stop`.
 
 use std::any::Any;
+use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select_all};
 use thiserror::Error;
 use tokio::sync::Notify;
 
 use crate::consumer::lease::ShardLease;
-use crate::consumer::message::{BoxError, Message};
-
-pub(crate) type Handler = Arc<dyn Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + Send + Sync>;
+use crate::consumer::message::BoxError;
 
 /// Returns a future that runs the application's callback for an event, if it has one.
 pub(crate) type RebalanceListener =
@@ -25,18 +27,13 @@ pub(crate) enum RebalanceEvent {
     Lost,
 }
 
-/// The destination of messages that exceed the delivery limit.
-#[derive(Clone)]
-pub(crate) enum DeadLetterSink {
-    Hook(Handler),
-    Stream(String),
-}
-
 /// The reason application code did not return a result.
 #[derive(Debug, Error)]
 pub(super) enum Interrupted {
     #[error("panicked: {0}")]
     Panicked(String),
+    #[error("timed out after {0:?}")]
+    TimedOut(Duration),
     #[error("detached after calling `Consumer::stop`")]
     Detached,
     #[error("cancelled because the shard was lost or its drain timed out")]
@@ -55,12 +52,56 @@ pub(super) async fn run_isolated<T: Send + 'static>(
     let detached = Arc::new(Notify::new());
     let mut future = DETACH.scope(Arc::clone(&detached), AssertUnwindSafe(future).catch_unwind()).boxed();
     tokio::select! {
+        biased;
         result = &mut future => result.map_err(|panic| Interrupted::Panicked(panic_message(&*panic))),
         () = detached.notified() => {
             tokio::spawn(future);
             Err(Interrupted::Detached)
         }
     }
+}
+
+/// Runs a handler or hook. Cancels it after `timeout`, or if one of its shards is lost or runs out
+/// of time for draining.
+///
+/// If it returns no result, the error is an [`Interrupted`].
+pub(super) async fn run_while_owned(
+    leases: &[&Arc<ShardLease>],
+    timeout: Duration,
+    future: impl Future<Output = Result<(), BoxError>> + Send + 'static,
+) -> Result<(), BoxError> {
+    let mut future = pin!(run_isolated(future));
+    // This is first polled when the application has to wait, so a fast handler costs no timer.
+    let mut interrupted = pin!(async {
+        let cancelled = select_all(leases.iter().map(|lease| lease.cancelled().boxed()));
+        match tokio::time::timeout(timeout, cancelled).await {
+            Ok(_) => Interrupted::Cancelled,
+            Err(_) => Interrupted::TimedOut(timeout),
+        }
+    });
+    let result = poll_fn(|cx| {
+        // Check before every poll. After a process pause, a new owner may already be handling this
+        // message while our heartbeat loop has not yet noticed that the lease expired.
+        if !leases.iter().all(|lease| lease.is_valid()) {
+            return Poll::Ready(Err(Interrupted::Cancelled));
+        }
+        match future.as_mut().poll(cx) {
+            Poll::Pending => interrupted.as_mut().poll(cx).map(Err),
+            ready => ready,
+        }
+    });
+    result.await?
+}
+
+/// Formats an application error with its sources, skipping those that it already includes.
+pub(super) fn error_chain(error: &BoxError) -> String {
+    let mut text = error.to_string();
+    for source in std::iter::successors(error.source(), |error| error.source()) {
+        if !text.contains(&source.to_string()) {
+            text = format!("{text}: {source}");
+        }
+    }
+    text
 }
 
 /// Stops the consumer from waiting for the current handler or callback, if called from one.

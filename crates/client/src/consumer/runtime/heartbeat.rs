@@ -1,8 +1,7 @@
-//! A member's heartbeat loop: feeds events to [`ConsumerState`] and executes its actions.
+//! The member's heartbeat loop: feeds events to [`ConsumerState`] and executes its actions.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -19,7 +18,6 @@ use super::member::{Command, Member};
 use crate::clock::wall_millis;
 use crate::consumer::context::Context;
 use crate::consumer::lease::{Phase, ShardLease};
-use crate::consumer::metrics;
 use crate::consumer::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
@@ -34,11 +32,28 @@ const REJOIN_POLLS_BEFORE_REPORT: u32 = 20;
 
 /// Sends heartbeats until the member terminates.
 pub(crate) async fn run(member: Arc<Member>, commands: UnboundedReceiver<Command>) {
-    if AssertUnwindSafe(HeartbeatLoop::new(&member).run(commands)).catch_unwind().await.is_err() {
-        tracing::error!(member = member.id(), "heartbeat loop panicked; aborting member");
-        member.abort();
+    match AssertUnwindSafe(stay_in_group(&member, commands)).catch_unwind().await {
+        Ok(termination) => member.terminate(termination),
+        Err(_) => {
+            tracing::error!(member = member.id(), "heartbeat loop panicked; aborting member");
+            member.abort();
+        }
     }
-    member.wake_worker.notify_one();
+}
+
+/// Joins the group, and joins again whenever the member has left only because Redis was unusable.
+async fn stay_in_group(member: &Arc<Member>, mut commands: UnboundedReceiver<Command>) -> Termination {
+    while !member.is_stopping() {
+        if member.context.redis_activity.error().is_none() {
+            let termination = HeartbeatLoop::new(member).run(&mut commands).await;
+            if termination != Termination::Left {
+                return termination;
+            }
+        } else if let Some(Command::Drained(session)) = commands.recv().await {
+            member.remove_session(&session);
+        }
+    }
+    Termination::Left
 }
 
 /// A heartbeat and its result.
@@ -52,9 +67,7 @@ struct HeartbeatLoop<'a> {
     member: &'a Arc<Member>,
     context: &'a Arc<Context>,
     state: ConsumerState,
-    /// The name used in Redis. It is unique per start, which separates this process's in-flight
-    /// messages from those that a previous process left pending.
-    consumer_name: String,
+    termination: Option<Termination>,
     /// The current request. Never resolves if there is none.
     in_flight: Fuse<BoxFuture<'a, Completed>>,
     /// The last error logged since a response arrived, to suppress repeats.
@@ -65,7 +78,7 @@ struct HeartbeatLoop<'a> {
 
 impl<'a> HeartbeatLoop<'a> {
     fn new(member: &'a Arc<Member>) -> Self {
-        let context = &member.shared.context;
+        let context = &member.context;
         let identity = Identity {
             member_id: member.id().to_owned(),
             member_name: context.options.member_name.clone(),
@@ -81,39 +94,47 @@ impl<'a> HeartbeatLoop<'a> {
         HeartbeatLoop {
             member,
             context,
-            consumer_name: format!("{}:{:.8}", member.id(), identity.instance_id),
-            state: ConsumerState::new(identity, settings, capacity(false)),
+            state: ConsumerState::new(identity, settings, capacity(member)),
+            termination: None,
             in_flight: Fuse::terminated(),
             logged_error: None,
             logged_reason: Default::default(),
         }
     }
 
-    async fn run(mut self, mut commands: UnboundedReceiver<Command>) {
+    async fn run(mut self, commands: &mut UnboundedReceiver<Command>) -> Termination {
         let mut event = Event::Tick;
         while !self.member.is_terminated() {
             self.report_progress();
             self.handle(event);
+            self.update_metrics();
             let Some(wakeup) = self.state.next_wakeup() else { break };
             let delay = wakeup.saturating_sub(self.context.clock.now()).min(MAX_SLEEP);
             event = tokio::select! {
                 Some(command) = commands.recv() => self.on_command(command),
                 Completed { request, sent_at, result } = &mut self.in_flight => match result {
                     Ok(response) => self.on_response(&request, sent_at, response),
-                    Err(error) if error.is_fatal() => return self.on_fatal_error(error),
+                    Err(error) if error.is_fatal() => {
+                        self.on_fatal_error(error);
+                        break;
+                    }
                     Err(error) => self.on_error(request, error),
                 },
                 () = tokio::time::sleep(delay) => Event::Tick,
             };
         }
+        self.termination.unwrap_or(Termination::Left)
     }
 
     fn on_command(&self, command: Command) -> Event {
         match command {
-            Command::Leave => Event::Leave,
+            Command::Leave if self.member.is_stopping() || self.context.redis_activity.error().is_some() => {
+                Event::Leave
+            }
+            Command::Leave | Command::Rejoin => Event::Tick,
             Command::Drained(session) => {
                 // A session that was replaced must not complete the drain of its successor.
-                let was_current = self.member.sessions.lock().remove(&session);
+                let was_current = self.member.remove_session(&session);
                 if was_current {
                     Event::Drain { shard: session.lease.index, in_flight: 0 }
                 } else {
@@ -136,6 +157,7 @@ impl<'a> HeartbeatLoop<'a> {
         status.last_error = (!response.reason.is_empty())
             .then(|| format!("{}: {}", response.status.as_str(), response.reason));
         drop(status);
+        self.member.lease.set_duration(response.assignment_lease_ms);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             tracing::info!(member = self.member.id(), "heartbeats recovered");
@@ -145,7 +167,7 @@ impl<'a> HeartbeatLoop<'a> {
 
     fn on_error(&mut self, request: HeartbeatRequest, error: RequestError) -> Event {
         let member = self.member.id();
-        metrics::heartbeat_failed(&self.context.group, member);
+        self.context.metrics.heartbeat_failed();
         self.member.status.lock().last_error = Some(error.to_string());
         let retry_after =
             if error.is_permanent() { Some(PERMANENT_ERROR_BACKOFF) } else { error.retry_after() };
@@ -162,7 +184,7 @@ impl<'a> HeartbeatLoop<'a> {
 
     fn on_fatal_error(&self, error: RequestError) {
         let member = self.member;
-        metrics::heartbeat_failed(&self.context.group, member.id());
+        self.context.metrics.heartbeat_failed();
         tracing::error!(member = member.id(), %error, "credentials rejected; stopping member");
         let mut status = member.status.lock();
         (status.last_error, status.fatal_error) = (Some(error.to_string()), Some(error));
@@ -210,15 +232,16 @@ impl<'a> HeartbeatLoop<'a> {
                 self.handle(Event::Drain { shard, in_flight: session.in_flight().max(1) });
             }
         }
-        self.handle(Event::Capacity(capacity(self.member.is_busy.load(Ordering::Relaxed))));
+        self.handle(Event::Capacity(capacity(self.member)));
     }
 
     fn handle(&mut self, event: Event) {
         let actions = self.state.handle(self.context.clock.now(), event);
         // Publish the lease first, so that the actions below run under it.
         self.member.lease.set_expiry(self.state.lease_until());
-        // The worker may have gone idle if it saw the old lease expire just before this renewal.
-        self.member.wake_worker.notify_one();
+        // A receiver may have gone idle if it saw the old lease expire just before this renewal.
+        self.member.ready.wake();
+        self.log_assignment(&actions);
         for action in actions {
             match action {
                 Action::Send(request) => self.send(*request),
@@ -226,6 +249,10 @@ impl<'a> HeartbeatLoop<'a> {
                 Action::Drain(shard) => {
                     if let Some(session) = self.member.session(shard) {
                         session.start_draining();
+                        // Nothing can be acknowledged, so finishing the work would be pointless.
+                        if self.context.redis_activity.error().is_some() {
+                            session.lease.cancel();
+                        }
                     }
                 }
                 Action::Abandon(shard) => {
@@ -238,11 +265,24 @@ impl<'a> HeartbeatLoop<'a> {
                         let (member, status) = (self.member.id(), status.as_str());
                         tracing::error!(member, status, reason, "member permanently rejected");
                     }
-                    self.member.termination.send_replace(Some(termination));
+                    self.termination = Some(termination);
                 }
             }
         }
-        self.update_metrics();
+    }
+
+    fn log_assignment(&self, actions: &[Action]) {
+        let (mut assigned, mut revoked) = (Vec::new(), Vec::new());
+        for action in actions {
+            match action {
+                Action::Start(shard) => assigned.push(shard.shard_index),
+                Action::Drain(shard) => revoked.push(*shard),
+                Action::Send(_) | Action::Abandon(_) | Action::Terminated(_) => {}
+            }
+        }
+        if !assigned.is_empty() || !revoked.is_empty() {
+            tracing::info!(member = self.member.id(), ?assigned, ?revoked, "assignment changed");
+        }
     }
 
     fn send(&mut self, mut request: HeartbeatRequest) {
@@ -256,7 +296,7 @@ impl<'a> HeartbeatLoop<'a> {
             if request.member_epoch == HeartbeatEpoch::JOIN {
                 wait_for_lost_shards(member).await;
             }
-            let result = member.shared.coordinator.heartbeat(&request, timeout).await;
+            let result = member.coordinator.heartbeat(&request, timeout).await;
             Completed { request, sent_at, result }
         };
         self.in_flight = call.boxed().fuse();
@@ -264,28 +304,29 @@ impl<'a> HeartbeatLoop<'a> {
 
     fn start(&self, shard: AssignedShard) {
         let member = self.member;
-        if member.session(shard.shard_index).is_some_and(|session| session.resume(shard)) {
+        let previous = member.session(shard.shard_index);
+        if previous.as_ref().is_some_and(|session| session.resume(shard)) {
             return;
         }
         let key = shard_key(self.context.group.stream_prefix(), shard.shard_index);
         let session = ShardSession::new(
             Arc::clone(self.context),
             ShardLease::new(Arc::clone(&member.lease), key, shard),
-            self.consumer_name.clone(),
-            Arc::clone(&member.wake_worker),
+            Arc::clone(&member.budget),
+            Arc::clone(&member.ready),
         );
-        let previous = member.sessions.lock().insert(&session);
-        member.shared.background.spawn(lifecycle::run(Arc::clone(member), session, previous));
+        member.add_session(&session);
+        self.context.background.spawn(lifecycle::run(Arc::clone(member), session, previous));
     }
 
     fn update_metrics(&self) {
-        let (member, group, now) = (self.member, &self.context.group, self.context.clock.now());
+        let (member, metrics, now) = (self.member, &self.context.metrics, self.context.clock.now());
         let age = member.status.lock().last_success_at.map(|sent_at| now.saturating_sub(sent_at));
-        metrics::lease(group, member.id(), member.lease.remaining(), age);
+        metrics.lease(member.lease.remaining(), age);
         let sessions = member.all_sessions();
         for (state, phase) in [("owned", Phase::Reading), ("draining", Phase::Draining)] {
             let count = sessions.iter().filter(|session| session.lease.phase() == phase).count();
-            metrics::shards(group, member.id(), state, count);
+            metrics.shards(state, count);
         }
     }
 }
@@ -297,8 +338,8 @@ impl<'a> HeartbeatLoop<'a> {
 async fn wait_for_lost_shards(member: &Member) {
     let active_work = |session: &Arc<ShardSession>| {
         let progress = session.progress();
-        let work = if progress.is_handling { "handler" } else { "read" };
-        (session.lease.phase() == Phase::Lost && (progress.is_handling || progress.is_reading))
+        let work = if progress.running > 0 { "handler" } else { "read" };
+        (session.lease.phase() == Phase::Lost && (progress.running > 0 || progress.is_reading))
             .then(|| format!("rejoin is waiting for a {work} on lost shard {}", session.key()))
     };
     for poll in 1.. {
@@ -315,13 +356,16 @@ fn shard_progress(session: &ShardSession) -> Option<ShardProgress> {
     (session.lease.phase() != Phase::Lost).then(|| ShardProgress {
         shard: ShardRef { shard_index: session.lease.index },
         stream_key: session.key().to_owned(),
-        last_delivered_id: progress.last_delivered,
-        last_acked_id: progress.last_acknowledged,
+        last_delivered_id: progress.last_delivered.map(|id| id.to_string()),
+        last_acked_id: progress.last_acknowledged.map(|id| id.to_string()),
         pending_count: session.in_flight(),
         updated_at: Some(Timestamp::from_millis(i64::try_from(wall_millis()).unwrap_or_default())),
     })
 }
 
-fn capacity(busy: bool) -> CapacityReport {
-    CapacityReport { runtime_max_concurrency: 1, available_concurrency: u32::from(!busy) }
+fn capacity(member: &Member) -> CapacityReport {
+    let running: usize = member.all_sessions().iter().map(|session| session.progress().running).sum();
+    let max = member.context.options.concurrency;
+    let available = max.saturating_sub(u32::try_from(running).unwrap_or(max));
+    CapacityReport { runtime_max_concurrency: max, available_concurrency: available }
 }

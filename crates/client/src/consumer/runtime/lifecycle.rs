@@ -12,9 +12,9 @@ use tokio::time::{sleep, timeout};
 use super::callbacks::{Interrupted, RebalanceEvent, run_isolated};
 use super::member::{Command, Member};
 use crate::consumer::lease::Phase;
-use crate::consumer::shard::acks;
 use crate::consumer::shard::reader::{Outcome, Reader};
 use crate::consumer::shard::session::ShardSession;
+use crate::consumer::shard::{acks, claims};
 
 /// How long `on_assigned` may keep running after its member has terminated.
 const CALLBACK_GRACE: Duration = Duration::from_secs(2);
@@ -30,8 +30,9 @@ pub(super) async fn run(
 ) {
     if let Some(previous) = previous {
         previous.finished().await;
+        handlers_finished(&previous).await;
     }
-    let acks = member.shared.background.spawn(acks::run(Arc::clone(&session)));
+    let acks = member.context.background.spawn(acks::run(Arc::clone(&session)));
     if AssertUnwindSafe(consume(&member, &session)).catch_unwind().await.is_err() {
         // If the member kept sending heartbeats, it would own a shard that it never reads.
         tracing::error!(stream = session.key(), "shard task panicked; aborting member");
@@ -41,9 +42,9 @@ pub(super) async fn run(
     session.finish();
     let _ = acks.await;
     if session.lease.phase() == Phase::Lost {
-        // Keeping the session registered prevents a rejoin while its handler is running.
-        handler_finished(&session).await;
-        member.sessions.lock().remove(&session);
+        // Keeping the session registered prevents a rejoin while its handlers are running.
+        handlers_finished(&session).await;
+        member.remove_session(&session);
     } else {
         member.send(Command::Drained(session));
     }
@@ -62,10 +63,12 @@ async fn consume(member: &Member, session: &ShardSession) {
     };
     invoke(member, session, RebalanceEvent::Assigned, grace_expired).await;
 
-    let outcome = Reader::new(session).run().await;
-    session.context.redis.close_blocking(session.key());
-    if let Some(outcomes) = &mut *member.shared.stop_outcomes.lock() {
-        outcomes.insert(session.lease.index, outcome);
+    let outcome = tokio::select! {
+        outcome = Reader::new(session, &member.arrivals).run() => outcome,
+        never = claims::remove_idle_consumers(session) => match never {},
+    };
+    if member.is_stopping() {
+        member.stop_outcomes.lock().insert(session.lease.index, outcome);
     }
     match outcome {
         Outcome::Drained => {
@@ -74,7 +77,7 @@ async fn consume(member: &Member, session: &ShardSession) {
         }
         Outcome::Abandoned => {
             tracing::warn!(member = member.id(), stream = session.key(), "shard lost; stopped reading");
-            let _ = timeout(HANDLER_GRACE, handler_finished(session)).await;
+            let _ = timeout(HANDLER_GRACE, handlers_finished(session)).await;
             invoke(member, session, RebalanceEvent::Lost, pending()).await;
         }
     }
@@ -87,9 +90,9 @@ async fn invoke(
     event: RebalanceEvent,
     cancel: impl Future<Output = ()>,
 ) {
-    let Some(callback) = (member.shared.listener)(event, &session.lease) else { return };
+    let Some(callback) = (member.listener)(event, &session.lease) else { return };
     session.in_callback.store(true, Ordering::Relaxed);
-    let mut task = member.shared.application.spawn(run_isolated(callback));
+    let mut task = member.context.application.spawn(run_isolated(callback));
     tokio::select! {
         result = &mut task => if let Ok(Err(Interrupted::Panicked(panic))) = result {
             tracing::error!(stream = session.key(), ?event, panic, "callback panicked");
@@ -102,8 +105,8 @@ async fn invoke(
     session.in_callback.store(false, Ordering::Relaxed);
 }
 
-async fn handler_finished(session: &ShardSession) {
-    while session.progress().is_handling {
+async fn handlers_finished(session: &ShardSession) {
+    while session.progress().running > 0 {
         sleep(HANDLER_POLL_INTERVAL).await;
     }
 }

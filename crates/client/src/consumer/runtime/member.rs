@@ -1,35 +1,49 @@
-//! The state of one group member, shared by its tasks.
+//! The state of the consumer's group member, shared by its tasks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 
-use super::shared::Shared;
+use super::callbacks::RebalanceListener;
+use crate::consumer::context::Context;
 use crate::consumer::lease::MemberLease;
-use crate::consumer::shard::session::{Sessions, ShardSession};
+use crate::consumer::shard::arrivals::Arrivals;
+use crate::consumer::shard::budget::Budget;
+use crate::consumer::shard::reader::Outcome;
+use crate::consumer::shard::ready::ReadyQueue;
+use crate::consumer::shard::session::ShardSession;
 use crate::error::RequestError;
 use crate::state::Termination;
+use crate::transport::coordinator::CoordinatorClient;
 
-/// A message to the member's heartbeat loop.
+/// A message to the heartbeat loop.
 pub(crate) enum Command {
+    /// The consumer is stopping or cannot use Redis.
     Leave,
+    /// Redis is usable again.
+    Rejoin,
     /// The session has finished, so its shard can be reported as released.
     Drained(Arc<ShardSession>),
 }
 
-/// One unit of concurrency. It owns shards and handles one message at a time.
 pub(crate) struct Member {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) context: Arc<Context>,
     pub(crate) lease: Arc<MemberLease>,
-    pub(crate) sessions: Mutex<Sessions>,
+    pub(crate) ready: Arc<ReadyQueue>,
     pub(crate) status: Mutex<MemberStatus>,
-    pub(super) wake_worker: Arc<Notify>,
-    /// Whether the handler is running.
-    pub(super) is_busy: AtomicBool,
-    pub(super) termination: watch::Sender<Option<Termination>>,
+    /// The last outcome of each shard since the consumer began to stop.
+    pub(crate) stop_outcomes: Mutex<BTreeMap<u32, Outcome>>,
+    pub(super) coordinator: CoordinatorClient,
+    pub(super) listener: RebalanceListener,
+    pub(super) budget: Arc<Budget>,
+    pub(super) arrivals: Arrivals,
+    /// The sessions in order of shard and age. A lost session stays until its handlers have ended,
+    /// so a shard can have several.
+    sessions: Mutex<Vec<Arc<ShardSession>>>,
+    termination: watch::Sender<Option<Termination>>,
     commands: mpsc::UnboundedSender<Command>,
 }
 
@@ -44,19 +58,27 @@ pub(crate) struct MemberStatus {
 }
 
 impl Member {
-    pub(crate) fn new(shared: &Arc<Shared>, id: String) -> (Arc<Self>, mpsc::UnboundedReceiver<Command>) {
-        let (commands, receiver) = mpsc::unbounded_channel();
-        let member = Member {
-            shared: Arc::clone(shared),
-            lease: Arc::new(MemberLease::new(id, shared.context.clock)),
-            sessions: Mutex::default(),
+    pub(crate) fn new(
+        context: Context,
+        coordinator: CoordinatorClient,
+        listener: RebalanceListener,
+        commands: mpsc::UnboundedSender<Command>,
+    ) -> Self {
+        let lease = Arc::new(MemberLease::new(context.options.member_id.clone(), context.clock));
+        Member {
+            ready: Arc::new(ReadyQueue::new(Arc::clone(&lease))),
+            budget: Arc::new(Budget::new(context.options.max_buffer_bytes)),
+            context: Arc::new(context),
+            lease,
             status: Mutex::default(),
-            wake_worker: Arc::default(),
-            is_busy: AtomicBool::new(false),
+            stop_outcomes: Mutex::default(),
+            coordinator,
+            listener,
+            arrivals: Arrivals::default(),
+            sessions: Mutex::default(),
             termination: watch::Sender::new(None),
             commands,
-        };
-        (Arc::new(member), receiver)
+        }
     }
 
     pub(crate) fn id(&self) -> &str {
@@ -64,16 +86,44 @@ impl Member {
     }
 
     /// Sends a command to the heartbeat loop, if it is still running.
-    pub(crate) fn send(&self, command: Command) {
+    pub(super) fn send(&self, command: Command) {
         let _ = self.commands.send(command);
     }
 
-    pub(super) fn session(&self, shard: u32) -> Option<Arc<ShardSession>> {
-        self.sessions.lock().get(shard).cloned()
+    /// Stops handing out messages and starts to leave the group for good.
+    pub(crate) fn begin_stop(&self) {
+        self.ready.close();
+        self.send(Command::Leave);
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        self.ready.is_closed()
+    }
+
+    /// Returns the shard's newest session.
+    pub(super) fn session(&self, shard: u32) -> Option<Arc<ShardSession>> {
+        let sessions = self.sessions.lock();
+        let end = sessions.partition_point(|session| session.lease.index <= shard);
+        sessions[..end].last().filter(|session| session.lease.index == shard).cloned()
+    }
+
+    pub(super) fn add_session(&self, session: &Arc<ShardSession>) {
+        let mut sessions = self.sessions.lock();
+        let end = sessions.partition_point(|other| other.lease.index <= session.lease.index);
+        sessions.insert(end, Arc::clone(session));
+    }
+
+    /// Removes `session`, and returns whether it was its shard's newest one.
+    pub(super) fn remove_session(&self, session: &Arc<ShardSession>) -> bool {
+        let was_newest =
+            self.session(session.lease.index).is_some_and(|newest| Arc::ptr_eq(&newest, session));
+        self.sessions.lock().retain(|other| !Arc::ptr_eq(other, session));
+        was_newest
+    }
+
+    /// Returns all sessions, ordered by shard.
     pub(crate) fn all_sessions(&self) -> Vec<Arc<ShardSession>> {
-        self.sessions.lock().all()
+        self.sessions.lock().clone()
     }
 
     pub(crate) async fn terminated(&self) -> Termination {
@@ -86,13 +136,18 @@ impl Member {
         self.termination.borrow().is_some()
     }
 
-    /// Stops all work without notifying the coordinator, as if the process had crashed.
-    pub(crate) fn abort(&self) {
+    /// Stops all work for good, without notifying the coordinator. The first reason is kept.
+    pub(crate) fn terminate(&self, reason: Termination) {
+        self.ready.close();
         self.lease.set_expiry(None);
         self.all_sessions().iter().for_each(|session| session.abandon());
         self.termination.send_modify(|termination| {
-            termination.get_or_insert(Termination::Left);
+            termination.get_or_insert(reason);
         });
-        self.wake_worker.notify_one();
+    }
+
+    /// Stops all work as if the process had crashed.
+    pub(crate) fn abort(&self) {
+        self.terminate(Termination::Left);
     }
 }

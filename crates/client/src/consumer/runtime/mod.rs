@@ -1,12 +1,14 @@
 //! The tasks that make up a running consumer.
 //!
-//! Each member has a heartbeat loop, which starts one lifecycle task per assigned shard. These run
-//! on a dedicated thread. Handlers and callbacks run on the application runtime, so they cannot
-//! delay a heartbeat.
+//! The heartbeat loop starts one lifecycle task per assigned shard. These and the watchdog run on a
+//! dedicated thread. Workers and callbacks run on the application runtime, so they cannot delay a
+//! heartbeat.
 
 pub(super) mod callbacks;
+mod dead_letter;
+pub(super) mod delivery;
 pub(super) mod heartbeat;
 mod lifecycle;
 pub(super) mod member;
-pub(super) mod shared;
+pub(super) mod watchdog;
 pub(super) mod worker;

@@ -1,4 +1,7 @@
 //! Acknowledges handled messages in batches while the lease is valid.
+//!
+//! Messages are acknowledged in the order they finished. After a crash, the pending messages of a
+//! key are therefore its newest ones, and replaying them cannot reorder the key.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,126 +9,129 @@ use std::time::Duration;
 
 use ::redis::Cmd;
 use rsc_redis::CommandError;
+use tokio::time::{sleep, timeout};
 
-use super::claims::{describe_failure, send};
-use super::session::{Disposition, ShardSession};
+use super::buffer::Disposition;
+use super::claims::{self, describe_failure, is_shard_missing, send};
+use super::session::ShardSession;
 use crate::consumer::context::Context;
-use crate::consumer::metrics;
+use crate::consumer::entries::MessageId;
 use crate::consumer::options::{AckMode, FailureMode};
 
 const MAX_ACK_BATCH: usize = 512;
+/// How long an acknowledgement may wait for others to join it.
+const LINGER: Duration = Duration::from_millis(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Acknowledges messages until the session finishes.
 pub(crate) async fn run(session: Arc<ShardSession>) {
+    tokio::select! {
+        () = acknowledge(&session) => {}
+        () = session.finished() => {}
+    }
+    let left = session.unacknowledged(usize::MAX);
+    let reason = if session.lease.is_valid() { "drain timed out" } else { "lease expired" };
+    report_unacknowledged(&session, ids_with(&left, Disposition::Ack).len(), reason);
+}
+
+async fn acknowledge(session: &ShardSession) {
     loop {
-        let notified = session.wake_acks.notified();
-        let (succeeded, failed) = session.take_handled(MAX_ACK_BATCH);
-        if succeeded.is_empty() && failed.is_empty() {
-            tokio::select! {
-                () = notified => continue,
-                () = session.finished() => return,
-            }
+        if session.unacknowledged(1).is_empty() {
+            session.wake_acks.notified().await;
+            continue;
         }
-        let last = succeeded.last().cloned();
-        let acknowledged = send_with_retry(&session, Disposition::Ack, &succeeded).await;
-        send_with_retry(&session, Disposition::Retry, &failed).await;
-        session.acknowledged(last.filter(|_| acknowledged));
+        let due = async {
+            while !session.is_ack_due() {
+                session.wake_acks.notified().await;
+            }
+        };
+        let _ = timeout(LINGER, due).await;
+        let batch = session.unacknowledged(MAX_ACK_BATCH);
+        let (succeeded, failed) =
+            (ids_with(&batch, Disposition::Ack), ids_with(&batch, Disposition::LeavePending));
+        let is_acknowledged = send_with_retry(session, Disposition::Ack, &succeeded).await;
+        if session.context.options.failure_mode == FailureMode::Xnack {
+            send_with_retry(session, Disposition::LeavePending, &failed).await;
+        }
+        session.acknowledged(batch.len(), succeeded.into_iter().max().filter(|_| is_acknowledged));
     }
 }
 
-/// Retries until Redis replies or the lease expires, and returns whether the command succeeded.
+fn ids_with(batch: &[(MessageId, Disposition)], wanted: Disposition) -> Vec<MessageId> {
+    batch.iter().filter(|(_, disposition)| *disposition == wanted).map(|(id, _)| *id).collect()
+}
+
+/// Retries until Redis gives a final reply, and returns whether the command succeeded.
 ///
 /// Retrying is safe because acknowledgements are idempotent.
-async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[String]) -> bool {
+async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[MessageId]) -> bool {
+    let (context, stream) = (&session.context, session.key());
     let mut backoff = INITIAL_BACKOFF;
     while !ids.is_empty() {
-        let Some(command) = command(session, disposition, ids) else { return true };
-        if !session.lease.is_valid() {
-            return report_unacknowledged(session, ids, "lease expired");
-        }
-        let failure = match send(session, &command).await {
+        let failure = match send(session, &command(context, stream, disposition, ids)).await {
             // The process may have paused after the lease check, so a new owner may already have
             // claimed these messages.
             Ok(_) if !session.lease.is_valid() => {
-                return report_unacknowledged(session, ids, "Redis replied after the lease expired");
+                report_unacknowledged(session, ids.len(), "Redis replied after the lease expired");
+                return false;
             }
             Ok(_) => return true,
             Err(failure) => failure,
         };
         if let CommandError::Rejected(server_error) = &failure {
-            let unavailable = server_error.is_command_unavailable();
-            match disposition {
+            let (error, is_unavailable) = (&server_error.message, server_error.is_command_unavailable());
+            if is_unavailable && disposition == Disposition::LeavePending {
                 // The messages are redelivered even without `XNACK`.
-                Disposition::Retry if unavailable => {
-                    tracing::warn!(
-                        stream = session.key(),
-                        error = server_error.message,
-                        "XNACK unavailable; failed messages stay pending"
-                    );
-                    return true;
-                }
-                Disposition::Ack
-                    if unavailable && fall_back_to_xack(&session.context, &server_error.message) =>
-                {
-                    continue;
-                }
-                _ if server_error.code == "NOGROUP" || server_error.code == "WRONGTYPE" => {
-                    let error = &server_error.message;
-                    tracing::error!(stream = session.key(), error, "acknowledgement rejected");
-                    return false;
-                }
-                _ => {}
+                tracing::warn!(stream, error, "XNACK unavailable; failed messages stay pending");
+                return true;
+            }
+            if is_unavailable && fall_back_to_xack(context, error) {
+                continue;
+            }
+            if is_shard_missing(&failure) {
+                tracing::error!(stream, error, "acknowledgement rejected");
+                return false;
             }
         }
-        if backoff == INITIAL_BACKOFF {
+        context.redis_activity.record_failure();
+        if backoff == INITIAL_BACKOFF && session.lease.is_valid() {
             let error = describe_failure(session, failure);
-            tracing::warn!(stream = session.key(), %error, "acknowledgement failed; retrying");
+            tracing::warn!(stream, %error, "acknowledgement failed; retrying");
         }
-        tokio::select! {
-            () = tokio::time::sleep(backoff) => {}
-            // If the lease has expired instead, the next iteration reports it.
-            () = session.lease.cancelled() => {
-                if session.lease.is_valid() {
-                    return report_unacknowledged(session, ids, "drain timed out");
-                }
-            }
-        }
+        sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
     }
     true
 }
 
-/// Logs and counts messages that were not acknowledged in time. Always returns `false`.
-fn report_unacknowledged(session: &ShardSession, ids: &[String], reason: &str) -> bool {
-    metrics::unacknowledged(&session.context.group, ids.len());
-    tracing::warn!(
-        stream = session.key(),
-        messages = ids.len(),
-        reason,
-        "handled messages not acknowledged; they may be redelivered"
-    );
-    false
+/// Logs and counts handled messages that were not acknowledged in time.
+pub(crate) fn report_unacknowledged(session: &ShardSession, messages: usize, reason: &str) {
+    if messages > 0 {
+        session.context.metrics.unacknowledged(messages);
+        let stream = session.key();
+        tracing::warn!(
+            stream,
+            messages,
+            reason,
+            "handled messages not acknowledged; they may be redelivered"
+        );
+    }
 }
 
-fn command(session: &ShardSession, disposition: Disposition, ids: &[String]) -> Option<Cmd> {
-    let context = &session.context;
-    let (name, condition) = match (disposition, context.use_xackdel.load(Ordering::Relaxed)) {
-        (Disposition::Retry, _) if context.options.failure_mode == FailureMode::LeavePending => return None,
-        (Disposition::Retry, _) => ("XNACK", Some("FAIL")),
-        (Disposition::Ack, true) => ("XACKDEL", Some("ACKED")),
-        (Disposition::Ack, false) => ("XACK", None),
+/// Builds the command that applies `disposition` to messages of the shard `key`.
+pub(crate) fn command(context: &Context, key: &str, disposition: Disposition, ids: &[MessageId]) -> Cmd {
+    let (name, condition) = match disposition {
+        Disposition::Ack if context.use_xackdel.load(Ordering::Relaxed) => ("XACKDEL", Some("ACKED")),
+        Disposition::Ack => ("XACK", None),
+        Disposition::LeavePending | Disposition::Retry(_) => ("XNACK", Some("FAIL")),
     };
-    let mut command = ::redis::cmd(name);
-    command.arg(session.key()).arg(context.group.consumer_group());
+    let mut command = claims::command(name, context, key);
     if let Some(condition) = condition {
         command.arg(condition).arg("IDS").arg(ids.len());
     }
-    for id in ids {
-        command.arg(id);
-    }
-    Some(command)
+    command.arg(ids);
+    command
 }
 
 /// Switches from `XACKDEL` to `XACK` if the ack mode allows it, and returns whether it switched.

@@ -1,25 +1,30 @@
 //! Claims pending messages and maintains delivery counts (protocol: "Client requirements").
 //!
-//! A message needs claiming if a previous owner left it, the reply to our read was lost, or its
-//! handler failed. We use `XPENDING` and `XCLAIM` because `XAUTOCLAIM` would also claim our own
-//! in-flight messages and does not return delivery counts.
+//! A message needs claiming if a previous owner left it, the reply to our read was lost, or we left
+//! it pending after a failure. We use `XPENDING` and `XCLAIM` because `XAUTOCLAIM` would also claim
+//! our own in-flight messages and does not return delivery counts.
+//!
+//! `XREADGROUP` sets a message's count to 1 even if it never reaches a handler. With a delivery
+//! limit, attempts are counted on top of that 1, so reading alone cannot dead-letter a message.
+//! Without a limit, the 1 stands for the first attempt, which saves a round trip.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
-use rsc_redis::CommandError;
+use rsc_redis::{CommandError, ConnectionRole};
 
-use super::entries::{self, Entry, MessageId, PendingEntry};
-use super::session::{Delivery, ShardSession};
-use crate::consumer::metrics;
+use super::buffer::{Slot, StoredCount};
+use super::session::ShardSession;
+use crate::consumer::context::Context;
+use crate::consumer::entries::{self, Entry, MessageId, PendingEntry};
 use crate::consumer::options::FailureMode;
-use crate::transport::redis::is_transient_code;
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum number of rows per `XPENDING` call.
-const PAGE_SIZE: usize = 100;
+/// The number of rows per `XPENDING` call.
+const PAGE_SIZE: usize = 128;
+/// The delay before the first removal of idle consumer names, and the minimum between two.
+const CLEANUP_DELAY: Duration = Duration::from_secs(1);
 
 /// Deletes a consumer name if it has no pending messages. The check must be atomic, because
 /// `DELCONSUMER` discards the consumer's pending entries.
@@ -29,248 +34,216 @@ redis.call('XGROUP', 'DELCONSUMER', KEYS[1], ARGV[1], ARGV[2])
 return 1";
 
 /// A cursor over the shard's pending entries list.
-#[derive(Clone, Debug)]
-pub(crate) struct PendingScan {
-    /// The start of the next page: `-`, or `(` followed by an ID.
-    from: String,
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingScan {
+    /// The last ID that the scan has covered.
+    pub(super) after: MessageId,
     min_idle: Duration,
 }
 
 impl PendingScan {
     /// Scans all pending messages.
-    pub(crate) fn full() -> Self {
-        PendingScan { from: "-".to_owned(), min_idle: Duration::ZERO }
-    }
-
-    /// A full scan must complete before new messages are read, to preserve shard order.
-    pub(crate) fn is_full(&self) -> bool {
-        self.min_idle.is_zero()
+    pub(super) fn full() -> Self {
+        Self::idle(Duration::ZERO)
     }
 
     /// Scans messages that have been idle for at least `min_idle`.
-    pub(crate) fn idle(min_idle: Duration) -> Self {
-        PendingScan { from: "-".to_owned(), min_idle }
+    pub(super) fn idle(min_idle: Duration) -> Self {
+        PendingScan { after: MessageId::default(), min_idle }
+    }
+
+    /// A full scan must complete before new messages are read, to preserve shard order.
+    pub(super) fn is_full(&self) -> bool {
+        self.min_idle.is_zero()
+    }
+
+    /// Advances by one page. Returns up to `max` rows to claim, and whether the scan is complete.
+    pub(super) async fn advance(
+        &mut self,
+        session: &ShardSession,
+        max: usize,
+    ) -> Result<(Vec<PendingEntry>, bool), CommandError> {
+        let min_idle_ms = i64::try_from(self.min_idle.as_millis()).unwrap_or(i64::MAX);
+        let mut query = command("XPENDING", &session.context, session.key());
+        // A message released by `XNACK` has no idle time, so `IDLE` would filter it out.
+        if !self.is_full() && session.context.options.failure_mode != FailureMode::Xnack {
+            query.arg("IDLE").arg(min_idle_ms);
+        }
+        query.arg(format!("({}", self.after)).arg("+").arg(PAGE_SIZE);
+        let rows = entries::parse_pending(send(session, &query).await?).map_err(CommandError::Unknown)?;
+        let (is_last_page, mut candidates) = (rows.len() < PAGE_SIZE, Vec::new());
+        for row in rows {
+            // The idle time is negative after `XNACK` or if the Redis clock went back.
+            let is_idle = self.is_full() || row.idle >= min_idle_ms || row.consumer.is_empty();
+            let is_candidate = is_idle && session.may_claim(row.id);
+            if is_candidate && candidates.len() == max {
+                return Ok((candidates, false));
+            }
+            self.after = row.id;
+            candidates.extend(is_candidate.then_some(row));
+        }
+        Ok((candidates, is_last_page))
     }
 }
 
-/// The result of claiming one page of a scan.
-pub(crate) struct Claimed {
-    pub(crate) deliveries: Vec<Delivery>,
-    /// The next page, or `None` if the scan is complete.
-    pub(crate) next: Option<PendingScan>,
-    /// The last ID on this page, whether or not it was claimed.
-    pub(crate) seen_up_to: MessageId,
+/// Wraps a message that was just read for the first time.
+pub(super) fn new_slot(context: &Context, entry: Entry) -> Slot {
+    claimed_slot(context, entry, 0)
 }
 
-/// Claims up to `capacity` messages.
-pub(crate) async fn claim(
-    session: &ShardSession,
-    scan: &PendingScan,
-    capacity: usize,
-) -> Result<Claimed, CommandError> {
-    let page = capacity.clamp(1, PAGE_SIZE);
-    let mut query = command("XPENDING", session);
-    // A message released by `XNACK` has no idle time, so `IDLE` would filter it out.
-    if !scan.min_idle.is_zero() && session.context.options.failure_mode == FailureMode::LeavePending {
-        query.arg("IDLE").arg(u64::try_from(scan.min_idle.as_millis()).unwrap_or(u64::MAX));
+/// Wraps a message that had the delivery count `count` before we read or claimed it.
+fn claimed_slot(context: &Context, entry: Entry, count: u64) -> Slot {
+    let offset = count_offset(context);
+    Slot {
+        entry: Arc::new(entry),
+        attempts: count.saturating_sub(offset),
+        stored_count: if count + offset == 0 { StoredCount::Ahead } else { StoredCount::Exact },
+        failure: None,
+        is_isolated: count > offset && offset > 0,
     }
-    query.arg(&scan.from).arg("+").arg(page);
-    let rows = entries::parse_pending(send(session, &query).await?).map_err(CommandError::Unknown)?;
-    let next = (rows.len() == page)
-        .then(|| rows.last().map(|row| PendingScan { from: format!("({}", row.id), ..scan.clone() }))
-        .flatten();
-    let seen_up_to = rows.last().map(|row| MessageId::parse(&row.id)).unwrap_or_default();
-    let min_idle_ms = i64::try_from(scan.min_idle.as_millis()).unwrap_or(i64::MAX);
-    let candidates: Vec<&PendingEntry> = rows
-        .iter()
-        .filter(|row| {
-            (row.idle >= min_idle_ms || row.consumer.is_empty())
-                && !session.is_in_flight(&row.id)
-                && !session.is_backing_off(&row.id)
-        })
-        .collect();
-    if candidates.is_empty() {
-        return Ok(Claimed { deliveries: Vec::new(), next, seen_up_to });
-    }
+}
+
+fn count_offset(context: &Context) -> u64 {
+    u64::from(context.options.max_deliveries.is_some())
+}
+
+/// Claims the messages of `rows` and returns those that still exist, in order.
+pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Result<Vec<Slot>, CommandError> {
+    let context = &session.context;
     // Keep each message's count. Otherwise a message that repeatedly crashes the process would also
-    // push the prefetched messages behind it to the delivery limit. `count_delivery` updates the
-    // count when the handler starts.
-    let mut by_count: BTreeMap<u64, Vec<&str>> = BTreeMap::new();
-    for row in &candidates {
-        by_count.entry(row.count).or_default().push(&row.id);
+    // push the prefetched messages behind it to the delivery limit.
+    let claims = claim_commands(context, session.key(), rows.iter().map(|row| (row.id, row.count.max(1))));
+    let mut claimed = HashMap::new();
+    for reply in pipeline(session, ConnectionRole::Monitoring, &claims).await {
+        let entries = entries::parse_entries(reply?).map_err(CommandError::Unknown)?;
+        claimed.extend(entries.into_iter().map(|entry| (entry.position, entry)));
     }
-    let mut claimed = Vec::with_capacity(candidates.len());
-    for (count, ids) in by_count {
-        let mut claim = command("XCLAIM", session);
-        claim.arg(&session.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count);
-        claimed.extend(entries::parse_entries(send(session, &claim).await?).map_err(CommandError::Unknown)?);
+    let (mut slots, mut missing, mut foreign) = (Vec::new(), Vec::new(), 0);
+    for row in rows {
+        if let Some(entry) = claimed.remove(&row.id) {
+            foreign += usize::from(row.consumer != context.consumer_name);
+            slots.push(claimed_slot(context, entry, row.count));
+        } else {
+            missing.push(row.id);
+        }
     }
-    claimed.sort_by_key(|entry| candidates.iter().position(|row| row.id == entry.id));
-    let counts: BTreeMap<&str, &PendingEntry> =
-        candidates.iter().map(|row| (row.id.as_str(), *row)).collect();
-    if claimed.len() < candidates.len() {
-        ack_deleted(session, &candidates, &claimed).await?;
-    }
-    let foreign = |row: &&PendingEntry| row.consumer != session.consumer_name;
-    let foreign = candidates.iter().copied().filter(foreign).count();
-    metrics::claimed(&session.context.group, foreign, claimed.len());
-    let deliveries = claimed.into_iter().map(|Entry { id, fields }| {
-        let count = counts.get(id.as_str()).map_or(0, |row| handler_deliveries(session, row.count)) + 1;
-        Delivery { id, fields, count, is_uncounted: true }
-    });
-    Ok(Claimed { deliveries: deliveries.collect(), next, seen_up_to })
+    ack_deleted(session, &missing).await?;
+    context.metrics.claimed(foreign, slots.len() - foreign);
+    Ok(slots)
 }
 
 /// Acknowledges pending entries whose messages were deleted. Redis 7 does this itself.
 ///
 /// Each deletion is confirmed with `XRANGE`, because `XCLAIM` can omit a message for other reasons.
-async fn ack_deleted(
-    session: &ShardSession,
-    candidates: &[&PendingEntry],
-    claimed: &[Entry],
-) -> Result<(), CommandError> {
-    for row in candidates.iter().filter(|row| !claimed.iter().any(|entry| entry.id == row.id)) {
-        let mut query = ::redis::cmd("XRANGE");
-        query.arg(session.key()).arg(&row.id).arg(&row.id);
-        let found = match send(session, &query).await {
+async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<(), CommandError> {
+    let query = |id: &MessageId| ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
+    let queries: Vec<Cmd> = missing.iter().map(query).collect();
+    let mut deleted = Vec::new();
+    for (id, found) in missing.iter().zip(pipeline(session, ConnectionRole::Monitoring, &queries).await) {
+        let found = match found {
             // The entry stays pending, which blocks neither reading nor a drain.
             Err(CommandError::Rejected(error)) if error.is_command_unavailable() => return Ok(()),
-            found => found?,
+            found => entries::parse_entries(found?).map_err(CommandError::Unknown)?,
         };
-        if !entries::parse_entries(found).map_err(CommandError::Unknown)?.is_empty() {
-            continue;
-        }
-        metrics::deleted(&session.context.group);
-        tracing::warn!(
-            stream = session.key(),
-            id = row.id,
-            "pending message was trimmed or deleted before it was handled"
-        );
-        send(session, command("XACK", session).arg(&row.id)).await?;
+        deleted.extend(found.is_empty().then_some(*id));
     }
-    Ok(())
+    let Some(id) = deleted.first() else { return Ok(()) };
+    let (stream, messages) = (session.key(), deleted.len());
+    session.context.metrics.deleted(messages);
+    tracing::warn!(stream, %id, messages, "pending message was trimmed or deleted before it was handled");
+    send(session, command("XACK", &session.context, stream).arg(&deleted)).await.map(|_| ())
 }
 
-/// Records a delivery in Redis just before the handler starts.
+/// Stores the number of attempts of each message in Redis.
 ///
-/// The count is set rather than incremented, so a retry after a lost reply cannot inflate it.
-/// Transient errors are retried for as long as we own the shard, because skipping to the next
-/// message would break shard order.
-pub(crate) async fn count_delivery(session: &ShardSession, delivery: &Delivery) -> Result<(), CommandError> {
-    let mut backoff = INITIAL_BACKOFF;
-    loop {
-        let failure = match set_count(session, stored_count(session, delivery.count), &[&delivery.id]).await {
-            Err(failure) if is_transient(&failure) => failure,
-            counted => return counted,
-        };
-        if backoff == INITIAL_BACKOFF {
-            let (stream, id, error) = (session.key(), &delivery.id, failure.clone().into_error());
-            tracing::debug!(stream, id, %error, "failed to count delivery; retrying");
-        }
-        tokio::select! {
-            biased;
-            () = session.lease.cancelled() => return Err(failure),
-            () = tokio::time::sleep(backoff) => {}
-        }
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+/// The count is set rather than incremented, so repeating the call cannot inflate it.
+pub(crate) async fn store_attempts(
+    session: &ShardSession,
+    attempts: impl Iterator<Item = (MessageId, u64)>,
+) -> Result<(), CommandError> {
+    let offset = count_offset(&session.context);
+    let counts = attempts.map(|(id, attempts)| (id, attempts.saturating_add(offset)));
+    let mut claims = claim_commands(&session.context, session.key(), counts);
+    for claim in &mut claims {
+        claim.arg("JUSTID");
     }
+    pipeline(session, ConnectionRole::Default, &claims)
+        .await
+        .into_iter()
+        .try_for_each(|reply| reply.map(|_| ()))
 }
 
-fn is_transient(failure: &CommandError) -> bool {
-    match failure {
-        CommandError::NotSent(_) | CommandError::Unknown(_) => true,
-        CommandError::Rejected(error) => {
-            is_transient_code(&error.code) || matches!(error.code.as_str(), "OOM" | "MISCONF")
-        }
-    }
-}
-
-/// Converts the delivery count in Redis to the number of deliveries to a handler.
-///
-/// `XREADGROUP` sets the count to 1 even if the message never reaches a handler. With a delivery
-/// limit, handler deliveries are counted on top of that 1, so reading alone cannot dead-letter a
-/// message. Without a limit, the 1 is taken as the first delivery, which saves a round trip.
-fn handler_deliveries(session: &ShardSession, stored: u64) -> u64 {
-    stored.saturating_sub(count_offset(session))
-}
-
-/// The inverse of [`handler_deliveries`].
-fn stored_count(session: &ShardSession, deliveries: u64) -> u64 {
-    deliveries.saturating_add(count_offset(session))
-}
-
-fn count_offset(session: &ShardSession) -> u64 {
-    u64::from(counts_deliveries(session))
-}
-
-/// Returns whether deliveries are counted exactly, which a delivery limit requires.
-pub(crate) fn counts_deliveries(session: &ShardSession) -> bool {
-    session.context.options.max_deliveries.is_some()
-}
-
-/// Reverts the delivery count of a message that the handler declined.
-pub(crate) async fn undo_delivery(session: &ShardSession, id: &str, count: u64) {
-    if let Err(failure) = set_count(session, stored_count(session, count.saturating_sub(1)), &[id]).await {
-        let error = failure.into_error();
-        tracing::debug!(stream = session.key(), id, %error, "failed to revert delivery count");
-    }
-}
-
-/// Leaves prefetched messages for the next owner without counting them as delivered.
-pub(crate) async fn release(session: &ShardSession, unhandled: &[Delivery]) {
-    let read = unhandled.iter().filter(|delivery| !delivery.is_uncounted);
-    reset_counts(session, &read.map(|delivery| delivery.id.as_str()).collect::<Vec<_>>()).await;
-}
-
-/// Resets the delivery count of newly read messages that did not reach a handler.
-pub(crate) async fn reset_counts(session: &ShardSession, read: &[&str]) {
-    if read.is_empty() || counts_deliveries(session) {
-        return;
-    }
-    if let Err(failure) = set_count(session, 0, read).await {
+/// Leaves messages pending, counting only the attempts that they really had.
+pub(super) async fn release(session: &ShardSession, slots: Vec<Slot>) {
+    let inexact = slots.into_iter().filter(|slot| slot.stored_count != StoredCount::Exact);
+    if let Err(failure) =
+        store_attempts(session, inexact.map(|slot| (slot.entry.position, slot.attempts))).await
+    {
         let error = failure.into_error();
         tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
     }
 }
 
-async fn set_count(session: &ShardSession, count: u64, ids: &[&str]) -> Result<(), CommandError> {
-    let mut claim = command("XCLAIM", session);
-    claim.arg(&session.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count).arg("JUSTID");
-    send(session, &claim).await.map(|_| ())
+/// Builds one `XCLAIM` for each distinct delivery count.
+pub(crate) fn claim_commands(
+    context: &Context,
+    key: &str,
+    counts: impl Iterator<Item = (MessageId, u64)>,
+) -> Vec<Cmd> {
+    let mut by_count: BTreeMap<u64, Vec<MessageId>> = BTreeMap::new();
+    for (id, count) in counts {
+        by_count.entry(count.min(i64::MAX.unsigned_abs())).or_default().push(id);
+    }
+    let claim = |(count, ids): (u64, Vec<MessageId>)| {
+        let mut claim = command("XCLAIM", context, key);
+        claim.arg(&context.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count);
+        claim
+    };
+    by_count.into_iter().map(claim).collect()
 }
 
-/// Deletes other consumer names that are idle and have no pending messages.
-pub(crate) async fn remove_idle_consumers(
-    session: &ShardSession,
-    min_idle: Duration,
-) -> Result<(), CommandError> {
-    let mut query = ::redis::cmd("XINFO");
-    query.arg("CONSUMERS").arg(session.key()).arg(session.context.group.consumer_group());
-    let consumers = entries::parse_consumers(send(session, &query).await?).map_err(CommandError::Unknown)?;
-    let min_idle_ms = u64::try_from(min_idle.as_millis()).unwrap_or(u64::MAX);
-    for consumer in consumers {
-        if consumer.pending > 0 || consumer.idle < min_idle_ms || consumer.name == session.consumer_name {
+/// Periodically deletes other consumer names that are idle and have no pending messages.
+pub(crate) async fn remove_idle_consumers(session: &ShardSession) -> std::convert::Infallible {
+    let min_idle = session.context.options.remove_idle_consumers_after;
+    tokio::time::sleep(CLEANUP_DELAY).await;
+    loop {
+        if let Err(failure) = remove_consumers(session, min_idle).await {
+            let error = failure.into_error();
+            tracing::debug!(stream = session.key(), %error, "failed to remove idle consumer names");
+        }
+        tokio::time::sleep(min_idle.max(CLEANUP_DELAY)).await;
+    }
+}
+
+async fn remove_consumers(session: &ShardSession, min_idle: Duration) -> Result<(), CommandError> {
+    let (stream, group) = (session.key(), session.context.group.consumer_group());
+    let reply = send(session, ::redis::cmd("XINFO").arg("CONSUMERS").arg(stream).arg(group)).await?;
+    for consumer in entries::parse_consumers(reply).map_err(CommandError::Unknown)? {
+        if consumer.pending > 0
+            || Duration::from_millis(consumer.idle) < min_idle
+            || consumer.name == session.context.consumer_name
+        {
             continue;
         }
         let mut remove = ::redis::cmd("EVAL");
-        remove
-            .arg(REMOVE_CONSUMER_SCRIPT)
-            .arg(1)
-            .arg(session.key())
-            .arg(session.context.group.consumer_group())
-            .arg(&consumer.name);
+        remove.arg(REMOVE_CONSUMER_SCRIPT).arg(1).arg(stream).arg(group).arg(&consumer.name);
         if send(session, &remove).await? == Value::Int(1) {
-            tracing::debug!(stream = session.key(), name = consumer.name, "removed idle consumer name");
+            tracing::debug!(stream, name = consumer.name, "removed idle consumer name");
         }
     }
     Ok(())
 }
 
 /// Starts a command of the form `NAME key group`.
-pub(crate) fn command(name: &str, session: &ShardSession) -> Cmd {
+pub(crate) fn command(name: &str, context: &Context, key: &str) -> Cmd {
     let mut command = ::redis::cmd(name);
-    command.arg(session.key()).arg(session.context.group.consumer_group());
+    command.arg(key).arg(context.group.consumer_group());
     command
+}
+
+/// Returns whether Redis works but lacks the shard or its consumer group.
+pub(crate) fn is_shard_missing(failure: &CommandError) -> bool {
+    matches!(failure, CommandError::Rejected(error) if error.code == "NOGROUP" || error.code == "WRONGTYPE")
 }
 
 /// Describes a failure, without blaming Redis for a command that an expired lease blocked.
@@ -282,8 +255,18 @@ pub(crate) fn describe_failure(session: &ShardSession, failure: CommandError) ->
 }
 
 /// Sends a command only if the lease is still valid at the time of sending.
-pub(crate) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
-    let (commands, lease_left) = (std::slice::from_ref(command), || session.lease.remaining());
-    let mut replies = session.context.redis.send_independent(session.key(), commands, &lease_left).await;
+pub(super) async fn send(session: &ShardSession, command: &Cmd) -> Result<Value, CommandError> {
+    let mut replies = pipeline(session, ConnectionRole::Default, std::slice::from_ref(command)).await;
     replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+}
+
+async fn pipeline(
+    session: &ShardSession,
+    role: ConnectionRole,
+    commands: &[Cmd],
+) -> Vec<Result<Value, CommandError>> {
+    if commands.is_empty() {
+        return Vec::new();
+    }
+    session.context.send(role, session.key(), commands, &|| session.lease.remaining()).await
 }

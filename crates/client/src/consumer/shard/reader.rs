@@ -2,30 +2,31 @@
 
 use std::time::Duration;
 
+use ::redis::Cmd;
 use rand::RngExt;
-use rsc_redis::CommandError;
+use rsc_redis::{CommandError, ConnectionRole};
 
+use super::arrivals::{Arrivals, Subscription};
+use super::buffer::Slot;
 use super::claims::{self, PendingScan};
-use super::entries::{self, Entry, MessageId};
-use super::session::{Delivery, ShardSession};
+use super::session::ShardSession;
+use crate::consumer::context::Context;
+use crate::consumer::entries::{self, MessageId};
 use crate::consumer::lease::Phase;
-use crate::consumer::metrics;
 
-/// A blocking read must end this long before the lease does. A later delivery could be missed by
-/// the next owner's initial scan of pending messages.
+/// A read must be sent this long before the lease ends. A later delivery could be missed by the
+/// next owner's initial scan of pending messages.
 const LEASE_MARGIN: Duration = Duration::from_millis(250);
-/// The maximum share of the lease reserved for sending a read rather than blocking on it.
-const MAX_SEND_DELAY: Duration = Duration::from_secs(1);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// For this long after a lost reply, reads block for at most [`IN_DOUBT_MAX_BLOCK`]. Redis may
-/// still execute the timed-out read, and we detect that only when a later read returns.
-const IN_DOUBT_PERIOD: Duration = Duration::from_secs(15);
-const IN_DOUBT_MAX_BLOCK: Duration = Duration::from_secs(1);
 /// The delay between redelivery scans, unless `redeliver_after` is shorter.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval for repeating `CLIENT UNBLOCK` and other short retries.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// An idle shard that is not being watched is polled at an interval that grows within this range.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval for checking conditions that wake no reader.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_IDLE: Duration = Duration::from_secs(1);
 
 /// Scales a delay by 0.5 to 1.5, so that readers do not all reconnect at once.
 fn jitter(backoff: Duration) -> Duration {
@@ -43,43 +44,51 @@ pub(crate) enum Outcome {
 
 pub(crate) struct Reader<'a> {
     session: &'a ShardSession,
+    arrivals: Subscription,
     /// The scan in progress, if any.
     scan: Option<PendingScan>,
     backoff: Duration,
-    /// The current read size. Halved after a lost reply, which may have been too large to arrive
-    /// within the timeout.
+    poll_interval: Duration,
+    /// The maximum read size. It starts small because the size of the messages is unknown, and is
+    /// halved after a lost reply, which may have been too large to arrive within the timeout.
     batch_size: usize,
     /// Used to log repeated failures only once.
     last_error_kind: Option<String>,
     /// The time of the next redelivery scan.
     redeliver_at: Duration,
-    /// Until this time, Redis is still likely to execute a read that timed out.
-    in_doubt_until: Duration,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: MessageId,
-    /// The time of the next removal of idle consumer names.
-    cleanup_at: Duration,
+    cursor: Cursor,
+}
+
+/// The group's last delivered ID, after which new messages arrive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cursor {
+    Unknown,
+    At(MessageId),
+    /// `XINFO` is denied or disabled, so the next message has to be found by polling.
+    Unavailable,
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(session: &'a ShardSession) -> Self {
-        let now = session.context.clock.now();
-        let redeliver_at = now.saturating_add(session.context.options.redeliver_after);
+    pub(crate) fn new(session: &'a ShardSession, arrivals: &Arrivals) -> Self {
+        let context = &session.context;
         Reader {
             session,
+            arrivals: arrivals.subscribe(context, session.key()),
             scan: Some(PendingScan::full()),
             backoff: INITIAL_BACKOFF,
-            batch_size: session.context.options.batch,
+            poll_interval: MIN_POLL_INTERVAL,
+            batch_size: 1,
             last_error_kind: None,
-            redeliver_at,
-            in_doubt_until: Duration::ZERO,
+            redeliver_at: context.clock.now().saturating_add(context.options.redeliver_after),
             known_up_to: MessageId::default(),
-            cleanup_at: now,
+            cursor: Cursor::Unknown,
         }
     }
 
     /// Reads and drains until the shard is released or lost.
-    pub(crate) async fn run(&mut self) -> Outcome {
+    pub(crate) async fn run(mut self) -> Outcome {
         loop {
             match self.session.lease.phase() {
                 Phase::Reading => self.read().await,
@@ -89,162 +98,136 @@ impl<'a> Reader<'a> {
                     }
                 }
                 Phase::Revoked => return Outcome::Drained,
-                Phase::Lost => {
-                    self.session.set_reading(false);
-                    self.session.clear_queue();
-                    return Outcome::Abandoned;
-                }
+                Phase::Lost => return Outcome::Abandoned,
             }
         }
     }
 
     async fn read(&mut self) {
-        self.session.set_reading(true);
-        while self.session.lease.phase() == Phase::Reading {
-            let step = self.step().await;
-            match step {
-                Ok(()) => {
-                    self.backoff = INITIAL_BACKOFF;
-                    self.last_error_kind = None;
+        let session = self.session;
+        session.set_reading(true);
+        let reading = async {
+            while session.lease.phase() == Phase::Reading {
+                match self.step().await {
+                    Ok(()) => (self.backoff, self.last_error_kind) = (INITIAL_BACKOFF, None),
+                    Err(failure) => self.recover(failure).await,
                 }
-                Err(failure) => self.recover(failure).await,
             }
+        };
+        tokio::select! {
+            () = reading => {}
+            // The next owner treats an unanswered read like any other late read.
+            () = session.lease.drain_timed_out() => {}
         }
-        self.session.set_reading(false);
+        session.set_reading(false);
+        // If the shard is granted back, the drain may have released messages.
+        self.scan = Some(PendingScan::full());
     }
 
     /// Claims one page of pending messages if a scan is due, then reads new messages.
     async fn step(&mut self) -> Result<(), CommandError> {
-        let options = &self.session.context.options;
-        let capacity = self.session.free_capacity(options.batch).min(self.batch_size);
-        let lease = self.session.lease.remaining();
-        if capacity == 0 || lease <= LEASE_MARGIN {
-            let max = if capacity == 0 { Duration::from_secs(1) } else { Duration::from_millis(50) };
-            self.idle(max).await;
+        let session = self.session;
+        let context = &session.context;
+        let (capacity, message_size) = session.capacity();
+        let has_lease = session.lease.remaining() > LEASE_MARGIN;
+        if capacity == 0 || !has_lease {
+            let max = if !has_lease || session.is_blocked_by_keys() { RECHECK_INTERVAL } else { MAX_IDLE };
+            self.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
             return Ok(());
         }
-        let now = self.session.context.clock.now();
-        if self.scan.is_none() && now >= self.redeliver_at {
-            self.redeliver_at = now.saturating_add(options.redeliver_after);
-            self.scan = Some(PendingScan::idle(options.redeliver_after));
+        let count = capacity.min(self.batch_size);
+        let Some(reservation) = self.while_reading(session.budget.reserve(count * message_size)).await else {
+            return Ok(());
+        };
+        if self.scan.is_none() && context.clock.now() >= self.redeliver_at {
+            self.redeliver_at = context.clock.now().saturating_add(context.options.redeliver_after);
+            self.scan = Some(PendingScan::idle(context.options.redeliver_after));
         }
-        if let Some(scan) = self.scan.clone() {
-            let claimed = claims::claim(self.session, &scan, capacity).await?;
-            self.grow_batch(claimed.deliveries.len());
-            metrics::redelivered(&self.session.context.group, self.session.push(claimed.deliveries));
-            if scan.is_full() {
-                self.known_up_to = self.known_up_to.max(claimed.seen_up_to);
-            }
-            self.scan = claimed.next;
-            if self.scan.is_none() {
-                // Measure from the end of the scan, so that slow scans do not run back to back.
-                let now = self.session.context.clock.now();
-                self.redeliver_at =
-                    self.redeliver_at.max(now.saturating_add(options.redeliver_after.min(MIN_SCAN_INTERVAL)));
-            }
-            if scan.is_full() {
+        if let Some(scan) = self.scan {
+            self.claim(scan, count).await?;
+            // New messages are read between the pages of a redelivery scan, so that neither starves.
+            if scan.is_full() || self.scan.is_some_and(|scan| scan.is_full()) {
                 return Ok(());
             }
         }
-        if now >= self.cleanup_at {
-            self.cleanup_at =
-                now.saturating_add(options.remove_idle_consumers_after.max(Duration::from_secs(1)));
-            if let Err(failure) =
-                claims::remove_idle_consumers(self.session, options.remove_idle_consumers_after).await
-            {
-                let error = failure.into_error();
-                tracing::debug!(stream = self.session.key(), %error, "failed to remove idle consumer names");
-            }
+        let is_caught_up = self.read_new(count).await?;
+        drop(reservation);
+        if is_caught_up && self.scan.is_none() {
+            self.wait_for_message().await?;
         }
-        // Reserve half the capacity so that redeliveries cannot starve new messages.
-        self.read_new(self.session.free_capacity(options.batch).min(self.batch_size).max(capacity / 2).max(1))
-            .await
+        Ok(())
     }
 
-    /// Reads new messages and, in the same pipeline, checks for late reads.
+    /// Claims up to `count` messages from the next page of `scan`.
+    async fn claim(&mut self, mut scan: PendingScan, count: usize) -> Result<(), CommandError> {
+        let context = &self.session.context;
+        let (rows, is_complete) = scan.advance(self.session, count).await?;
+        let slots = claims::claim(self.session, &rows).await?;
+        self.scan = (!is_complete).then_some(scan);
+        if scan.is_full() {
+            self.known_up_to = self.known_up_to.max(scan.after);
+        }
+        if is_complete {
+            // Measure from the end of the scan, so that slow scans do not run back to back.
+            let interval = context.options.redeliver_after.min(MIN_SCAN_INTERVAL);
+            self.redeliver_at = self.redeliver_at.max(context.clock.now().saturating_add(interval));
+        }
+        if !rows.is_empty() {
+            self.grow_batch(rows.len());
+            self.push(slots).await;
+        }
+        Ok(())
+    }
+
+    /// Reads up to `count` new messages, and returns whether there were fewer.
     ///
     /// Redis cannot fence `XREADGROUP`, so a delayed read from a previous owner, or one of ours
     /// that timed out, can take messages at any time. If `XPENDING` shows an unknown message older
     /// than those just read, a full scan claims everything in ID order before any of it is handled.
-    async fn read_new(&mut self, capacity: usize) -> Result<(), CommandError> {
-        let context = &self.session.context;
-        let now = context.clock.now();
-        let until_redelivery = self.redeliver_at.saturating_sub(now);
-        // Check the lease again, because the preceding commands took time.
-        let lease_budget = self.session.lease.remaining().saturating_sub(LEASE_MARGIN);
-        if lease_budget.is_zero() {
-            return Ok(());
-        }
-        // `BLOCK 0` would block forever, so zero here omits `BLOCK`.
-        let block = match &self.scan {
-            Some(_) => Duration::ZERO,
-            None => context
-                .options
-                .block
-                .min(lease_budget - (lease_budget / 4).min(MAX_SEND_DELAY))
-                .min(until_redelivery)
-                .min(if now < self.in_doubt_until { IN_DOUBT_MAX_BLOCK } else { Duration::MAX })
-                .max(Duration::from_millis(1)),
-        };
-        let mut command = ::redis::cmd("XREADGROUP");
-        command.arg("GROUP").arg(context.group.consumer_group()).arg(&self.session.consumer_name);
-        command.arg("COUNT").arg(capacity);
-        if !block.is_zero() {
-            command.arg("BLOCK").arg(u64::try_from(block.as_millis()).unwrap_or(1).max(1));
-        }
-        command.arg("STREAMS").arg(self.session.key()).arg(">");
-        let mut query = claims::command("XPENDING", self.session);
+    async fn read_new(&mut self, count: usize) -> Result<bool, CommandError> {
+        let session = self.session;
+        let (context, stream) = (&session.context, session.key());
+        let mut query = claims::command("XPENDING", context, stream);
         query.arg(format!("({}", self.known_up_to)).arg("+").arg(1);
-        let send_within = || self.session.lease.remaining().saturating_sub(LEASE_MARGIN + block);
-        let commands = [command, query];
-        let reading = context.redis.blocking(self.session.key(), &commands, block, &send_within);
-        let [reply, pending] = match self.unblock_on_phase_change(reading).await {
-            // The slot moved while the read was blocked. The next read goes to the new node.
-            [Err(CommandError::Rejected(server_error)), _] if server_error.code == "MOVED" => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-                return Ok(());
-            }
-            replies => replies,
-        };
-        let entries = entries::parse_read(reply?).map_err(CommandError::Unknown)?;
-        let lowest = pending.and_then(|rows| entries::parse_pending(rows).map_err(CommandError::Unknown));
-        let lowest = match lowest {
-            Ok(rows) => rows.into_iter().next(),
-            Err(failure) => {
-                // The messages just read are pending, so the scan will claim them in order.
-                self.scan = Some(PendingScan::full());
-                return Err(failure);
-            }
-        };
-        let lowest = lowest.map(|row| MessageId::parse(&row.id));
-        let first = entries.first().map(|entry| MessageId::parse(&entry.id));
+        let commands = [read_command(context, stream, count, ">"), query];
+        let send_within = || session.lease.remaining().saturating_sub(LEASE_MARGIN);
+        let mut replies =
+            context.send(ConnectionRole::Monitoring, stream, &commands, &send_within).await.into_iter();
+        let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
+        let streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
+        let entries = streams.into_iter().flat_map(|(_, entries)| entries);
+        let slots: Vec<Slot> = entries.map(|entry| claims::new_slot(context, entry)).collect();
+        let pending = reply().and_then(|rows| entries::parse_pending(rows).map_err(CommandError::Unknown));
+        // After a failure, the messages just read are pending, so a scan claims them in order.
+        let lowest = pending.inspect_err(|_| self.scan = Some(PendingScan::full()))?.pop().map(|row| row.id);
+        context.redis_activity.record_success();
+        let first = slots.first().map(|slot| slot.entry.position);
         if lowest.is_some_and(|lowest| first.is_none_or(|first| lowest < first)) {
-            tracing::debug!(
-                member = self.session.lease.member.member_id,
-                stream = self.session.key(),
-                "late read detected; claiming its messages first"
-            );
-            metrics::late_read(&self.session.context.group);
+            tracing::debug!(stream, "late read detected; claiming its messages first");
+            context.metrics.late_read();
             self.scan = Some(PendingScan::full());
-            claims::reset_counts(
-                self.session,
-                &entries.iter().map(|entry| entry.id.as_str()).collect::<Vec<_>>(),
-            )
-            .await;
-            return Ok(());
+            claims::release(session, slots).await;
+            return Ok(false);
         }
-        let Some(last) = entries.last() else {
-            self.session.record_empty_read();
-            return Ok(());
+        let Some(last) = slots.last().map(|slot| slot.entry.position) else {
+            session.record_empty_read();
+            return Ok(true);
         };
-        self.known_up_to = MessageId::parse(&last.id);
-        self.grow_batch(entries.len());
-        metrics::read(&context.group, entries.len());
-        let is_uncounted = claims::counts_deliveries(self.session);
-        let to_delivery =
-            |entry: Entry| Delivery { id: entry.id, fields: entry.fields, count: 1, is_uncounted };
-        self.session.push(entries.into_iter().map(to_delivery).collect());
-        Ok(())
+        (self.known_up_to, self.cursor, self.poll_interval) = (last, Cursor::At(last), MIN_POLL_INTERVAL);
+        let messages = slots.len();
+        context.metrics.read(messages);
+        self.grow_batch(messages);
+        self.push(slots).await;
+        Ok(messages < count)
+    }
+
+    /// Buffers messages. If they are larger than expected, leaves the excess for a later claim.
+    async fn push(&mut self, slots: Vec<Slot>) {
+        let excess = self.session.push(slots);
+        if !excess.is_empty() {
+            self.scan = Some(PendingScan::full());
+            claims::release(self.session, excess).await;
+        }
     }
 
     /// Doubles the read size, up to the configured limit, after a full batch.
@@ -254,111 +237,127 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Awaits a blocking read, interrupting it with `CLIENT UNBLOCK` if the phase changes.
-    async fn unblock_on_phase_change<T>(&self, reading: impl Future<Output = T>) -> T {
-        tokio::pin!(reading);
-        tokio::select! {
-            reply = &mut reading => return reply,
-            () = self.session.lease.left_phase(Phase::Reading) => {}
+    /// Waits until the shard may have a new message, or a redelivery scan is due.
+    async fn wait_for_message(&mut self) -> Result<(), CommandError> {
+        let context = &self.session.context;
+        if self.cursor == Cursor::Unknown {
+            self.cursor = self.query_cursor().await?;
         }
-        loop {
-            // Repeat, because the read may not have reached Redis yet.
-            if let Err(failure) = self.session.context.redis.unblock(self.session.key()).await {
-                let error = failure.into_error();
-                tracing::debug!(stream = self.session.key(), %error, "failed to unblock read");
-                return reading.await;
-            }
-            tokio::select! {
-                reply = &mut reading => return reply,
-                () = tokio::time::sleep(POLL_INTERVAL) => {}
-            }
+        let poll = self.poll_interval;
+        self.poll_interval = (poll * 2).min(MAX_POLL_INTERVAL);
+        // Reading regularly also detects a moved cursor and an unreachable Redis.
+        let until_scan = self.redeliver_at.saturating_sub(context.clock.now());
+        let max = context.options.block.min(until_scan).min(self.session.lease.member.duration() / 2);
+        let Cursor::At(after) = self.cursor else {
+            self.while_reading(tokio::time::sleep(poll.min(max))).await;
+            return Ok(());
+        };
+        if self.while_reading(self.arrivals.wait(after, poll, max)).await == Some(true) {
+            // The next read sets the cursor again, unless another client has moved it.
+            self.cursor = Cursor::Unknown;
         }
+        Ok(())
     }
 
-    /// Waits up to `max` for queue capacity or a phase change.
-    async fn idle(&self, max: Duration) {
-        tokio::select! {
-            () = self.session.wake_reader.notified() => {}
-            () = self.session.lease.left_phase(Phase::Reading) => {}
-            () = tokio::time::sleep(max) => {}
-        }
+    async fn query_cursor(&self) -> Result<Cursor, CommandError> {
+        let session = self.session;
+        let groups = match claims::send(session, ::redis::cmd("XINFO").arg("GROUPS").arg(session.key())).await
+        {
+            Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
+                return Ok(Cursor::Unavailable);
+            }
+            groups => groups?,
+        };
+        let group = entries::parse_group(groups, session.context.group.consumer_group());
+        Ok(group
+            .map_err(CommandError::Unknown)?
+            .map_or(Cursor::Unknown, |group| Cursor::At(group.last_delivered)))
+    }
+
+    /// Awaits `future`, or returns `None` as soon as the shard is revoked or lost.
+    async fn while_reading<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let result = tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = self.session.lease.left_phase(Phase::Reading) => None,
+        };
+        result.filter(|_| self.session.lease.phase() == Phase::Reading)
     }
 
     /// Backs off after a failure. If the command may have run, schedules a full scan.
     async fn recover(&mut self, failure: CommandError) {
+        let (context, stream) = (&self.session.context, self.session.key());
+        self.cursor = Cursor::Unknown;
         if matches!(failure, CommandError::Unknown(_)) {
-            let now = self.session.context.clock.now();
             self.batch_size = (self.batch_size / 2).max(1);
             self.scan = Some(PendingScan::full());
-            self.in_doubt_until = now.saturating_add(IN_DOUBT_PERIOD);
         }
         if self.session.lease.phase() != Phase::Reading {
             return;
         }
-        metrics::read_failed(&self.session.context.group);
+        context.metrics.read_failed();
+        if !claims::is_shard_missing(&failure) {
+            context.redis_activity.record_failure();
+        }
         let kind = match &failure {
-            // When the stream or group is deleted, a blocked read gets `UNBLOCKED` and later reads
-            // get `NOGROUP`.
-            CommandError::Rejected(server_error) if server_error.code == "UNBLOCKED" => "NOGROUP".to_owned(),
             CommandError::Rejected(server_error) => server_error.code.clone(),
             CommandError::NotSent(_) | CommandError::Unknown(_) => "unavailable".to_owned(),
         };
         let error = claims::describe_failure(self.session, failure);
-        let stream = self.session.key();
         if self.last_error_kind.as_ref() == Some(&kind) {
             tracing::debug!(stream, %error, "shard read failed again");
         } else if kind == "NOGROUP" {
-            tracing::warn!(
-                stream,
-                %error,
-                "shard stream or consumer group is missing; run `rsc doctor`"
-            );
+            tracing::warn!(stream, %error, "shard stream or consumer group is missing; run `rsc doctor`");
         } else {
             tracing::warn!(stream, %error, "shard read failed; retrying");
         }
         self.last_error_kind = Some(kind);
         let backoff = jitter(self.backoff);
         self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
-        tokio::select! {
-            () = self.session.lease.left_phase(Phase::Reading) => {}
-            () = tokio::time::sleep(backoff) => {}
-        }
+        self.while_reading(tokio::time::sleep(backoff)).await;
     }
 
-    /// Releases prefetched messages and waits for the running handler and its acknowledgement.
+    /// Waits for the running handlers, releases the other messages and waits for acknowledgements.
     ///
-    /// Returns `None` if the shard is granted again or lost in the meantime.
+    /// Messages that are waiting for a retry are released too. Returns `None` if the shard is
+    /// granted again or lost in the meantime.
     async fn drain(&mut self) -> Option<Outcome> {
-        let unhandled = self.session.clear_queue();
-        if !unhandled.is_empty() {
-            // Claim them again if the shard is granted back.
-            self.scan = Some(PendingScan::full());
-            claims::release(self.session, &unhandled).await;
-        }
-        let context = &self.session.context;
-        let until = self.session.draining_since().saturating_add(context.options.drain_timeout);
-        let mut is_cancelled = false;
-        while self.session.lease.phase() == Phase::Draining {
-            if self.session.in_flight() == 0 {
-                if !self.session.lease.transition(&[Phase::Draining], Phase::Revoked) {
-                    return None;
+        let session = self.session;
+        let (context, lease) = (&session.context, &session.lease);
+        let mut is_released = false;
+        while lease.phase() == Phase::Draining {
+            let progress = session.progress();
+            if progress.running == 0 && !std::mem::replace(&mut is_released, true) {
+                let unhandled = session.clear_buffer();
+                if context.redis_activity.error().is_none() {
+                    claims::release(session, unhandled).await;
                 }
-                return Some(if is_cancelled { Outcome::Abandoned } else { Outcome::Drained });
             }
-            let left = until.saturating_sub(context.clock.now());
-            if left.is_zero() && !is_cancelled {
-                tracing::warn!(stream = self.session.key(), "drain timed out; cancelling handler");
-                is_cancelled = true;
-                self.session.lease.cancel();
+            let has_timed_out = lease.has_drain_timed_out();
+            if is_released && (has_timed_out || session.in_flight() == 0) {
+                let outcome = if has_timed_out { Outcome::Abandoned } else { Outcome::Drained };
+                return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
+            }
+            let until = progress.draining_since.saturating_add(context.options.drain_timeout);
+            if context.clock.now() >= until && lease.cancel() {
+                tracing::warn!(stream = session.key(), "drain timed out; cancelling handlers");
             }
             tokio::select! {
-                () = self.session.wake_reader.notified() => {}
-                () = self.session.lease.left_phase(Phase::Draining) => {}
-                () = tokio::time::sleep(left.max(POLL_INTERVAL).min(Duration::from_secs(1))) => {}
+                () = session.wake_reader.notified() => {}
+                () = lease.left_phase(Phase::Draining) => {}
+                () = tokio::time::sleep(RECHECK_INTERVAL) => {}
             }
         }
         None
     }
+}
+
+/// Builds an `XREADGROUP` that does not block.
+pub(crate) fn read_command(context: &Context, key: &str, count: usize, after: &str) -> Cmd {
+    let mut command = ::redis::cmd("XREADGROUP");
+    command.arg("GROUP").arg(context.group.consumer_group()).arg(&context.consumer_name);
+    command.arg("COUNT").arg(count).arg("STREAMS").arg(key).arg(after);
+    command
 }
 
 #[cfg(test)]

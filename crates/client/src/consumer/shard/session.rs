@@ -1,96 +1,105 @@
-//! The state of one shard, shared by its reader, its ack task and the member's worker.
+//! The state of one shard, shared by its reader, its ack task and the receivers.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
-use rsc_protocol::AssignedShard;
+use rsc_protocol::{AssignedShard, envelope};
 use tokio::sync::{Notify, watch};
 
+use super::budget::Budget;
+use super::buffer::{Buffer, Disposition, LaneId, Settled, Slot};
+use super::ready::{BatchLimits, ReadyQueue};
 use crate::consumer::context::Context;
+use crate::consumer::entries::MessageId;
 use crate::consumer::lease::{Phase, ShardLease};
-use crate::consumer::message::Fields;
+use crate::consumer::options::Order;
 
-/// A message queued for the handler.
-#[derive(Clone, Debug)]
-pub(crate) struct Delivery {
-    pub(crate) id: String,
-    pub(crate) fields: Fields,
-    /// The number of deliveries, including this one.
-    pub(crate) count: u64,
-    /// Whether this delivery must still be recorded in Redis before the handler starts.
-    pub(crate) is_uncounted: bool,
-}
+/// The message size assumed before the first read, in bytes.
+const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
+/// Beyond this many messages left pending, redelivery relies only on the idle time in Redis.
+const MAX_TRACKED_FAILURES: usize = 10_000;
 
-/// The next step for a handled message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disposition {
-    Ack,
-    /// Leave it pending for redelivery.
-    Retry,
+/// A message that was handed out. It must be passed to [`ShardSession::settle`].
+pub(crate) struct Taken {
+    pub(crate) session: Arc<ShardSession>,
+    pub(crate) lane: LaneId,
+    pub(crate) slot: Slot,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    queue: VecDeque<Delivery>,
-    /// The ID of the message in the handler.
-    handling: Option<String>,
-    /// Messages waiting for the ack task.
-    handled: Vec<(String, Disposition)>,
-    acknowledging: Vec<String>,
-    last_delivered: Option<String>,
-    last_acknowledged: Option<String>,
-    /// The time of the last successful read, including empty reads.
-    read_at: Duration,
-    handled_at: Duration,
-    /// Whether the reader may have a read in progress.
-    is_reading: bool,
-    /// IDs of all messages that are queued, in the handler or being acknowledged.
-    in_flight: HashSet<String>,
-    /// The earliest redelivery time of each failed message.
-    retry_at: HashMap<String, Duration>,
-    draining_since: Duration,
+    buffer: Buffer,
+    /// Changes when the buffer is emptied, which invalidates its retry timers.
+    generation: u64,
+    /// Whether the session is in the ready queue.
+    is_queued: bool,
+    /// Finished messages that Redis has not yet confirmed, in the order they finished.
+    finished: Vec<(MessageId, Disposition)>,
+    /// All messages in `buffer` and `finished`.
+    in_flight: HashSet<MessageId>,
+    /// The earliest redelivery time of each message that was left pending.
+    retry_at: HashMap<MessageId, Duration>,
+    /// The size of recent messages, in bytes. It rises immediately and falls gradually.
+    message_size: usize,
+    progress: Progress,
 }
 
-/// Beyond this many failed messages, redelivery relies only on the idle time reported by Redis.
-const MAX_TRACKED_FAILURES: usize = 10_000;
+/// A session's progress.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) last_delivered: Option<MessageId>,
+    pub(crate) last_acknowledged: Option<MessageId>,
+    /// The time of the last successful read, including empty reads.
+    pub(crate) read_at: Duration,
+    /// The last time a message was handed out or settled.
+    pub(crate) handled_at: Duration,
+    pub(crate) draining_since: Duration,
+    /// The number of messages that the application is processing.
+    pub(crate) running: usize,
+    /// Whether the reader may have a read in progress.
+    pub(crate) is_reading: bool,
+}
 
-/// One member's ownership of one shard, from the grant until it is released or lost.
+/// The member's ownership of one shard, from the grant until it is released or lost.
 pub(crate) struct ShardSession {
     pub(crate) context: Arc<Context>,
     pub(crate) lease: Arc<ShardLease>,
-    /// The member's name in the Redis consumer group.
-    pub(super) consumer_name: String,
     /// Whether a rebalance callback for this shard is running.
     pub(crate) in_callback: AtomicBool,
+    pub(super) budget: Arc<Budget>,
+    ready: Arc<ReadyQueue>,
     state: Mutex<State>,
-    /// Signals free queue capacity, a completed acknowledgement or a phase change.
+    /// Signals free buffer space or the progress of a drain.
     pub(super) wake_reader: Notify,
     pub(super) wake_acks: Notify,
-    wake_worker: Arc<Notify>,
     is_finished: watch::Sender<bool>,
+    this: Weak<Self>,
 }
 
 impl ShardSession {
     pub(crate) fn new(
         context: Arc<Context>,
         lease: ShardLease,
-        consumer_name: String,
-        wake_worker: Arc<Notify>,
+        budget: Arc<Budget>,
+        ready: Arc<ReadyQueue>,
     ) -> Arc<Self> {
         let now = context.clock.now();
-        Arc::new(ShardSession {
+        let progress = Progress { read_at: now, handled_at: now, ..Progress::default() };
+        budget.add_shard();
+        Arc::new_cyclic(|this| ShardSession {
             context,
             lease: Arc::new(lease),
-            consumer_name,
             in_callback: AtomicBool::new(false),
-            state: Mutex::new(State { read_at: now, handled_at: now, ..State::default() }),
+            budget,
+            ready,
+            state: Mutex::new(State { progress, message_size: INITIAL_MESSAGE_SIZE, ..State::default() }),
             wake_reader: Notify::new(),
             wake_acks: Notify::new(),
-            wake_worker,
             is_finished: watch::Sender::new(false),
+            this: Weak::clone(this),
         })
     }
 
@@ -98,240 +107,244 @@ impl ShardSession {
         &self.lease.stream_key
     }
 
+    /// Applies a change, then updates the budget and wakes the tasks that can proceed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let bytes = state.buffer.bytes();
+        let result = change(&mut state);
+        self.budget.resize(bytes, state.buffer.bytes());
+        let enqueue = state.buffer.has_ready() && !std::mem::replace(&mut state.is_queued, true);
+        let wake_reader = self.capacity_of(&state) > 0
+            || (state.progress.running == 0 && self.lease.phase() == Phase::Draining);
+        drop(state);
+        if enqueue {
+            self.ready.push(Weak::clone(&self.this));
+        }
+        if wake_reader {
+            self.wake_reader.notify_one();
+        }
+        result
+    }
+
     pub(crate) fn start_draining(&self) {
         if self.lease.transition(&[Phase::Reading], Phase::Draining) {
-            self.state.lock().draining_since = self.context.clock.now();
-            self.wake_all();
+            self.state.lock().progress.draining_since = self.context.clock.now();
         }
     }
 
     /// Resumes reading under a new grant. Returns `false` if the session is no longer draining.
     pub(crate) fn resume(&self, shard: AssignedShard) -> bool {
         let resumed = self.lease.resume(shard);
-        self.wake_all();
-        resumed
+        self.update(|_| resumed)
     }
 
     /// Marks the shard as lost, unless it has already been drained.
     pub(crate) fn abandon(&self) {
         self.lease.transition(&[Phase::Reading, Phase::Draining], Phase::Lost);
-        self.wake_all();
-    }
-
-    fn wake_all(&self) {
-        self.wake_reader.notify_one();
-        self.wake_acks.notify_one();
-        self.wake_worker.notify_one();
-    }
-
-    pub(crate) fn draining_since(&self) -> Duration {
-        self.state.lock().draining_since
     }
 
     /// Ends the session, which stops its ack task and lets the shard's next session start.
     pub(crate) fn finish(&self) {
         self.set_reading(false);
-        self.clear_queue();
+        self.clear_buffer();
+        self.budget.remove_shard();
         self.is_finished.send_replace(true);
     }
 
     pub(crate) async fn finished(&self) {
-        let mut receiver = self.is_finished.subscribe();
-        let _ = receiver.wait_for(|finished| *finished).await;
+        let _ = self.is_finished.subscribe().wait_for(|finished| *finished).await;
     }
 
-    pub(crate) fn set_reading(&self, is_reading: bool) {
-        self.state.lock().is_reading = is_reading;
+    pub(super) fn set_reading(&self, is_reading: bool) {
+        self.state.lock().progress.is_reading = is_reading;
     }
 
-    /// Returns how many messages to read. Zero until half the buffer is free, to keep reads large.
-    pub(crate) fn free_capacity(&self, batch: usize) -> usize {
+    /// Returns how many messages to read, and the expected size of each in bytes.
+    pub(super) fn capacity(&self) -> (usize, usize) {
         let state = self.state.lock();
-        let buffered = state.queue.len() + state.handled.len() + state.acknowledging.len();
-        if buffered > batch / 2 { 0 } else { batch - buffered }
+        (self.capacity_of(&state), state.message_size)
     }
 
-    /// Queues messages that are not already in flight, and returns how many were queued.
-    pub(crate) fn push(&self, deliveries: Vec<Delivery>) -> usize {
-        let mut state = self.state.lock();
-        state.read_at = self.context.clock.now();
-        let before = state.queue.len();
-        for delivery in deliveries {
-            if state.in_flight.insert(delivery.id.clone()) {
-                state.retry_at.remove(&delivery.id);
-                state.queue.push_back(delivery);
+    fn capacity_of(&self, state: &State) -> usize {
+        let options = &self.context.options;
+        let buffered = state.in_flight.len().saturating_sub(state.progress.running);
+        // Wait until half a batch is free, to keep reads large. Read past it only to find other
+        // keys for idle receivers.
+        let messages = if buffered <= options.batch / 2 {
+            options.batch - buffered
+        } else if self.is_starved(state) && self.ready.has_idle_receivers() {
+            options.batch.min(options.max_buffered.saturating_sub(buffered))
+        } else {
+            return 0;
+        };
+        let bytes = state.buffer.bytes();
+        let fitting = self.budget.share().saturating_sub(bytes) / state.message_size;
+        messages.min(fitting.max(usize::from(bytes == 0)))
+    }
+
+    fn is_starved(&self, state: &State) -> bool {
+        state.buffer.is_blocked_by_keys() && state.finished.len() <= self.context.options.batch / 2
+    }
+
+    /// Returns whether the capacity would grow if a receiver became idle, which wakes no reader.
+    pub(super) fn is_blocked_by_keys(&self) -> bool {
+        self.is_starved(&self.state.lock())
+    }
+
+    /// Buffers the result of a read or claim, and returns the messages that exceed the shard's share
+    /// of the budget.
+    pub(super) fn push(&self, slots: Vec<Slot>) -> Vec<Slot> {
+        let context = &self.context;
+        let largest = slots.iter().map(|slot| slot.entry.size).max().unwrap_or(1);
+        let mut slots = slots.into_iter().peekable();
+        self.update(|state| {
+            state.progress.read_at = context.clock.now();
+            state.message_size = largest.max(state.message_size / 4);
+            let share = self.budget.share();
+            let fits = |used: usize, slot: &Slot| used == 0 || used + slot.entry.size <= share;
+            while let Some(slot) = slots.next_if(|slot| fits(state.buffer.bytes(), slot)) {
+                let entry = Arc::clone(&slot.entry);
+                if !state.in_flight.insert(entry.position) {
+                    continue;
+                }
+                state.retry_at.remove(&entry.position);
+                let only_group = entry.reserved(envelope::ONLY_GROUP);
+                if only_group.is_some_and(|group| group != context.group.consumer_group().as_bytes()) {
+                    state.finished.push((entry.position, Disposition::Ack));
+                    self.wake_acks.notify_one();
+                } else {
+                    let key = entry.reserved(envelope::KEY).filter(|_| context.options.order == Order::Key);
+                    state.buffer.push(key, slot);
+                }
             }
+        });
+        slots.collect()
+    }
+
+    pub(super) fn record_empty_read(&self) {
+        self.state.lock().progress.read_at = self.context.clock.now();
+    }
+
+    /// Returns whether a pending message is neither in flight nor waiting for `redeliver_after`.
+    pub(super) fn may_claim(&self, id: MessageId) -> bool {
+        let (state, now) = (self.state.lock(), self.context.clock.now());
+        !state.in_flight.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
+    }
+
+    /// Adds ready messages to `batch`. Returns whether the session stays in the ready queue.
+    pub(super) fn take(self: &Arc<Self>, limits: BatchLimits, now: Duration, batch: &mut Vec<Taken>) -> bool {
+        let mut guard = self.state.lock();
+        let State { buffer, progress, is_queued, .. } = &mut *guard;
+        // Reading the phase under the lock ensures that a drain sees every message handed out.
+        let is_reading = self.lease.phase() == Phase::Reading;
+        while is_reading && batch.len() < limits.messages && buffer.has_ready() {
+            if let Some(first) = batch.first()
+                && (first.slot.is_isolated || buffer.peek().is_some_and(|slot| slot.is_isolated))
+            {
+                break;
+            }
+            buffer.take(limits.per_key.min(limits.messages - batch.len()), now, |lane, slot| {
+                progress.running += 1;
+                progress.handled_at = now;
+                progress.last_delivered = progress.last_delivered.max(Some(slot.entry.position));
+                batch.push(Taken { session: Arc::clone(self), lane, slot });
+            });
         }
-        let pushed = state.queue.len() - before;
-        drop(state);
-        if pushed > 0 {
-            self.wake_worker.notify_one();
+        *is_queued = is_reading && buffer.has_ready();
+        if self.capacity_of(&guard) > 0 {
+            self.wake_reader.notify_one();
         }
-        pushed
+        guard.is_queued
     }
 
-    pub(crate) fn record_empty_read(&self) {
-        self.state.lock().read_at = self.context.clock.now();
-    }
-
-    pub(crate) fn is_in_flight(&self, id: &str) -> bool {
-        self.state.lock().in_flight.contains(id)
-    }
-
-    /// Returns whether a failed message is still waiting for `redeliver_after`.
-    pub(crate) fn is_backing_off(&self, id: &str) -> bool {
+    /// Records the result for a message from [`Self::take`].
+    pub(crate) fn settle(&self, lane: LaneId, slot: Slot, disposition: Disposition) {
         let now = self.context.clock.now();
-        self.state.lock().retry_at.get(id).is_some_and(|until| now < *until)
-    }
-
-    /// Takes the next message for the handler.
-    ///
-    /// Checks the lease as well as the phase: after a process pause, the worker may run before the
-    /// heartbeat loop notices that the lease has expired.
-    pub(crate) fn take(&self) -> Option<Delivery> {
-        if self.lease.phase() != Phase::Reading || !self.lease.is_valid() {
-            return None;
-        }
-        let mut state = self.state.lock();
-        let delivery = state.queue.pop_front()?;
-        state.handling = Some(delivery.id.clone());
-        state.last_delivered = Some(delivery.id.clone());
-        state.handled_at = self.context.clock.now();
-        drop(state);
-        self.wake_reader.notify_one();
-        Some(delivery)
-    }
-
-    /// Removes and returns the queued messages.
-    pub(crate) fn clear_queue(&self) -> Vec<Delivery> {
-        let mut state = self.state.lock();
-        let unhandled: Vec<Delivery> = state.queue.drain(..).collect();
-        for delivery in &unhandled {
-            state.in_flight.remove(&delivery.id);
-        }
-        unhandled
-    }
-
-    /// Passes the message in the handler on to the ack task.
-    pub(crate) fn complete(&self, disposition: Disposition) {
-        let mut state = self.state.lock();
-        state.handled_at = self.context.clock.now();
-        if let Some(id) = state.handling.take() {
-            if disposition == Disposition::Retry {
-                state.back_off(&id, self.context.options.redeliver_after);
+        let (retry_after, generation, wake_acks) = self.update(|state| {
+            state.progress.running -= 1;
+            state.progress.handled_at = now;
+            let Settled { finished, retry_after } = state.buffer.settle(lane, slot, disposition);
+            for (id, _) in finished.iter().filter(|(_, result)| *result == Disposition::LeavePending) {
+                state.back_off(*id, now, self.context.options.redeliver_after);
             }
-            state.handled.push((id, disposition));
+            let was_empty = state.finished.is_empty();
+            state.finished.extend(finished);
+            (retry_after, state.generation, was_empty || self.is_ack_due_in(state))
+        });
+        if wake_acks {
+            self.wake_acks.notify_one();
         }
-        drop(state);
-        self.wake_acks.notify_one();
+        if let Some(delay) = retry_after {
+            let session = Weak::clone(&self.this);
+            self.context.background.spawn(async move {
+                tokio::time::sleep(delay).await;
+                let Some(session) = session.upgrade() else { return };
+                session.update(|state| (state.generation == generation).then(|| state.buffer.retry(lane)));
+            });
+        }
     }
 
-    /// Takes up to `max` handled message IDs, as `(succeeded, failed)`.
-    pub(crate) fn take_handled(&self, max: usize) -> (Vec<String>, Vec<String>) {
-        let mut state = self.state.lock();
-        let count = state.handled.len().min(max);
-        let (mut succeeded, mut failed) = (Vec::new(), Vec::new());
-        for (id, disposition) in state.handled.drain(..count).collect::<Vec<_>>() {
-            match disposition {
-                Disposition::Ack => succeeded.push(id),
-                Disposition::Retry => failed.push(id),
+    /// Removes and returns all buffered messages.
+    pub(super) fn clear_buffer(&self) -> Vec<Slot> {
+        self.update(|state| {
+            state.generation += 1;
+            state.in_flight = state.finished.iter().map(|(id, _)| *id).collect();
+            std::mem::take(&mut state.buffer).into_slots().collect()
+        })
+    }
+
+    /// Returns whether delaying the acknowledgements would hold up reading or collect no more.
+    pub(super) fn is_ack_due(&self) -> bool {
+        self.is_ack_due_in(&self.state.lock())
+    }
+
+    fn is_ack_due_in(&self, state: &State) -> bool {
+        state.finished.len() * 2 >= self.context.options.batch || state.buffer.bytes() == 0
+    }
+
+    /// Returns the first `max` finished messages, which stay in flight until [`Self::acknowledged`].
+    pub(super) fn unacknowledged(&self, max: usize) -> Vec<(MessageId, Disposition)> {
+        self.state.lock().finished.iter().take(max).copied().collect()
+    }
+
+    /// Removes the first `count` finished messages. `last` is the highest ID acknowledged, if any.
+    pub(super) fn acknowledged(&self, count: usize, last: Option<MessageId>) {
+        self.update(|state| {
+            for (id, _) in state.finished.drain(..count) {
+                state.in_flight.remove(&id);
             }
-        }
-        state.acknowledging = succeeded.iter().chain(&failed).cloned().collect();
-        (succeeded, failed)
+            state.progress.last_acknowledged = state.progress.last_acknowledged.max(last);
+        });
     }
 
-    /// Completes the batch from [`Self::take_handled`]. `last` is the last ID acknowledged, if any.
-    pub(crate) fn acknowledged(&self, last: Option<String>) {
-        let mut state = self.state.lock();
-        for id in std::mem::take(&mut state.acknowledging) {
-            state.in_flight.remove(&id);
-        }
-        if last.is_some() {
-            state.last_acknowledged = last;
-        }
-        drop(state);
-        self.wake_reader.notify_one();
-    }
-
-    /// Returns the number of messages that are queued, in the handler or being acknowledged.
+    /// Returns the number of messages that are buffered, being processed or being acknowledged.
     pub(crate) fn in_flight(&self) -> u64 {
-        let state = self.state.lock();
-        let handled = usize::from(state.handling.is_some()) + state.handled.len() + state.acknowledging.len();
-        u64::try_from(state.queue.len() + handled).unwrap_or(u64::MAX)
+        self.state.lock().in_flight.len() as u64
     }
 
     pub(crate) fn progress(&self) -> Progress {
-        let state = self.state.lock();
-        Progress {
-            last_delivered: state.last_delivered.clone(),
-            last_acknowledged: state.last_acknowledged.clone(),
-            read_at: state.read_at,
-            handled_at: state.handled_at,
-            is_handling: state.handling.is_some(),
-            is_reading: state.is_reading,
-        }
+        self.state.lock().progress
+    }
+
+    /// See [`Buffer::take_slow`].
+    pub(crate) fn take_slow(&self, deadline: Duration) -> Vec<MessageId> {
+        self.state.lock().buffer.take_slow(deadline)
+    }
+
+    /// See [`Buffer::oldest_failure`].
+    pub(crate) fn oldest_failure(&self) -> Option<Slot> {
+        self.state.lock().buffer.oldest_failure().cloned()
     }
 }
 
 impl State {
-    /// Delays the redelivery of a message that just failed.
-    fn back_off(&mut self, id: &str, backoff: Duration) {
-        let now = self.handled_at;
+    /// Delays the redelivery of a message that is left pending.
+    fn back_off(&mut self, id: MessageId, now: Duration, delay: Duration) {
         if self.retry_at.len() >= MAX_TRACKED_FAILURES {
             self.retry_at.retain(|_, until| now < *until);
         }
         if self.retry_at.len() < MAX_TRACKED_FAILURES {
-            self.retry_at.insert(id.to_owned(), now.saturating_add(backoff));
+            self.retry_at.insert(id, now.saturating_add(delay));
         }
-    }
-}
-
-/// A snapshot of a session's progress.
-#[derive(Clone, Debug)]
-pub(crate) struct Progress {
-    pub(crate) last_delivered: Option<String>,
-    pub(crate) last_acknowledged: Option<String>,
-    pub(crate) read_at: Duration,
-    pub(crate) handled_at: Duration,
-    pub(crate) is_handling: bool,
-    pub(crate) is_reading: bool,
-}
-
-/// A member's sessions, by shard index.
-#[derive(Default)]
-pub(crate) struct Sessions {
-    by_shard: BTreeMap<u32, Arc<ShardSession>>,
-    last_served: u32,
-}
-
-impl Sessions {
-    pub(crate) fn insert(&mut self, session: &Arc<ShardSession>) -> Option<Arc<ShardSession>> {
-        self.by_shard.insert(session.lease.index, Arc::clone(session))
-    }
-
-    pub(crate) fn get(&self, shard: u32) -> Option<&Arc<ShardSession>> {
-        self.by_shard.get(&shard)
-    }
-
-    /// Removes `session` and returns `true`, unless a newer session has replaced it.
-    pub(crate) fn remove(&mut self, session: &Arc<ShardSession>) -> bool {
-        let shard = session.lease.index;
-        self.get(shard).is_some_and(|current| Arc::ptr_eq(current, session))
-            && self.by_shard.remove(&shard).is_some()
-    }
-
-    pub(crate) fn all(&self) -> Vec<Arc<ShardSession>> {
-        self.by_shard.values().cloned().collect()
-    }
-
-    /// Takes the next message, visiting shards round-robin so that none starves.
-    pub(crate) fn take(&mut self) -> Option<(Arc<ShardSession>, Delivery)> {
-        let after = self.by_shard.range(self.last_served.saturating_add(1)..);
-        let before = self.by_shard.range(..=self.last_served);
-        let found =
-            after.chain(before).find_map(|(_, session)| Some((Arc::clone(session), session.take()?)))?;
-        self.last_served = found.0.lease.index;
-        Some(found)
     }
 }

@@ -1,19 +1,49 @@
-//! Parsers for replies to Redis stream commands.
+//! Stream entries, and parsers for replies to Redis stream commands.
 
-use ::redis::Value;
+use ::redis::{RedisWrite, ToRedisArgs, Value};
+use rsc_protocol::envelope;
 use rsc_redis::{RedisClientError, text, unexpected};
 
-use crate::consumer::message::Fields;
+/// Estimates of the memory that a buffered message and each of its fields need beyond their data.
+const ENTRY_OVERHEAD: usize = 384;
+const FIELD_OVERHEAD: usize = 80;
+
+/// A field name and its value.
+pub(crate) type Field = (Vec<u8>, Vec<u8>);
 
 /// A stream entry.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) id: String,
-    pub(crate) fields: Fields,
+    pub(crate) position: MessageId,
+    /// The reserved fields (protocol: "Message envelope").
+    pub(crate) envelope: Vec<Field>,
+    /// The application's fields.
+    pub(crate) fields: Vec<Field>,
+    /// The approximate memory use in bytes.
+    pub(crate) size: usize,
+}
+
+impl Entry {
+    pub(crate) fn new(id: String, mut fields: Vec<Field>) -> Self {
+        let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
+        let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
+        Entry { position: MessageId::parse(&id), id, envelope, fields, size: data + ENTRY_OVERHEAD }
+    }
+
+    /// Returns the value of an envelope field.
+    pub(crate) fn reserved(&self, name: &str) -> Option<&[u8]> {
+        find_field(&self.envelope, name)
+    }
+}
+
+/// Returns the value of the last field with this name.
+pub(crate) fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a [u8]> {
+    fields.iter().rev().find(|(field, _)| field == name.as_bytes()).map(|(_, value)| value.as_slice())
 }
 
 /// A stream entry ID, ordered numerically.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct MessageId(u64, u64);
 
 impl MessageId {
@@ -30,10 +60,24 @@ impl std::fmt::Display for MessageId {
     }
 }
 
+impl ToRedisArgs for MessageId {
+    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
+        out.write_arg_fmt(self);
+    }
+}
+
+/// One row of `XINFO GROUPS`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct GroupInfo {
+    pub(crate) last_delivered: MessageId,
+    /// The number of undelivered messages, if Redis knows it.
+    pub(crate) lag: Option<u64>,
+}
+
 /// One row of `XPENDING`.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingEntry {
-    pub(crate) id: String,
+    pub(crate) id: MessageId,
     /// Empty after `XNACK`.
     pub(crate) consumer: String,
     /// Milliseconds since the last delivery; negative after `XNACK`.
@@ -50,16 +94,17 @@ pub(crate) struct ConsumerInfo {
     pub(crate) idle: u64,
 }
 
-/// Parses an `XREADGROUP` reply for one stream. A timed-out read yields no entries.
-pub(crate) fn parse_read(reply: Value) -> Result<Vec<Entry>, RedisClientError> {
+/// Parses an `XREAD` or `XREADGROUP` reply into the key and entries of each stream that has any.
+pub(crate) fn parse_streams(reply: Value) -> Result<Vec<(String, Vec<Entry>)>, RedisClientError> {
     if reply == Value::Nil {
         return Ok(Vec::new());
     }
-    let streams = sequence(reply)?;
-    let Some(stream) = streams.into_iter().next() else { return Ok(Vec::new()) };
-    let entries =
-        sequence(stream)?.into_iter().nth(1).ok_or_else(|| unexpected("expected a stream with entries"))?;
-    parse_entries(entries)
+    let stream = |stream: Value| {
+        let [key, entries]: [Value; 2] =
+            sequence(stream)?.try_into().map_err(|_| unexpected("expected a stream with entries"))?;
+        Ok((text(key)?, parse_entries(entries)?))
+    };
+    sequence(reply)?.into_iter().map(stream).collect()
 }
 
 /// Parses an `XCLAIM` or `XRANGE` reply, skipping deleted entries.
@@ -80,7 +125,7 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
         fields.push((bytes(name)?, bytes(value)?));
     }
-    Ok(Some(Entry { id: text(id)?, fields: fields.into() }))
+    Ok(Some(Entry::new(text(id)?, fields)))
 }
 
 /// Parses the extended form of an `XPENDING` reply.
@@ -89,7 +134,7 @@ pub(crate) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClie
         let [id, consumer, idle, count]: [Value; 4] =
             sequence(row)?.try_into().map_err(|_| unexpected("expected four elements in an XPENDING row"))?;
         Ok(PendingEntry {
-            id: text(id)?,
+            id: MessageId::parse(&text(id)?),
             consumer: text(consumer)?,
             idle: integer(&idle)?,
             count: u64::try_from(integer(&count)?).unwrap_or_default(),
@@ -117,8 +162,27 @@ pub(crate) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisCl
         .collect()
 }
 
+/// Returns the row for `group` from an `XINFO GROUPS` reply.
+pub(crate) fn parse_group(reply: Value, group: &str) -> Result<Option<GroupInfo>, RedisClientError> {
+    for row in sequence(reply)? {
+        let (mut name, mut found) = (String::new(), GroupInfo::default());
+        for (field, value) in pairs(row)? {
+            match field.as_str() {
+                "name" => name = text(value)?,
+                "last-delivered-id" => found.last_delivered = MessageId::parse(&text(value)?),
+                "lag" => found.lag = integer(&value).ok().and_then(|lag| u64::try_from(lag).ok()),
+                _ => {}
+            }
+        }
+        if name == group {
+            return Ok(Some(found));
+        }
+    }
+    Ok(None)
+}
+
 /// Parses an array of alternating names and values.
-pub(crate) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
+fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
     let mut values = sequence(value)?.into_iter();
     let mut pairs = Vec::with_capacity(values.len() / 2);
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
@@ -127,11 +191,11 @@ pub(crate) fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientErr
     Ok(pairs)
 }
 
-pub(crate) fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
+fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
     value.into_sequence().map_err(|_| unexpected("expected an array"))
 }
 
-pub(crate) fn integer(value: &Value) -> Result<i64, RedisClientError> {
+fn integer(value: &Value) -> Result<i64, RedisClientError> {
     match value {
         Value::Int(number) => Ok(*number),
         _ => Err(unexpected("expected an integer")),

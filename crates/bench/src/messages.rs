@@ -1,0 +1,286 @@
+//! Compares the client library's consumer with a plain `XREADGROUP` and `XACK` loop.
+//!
+//! Both read the same messages and only count them. The coordinator has its own Redis, so that the
+//! measured servers see nothing but messages.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use redis::aio::MultiplexedConnection;
+use rsc_client::consumer::{BoxError, Consumer, Message};
+use rsc_client::producer::{self, Producer};
+use rsc_client::{ConnectionSettings, RedisMode};
+use rsc_protocol::keys::shard_key;
+use rsc_testkit::{RedisCluster, RedisServer};
+use tokio::task::JoinSet;
+
+use crate::Program;
+use crate::deployment::{Deployment, Server};
+use crate::http::Connection;
+use crate::throughput::prepare;
+
+const GROUP: &str = "bench";
+/// The consumer's default read size.
+const READ_SIZE: usize = 128;
+const KEYS: u64 = 5_000;
+const PUBLISH_BATCH: u64 = 1_000;
+/// Throughput is the median of this many alternating runs.
+const ROUNDS: usize = 3;
+/// Latency is measured over this many messages, published one per millisecond.
+const LATENCY_SAMPLES: u64 = 2_000;
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+type Entries = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
+
+/// Counts handled messages, and records the latency of those that carry their publish time.
+struct Tally {
+    origin: Instant,
+    handled: AtomicU64,
+    first_us: AtomicU64,
+    latencies_us: Mutex<Vec<u64>>,
+}
+
+/// A stream on one deployment.
+struct Target {
+    stream: String,
+    redis: ConnectionSettings,
+    /// The server and keys of each plain loop: one loop for a single server, one per shard in a
+    /// cluster.
+    loops: Vec<(String, Vec<String>)>,
+    coordinator: String,
+    producer: Producer,
+}
+
+/// Dropping this stops the plain loops.
+enum Reader {
+    Plain { _loops: JoinSet<Result<()>> },
+    Library(Consumer),
+}
+
+pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
+    println!(
+        "| Redis | Shards | Backlog: plain/s, client/s | Ratio | End to end: plain/s, client/s | Ratio \
+         | Plain p50, p99 | Client p50, p99 |\n| --- |{}",
+        " ---: |".repeat(7)
+    );
+    for (name, is_cluster) in [("single", false), ("cluster", true)] {
+        let (server, cluster) = (RedisServer::start(), is_cluster.then(RedisCluster::start));
+        let mut redis = ConnectionSettings::new(server.url());
+        if let Some(cluster) = &cluster {
+            (redis.mode, redis.urls) = (RedisMode::Cluster, cluster.urls());
+        }
+        for shards in [12, 256] {
+            let stream = format!("{name}-{shards}");
+            let mut loops = BTreeMap::<u32, (String, Vec<String>)>::new();
+            for shard in 0..shards {
+                let key = shard_key(&stream, shard);
+                let owner = cluster.as_ref().map_or(&server, |cluster| cluster.node(cluster.master_of(&key)));
+                owner.exec(&["XGROUP", "CREATE", &key, GROUP, "0", "MKSTREAM"]);
+                loops
+                    .entry(if is_cluster { shard } else { 0 })
+                    .or_insert((owner.url(), Vec::new()))
+                    .1
+                    .push(key);
+            }
+            let row = runtime.block_on(async {
+                let loops = loops.into_values().collect();
+                let target =
+                    Target::create(deployment.ports[0], stream, shards, redis.clone(), loops).await?;
+                target.measure(messages).await
+            })?;
+            println!("| {name} | {shards} | {row} |");
+        }
+    }
+    Ok(())
+}
+
+impl Target {
+    async fn create(
+        port: u16,
+        stream: String,
+        shards: u32,
+        redis: ConnectionSettings,
+        loops: Vec<(String, Vec<String>)>,
+    ) -> Result<Self> {
+        let mut admin = Connection::open(port, Some(&prepare(port, 0, 0).await?)).await?;
+        let body = serde_json::json!({"initialShardCount": shards, "consumerGroups": [GROUP], "requestedBy": "bench"});
+        admin
+            .post::<serde_json::Value>(&format!("/coord/v1/streams/{stream}"), serde_json::to_vec(&body)?)
+            .await?;
+        let coordinator = format!("http://127.0.0.1:{port}");
+        let producer = Producer::builder().coordinator(&coordinator).basic_auth("bench", "bench");
+        let producer = producer.redis_settings(redis.clone()).stream(&stream).start().await?;
+        Ok(Target { stream, redis, loops, coordinator, producer })
+    }
+
+    /// Returns the table cells for this target.
+    async fn measure(&self, messages: u64) -> Result<String> {
+        let mut cells = Vec::new();
+        for is_backlog in [true, false] {
+            let mut rates = [Vec::new(), Vec::new()];
+            for _ in 0..ROUNDS {
+                for (rates, is_plain) in rates.iter_mut().zip([true, false]) {
+                    rates.push(self.throughput(is_plain, is_backlog, messages).await?);
+                }
+            }
+            let [plain, client] = rates.map(|rates| percentile(rates, 50));
+            cells.push(format!("{plain}, {client} | {}%", client * 100 / plain.max(1)));
+        }
+        for is_plain in [true, false] {
+            let latencies = self.latencies(is_plain).await?;
+            let [median, tail] = [50, 99].map(|rank| percentile(latencies.clone(), rank) as f64 / 1_000.0);
+            cells.push(format!("{median:.2}, {tail:.2} ms"));
+        }
+        Ok(cells.join(" | "))
+    }
+
+    /// Returns messages per second, for a prepared backlog or while the messages are published.
+    async fn throughput(&self, is_plain: bool, is_backlog: bool, messages: u64) -> Result<u64> {
+        let tally = Tally::new();
+        if is_backlog {
+            self.publish(messages).await?;
+        }
+        let reader = self.start(is_plain, &tally).await?;
+        if !is_backlog {
+            self.publish(messages).await?;
+        }
+        tally.wait_for(messages).await?;
+        let elapsed_us = tally.now_us() - tally.first_us.load(Ordering::Relaxed);
+        self.finish(reader).await?;
+        Ok(messages * 1_000_000 / elapsed_us.max(1))
+    }
+
+    async fn latencies(&self, is_plain: bool) -> Result<Vec<u64>> {
+        let tally = Tally::new();
+        let reader = self.start(is_plain, &tally).await?;
+        // Start once every shard is being read.
+        self.publish(KEYS).await?;
+        tally.wait_for(KEYS).await?;
+        let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        for number in 0..LATENCY_SAMPLES {
+            ticks.tick().await;
+            self.producer.publish(number.to_string(), [("sent", tally.now_us().to_string())]).await?;
+        }
+        tally.wait_for(KEYS + LATENCY_SAMPLES).await?;
+        self.finish(reader).await?;
+        Ok(tally.latencies_us.lock().map(|latencies| latencies.clone()).unwrap_or_default())
+    }
+
+    async fn publish(&self, messages: u64) -> Result<()> {
+        for first in (0..messages).step_by(PUBLISH_BATCH as usize) {
+            let message =
+                |number: u64| producer::Message::new((number % KEYS).to_string()).field("value", [b'x'; 100]);
+            let batch = (first..messages.min(first + PUBLISH_BATCH)).map(message).collect();
+            self.producer.publish_batch(batch).await.into_iter().try_for_each(|result| result.map(|_| ()))?;
+        }
+        Ok(())
+    }
+
+    async fn start(&self, is_plain: bool, tally: &Arc<Tally>) -> Result<Reader> {
+        if is_plain {
+            let mut loops = JoinSet::new();
+            for (url, keys) in &self.loops {
+                loops.spawn(plain_loop(connect(url).await?, keys.clone(), Arc::clone(tally)));
+            }
+            return Ok(Reader::Plain { _loops: loops });
+        }
+        let tally = Arc::clone(tally);
+        let builder = Consumer::builder().coordinator(&self.coordinator).basic_auth("bench", "bench");
+        let builder = builder.redis_settings(self.redis.clone()).stream(&self.stream).group(GROUP);
+        let handler = move |message: Message| {
+            tally.count(message.fields());
+            std::future::ready(Ok::<(), BoxError>(()))
+        };
+        Ok(Reader::Library(builder.start(handler).await?))
+    }
+
+    /// Stops the reader and empties the shards.
+    async fn finish(&self, reader: Reader) -> Result<()> {
+        if let Reader::Library(consumer) = &reader {
+            consumer.stop().await;
+        }
+        drop(reader);
+        for (url, keys) in &self.loops {
+            let mut reset = redis::pipe();
+            for key in keys {
+                reset.del(key).xgroup_create_mkstream(key, GROUP, "0");
+            }
+            reset.exec_async(&mut connect(url).await?).await?;
+        }
+        Ok(())
+    }
+}
+
+async fn connect(url: &str) -> Result<MultiplexedConnection> {
+    let mut connection = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
+    connection.set_response_timeout(TIMEOUT);
+    Ok(connection)
+}
+
+async fn plain_loop(
+    mut connection: MultiplexedConnection,
+    keys: Vec<String>,
+    tally: Arc<Tally>,
+) -> Result<()> {
+    let mut read = redis::cmd("XREADGROUP");
+    read.arg(&["GROUP", GROUP, "plain", "BLOCK", "5000", "COUNT"]).arg(READ_SIZE);
+    read.arg("STREAMS").arg(&keys).arg(vec![">"; keys.len()]);
+    loop {
+        let streams: Option<Vec<(String, Entries)>> = read.query_async(&mut connection).await?;
+        let Some(streams) = streams else { continue };
+        let mut acks = redis::pipe();
+        for (key, entries) in streams {
+            acks.cmd("XACK").arg(key).arg(GROUP);
+            for (id, fields) in entries {
+                tally.count(&fields);
+                acks.arg(id);
+            }
+        }
+        acks.exec_async(&mut connection).await?;
+    }
+}
+
+impl Tally {
+    fn new() -> Arc<Self> {
+        Arc::new(Tally {
+            origin: Instant::now(),
+            handled: 0.into(),
+            first_us: 0.into(),
+            latencies_us: Mutex::default(),
+        })
+    }
+
+    fn now_us(&self) -> u64 {
+        u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    fn count(&self, fields: &[(Vec<u8>, Vec<u8>)]) {
+        if let Some((_, sent)) = fields.first().filter(|(name, _)| name == b"sent")
+            && let Ok(sent) = String::from_utf8_lossy(sent).parse()
+            && let Ok(mut latencies) = self.latencies_us.lock()
+        {
+            latencies.push(self.now_us().saturating_sub(sent));
+        }
+        if self.handled.fetch_add(1, Ordering::Relaxed) == 0 {
+            self.first_us.store(self.now_us(), Ordering::Relaxed);
+        }
+    }
+
+    async fn wait_for(&self, messages: u64) -> Result<()> {
+        while self.handled.load(Ordering::Relaxed) < messages {
+            ensure!(self.origin.elapsed() < TIMEOUT, "timed out waiting for {messages} messages");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(())
+    }
+}
+
+fn percentile(mut values: Vec<u64>, rank: usize) -> u64 {
+    values.sort_unstable();
+    values.get(values.len() * rank / 100).copied().unwrap_or_default()
+}

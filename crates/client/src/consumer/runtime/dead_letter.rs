@@ -1,0 +1,79 @@
+//! Stores a message that cannot be processed, and only then acknowledges it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_protocol::envelope::{self, dead_letter};
+use rsc_redis::{CommandError, KeyHint, RedisClientError, WrongTypeError};
+
+use super::callbacks::{error_chain, run_while_owned};
+use super::delivery::Attempt;
+use crate::consumer::context::{Context, DeadLetterSink};
+use crate::consumer::message::{BoxError, Message};
+use crate::consumer::shard::buffer::Disposition;
+
+/// The maximum number of characters of an error that a dead letter stores.
+const MAX_ERROR_LENGTH: usize = 1_024;
+/// The delay after a failure to store a dead letter, unless `redeliver_after` is shorter.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Dead-letters the message in a new task. Its key stays blocked until that succeeds.
+pub(super) fn spawn(attempt: Attempt) {
+    let context = Arc::clone(&attempt.taken.session.context);
+    context.application.clone().spawn(async move {
+        let message = attempt.dead_letter();
+        let storing = store(Arc::clone(&context), message.clone());
+        let result = run_while_owned(&[&message.lease], context.options.handler_timeout, storing).await;
+        let (stream, id) = (message.stream_key(), message.id());
+        match result {
+            Ok(()) => {
+                context.metrics.dead_letter();
+                let (deliveries, error) = (message.delivery_count(), message.last_error());
+                tracing::warn!(stream, id, deliveries, error, "message dead-lettered");
+                attempt.settle(Disposition::Ack);
+            }
+            Err(error) => {
+                tracing::error!(
+                    stream,
+                    id,
+                    error = error_chain(&error),
+                    "failed to store dead letter; retrying"
+                );
+                attempt.retry_dead_letter(RETRY_DELAY.min(context.options.redeliver_after));
+            }
+        }
+    });
+}
+
+async fn store(context: Arc<Context>, message: Message) -> Result<(), BoxError> {
+    match &context.dead_letters {
+        Some(DeadLetterSink::Hook(hook)) => hook(message).await,
+        Some(DeadLetterSink::Stream(key)) => Ok(append(&context, key, &message).await?),
+        None => Err("no dead-letter policy is configured".into()),
+    }
+}
+
+async fn append(context: &Context, key: &str, message: &Message) -> Result<(), RedisClientError> {
+    let error: String = message.last_error().unwrap_or_default().chars().take(MAX_ERROR_LENGTH).collect();
+    let mut command = redis::cmd("XADD");
+    command.arg(key).arg("*");
+    command.arg(dead_letter::STREAM).arg(message.stream_key()).arg(dead_letter::ID).arg(message.id());
+    command.arg(dead_letter::DELIVERIES).arg(message.delivery_count());
+    command.arg(dead_letter::GROUP).arg(context.group.consumer_group()).arg(dead_letter::ERROR).arg(error);
+    let envelope = message.entry.envelope.iter().filter(|(name, _)| name != envelope::ONLY_GROUP.as_bytes());
+    for (name, value) in envelope.chain(message.fields()) {
+        command.arg(name).arg(value);
+    }
+    // Add the key to the error, because Redis does not name it.
+    match context.redis.command(key, &command).await {
+        Ok(_) => Ok(()),
+        Err(CommandError::Rejected(error)) if error.code == "WRONGTYPE" => Err(WrongTypeError {
+            key: key.to_owned(),
+            found: None,
+            expected: "a stream for dead letters",
+            hint: KeyHint::Rename,
+        }
+        .into()),
+        Err(failure) => Err(failure.with_key(key).into_error()),
+    }
+}

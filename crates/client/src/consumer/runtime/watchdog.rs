@@ -1,0 +1,129 @@
+//! Reports slow handlers, and takes the member out of its group while it cannot use Redis.
+//!
+//! Heartbeats do not depend on Redis, so without this a consumer that has lost its password or its
+//! route to Redis would keep shards that it cannot read.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{join, select_ok};
+use rsc_redis::{Cause, CommandError, ConnectionRole, ErrorDetail, RedisClientError};
+use tokio::time::{sleep, timeout};
+
+use super::member::{Command, Member};
+use crate::consumer::context::Context;
+use crate::consumer::entries::MessageId;
+use crate::consumer::shard::buffer::Disposition;
+use crate::consumer::shard::{acks, claims, reader};
+
+/// Redis is probed after a failed command, or when none has succeeded for this share of the lease.
+/// Idle readers send a command every half lease.
+const SILENCE: f64 = 0.6;
+/// The member leaves when probes have failed for this share of the lease.
+const OUTAGE: f64 = 0.75;
+/// The timeout of a probe and the interval between checks, as shares of the lease.
+const PROBE_TIMEOUT: f64 = 0.25;
+const INTERVAL: f64 = 0.1;
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of shards probed.
+const MAX_PROBES: usize = 16;
+/// An ID beyond all messages. Reading the consumer's history after it returns nothing.
+const END_OF_HISTORY: &str = "9000000000000000000-0";
+
+/// Runs both checks until the member terminates.
+pub(crate) async fn run(member: Arc<Member>) {
+    tokio::select! {
+        _ = member.terminated() => {}
+        _ = join(watch_handlers(&member), watch_redis(&member)) => {}
+    }
+}
+
+async fn watch_handlers(member: &Member) {
+    let context = &member.context;
+    let threshold = context.options.stalled_after;
+    loop {
+        sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_INTERVAL)).await;
+        let now = context.clock.now();
+        let mut failing_since = now;
+        for session in member.all_sessions() {
+            for id in
+                now.checked_sub(threshold).map(|deadline| session.take_slow(deadline)).unwrap_or_default()
+            {
+                let (stream, running_for_ms) = (session.key(), threshold.as_millis());
+                tracing::warn!(stream, %id, running_for_ms, "handler is still running; its key is blocked");
+            }
+            if let Some(failure) = session.oldest_failure().and_then(|slot| slot.failure) {
+                failing_since = failing_since.min(failure.since);
+            }
+        }
+        context.metrics.buffer(member.budget.used(), now - failing_since);
+    }
+}
+
+async fn watch_redis(member: &Member) {
+    let context = &member.context;
+    let (mut last_success, mut failing_since) = (context.clock.now(), None);
+    // The shards to probe. They are kept after leaving, to detect the recovery.
+    let mut keys: Vec<String> = Vec::new();
+    loop {
+        let lease = member.lease.duration();
+        sleep(lease.mul_f64(INTERVAL).min(MAX_INTERVAL)).await;
+        let (now, (has_succeeded, has_failed)) = (context.clock.now(), context.redis_activity.take());
+        if context.redis_activity.error().is_none() {
+            keys = member.all_sessions().iter().take(MAX_PROBES).map(|it| it.key().to_owned()).collect();
+        }
+        if has_succeeded || keys.is_empty() {
+            last_success = now;
+        }
+        if keys.is_empty() {
+            failing_since = None;
+        }
+        let is_suspect = has_failed || failing_since.is_some() || now - last_success > lease.mul_f64(SILENCE);
+        if keys.is_empty() || !is_suspect {
+            continue;
+        }
+        // If any shard works, the fault is more likely in Redis, and leaving would not help.
+        let probes = select_ok(keys.iter().map(|key| probe(context, key).boxed()));
+        let error = match timeout(lease.mul_f64(PROBE_TIMEOUT), probes).await {
+            Ok(Ok(_)) => {
+                (last_success, failing_since) = (context.clock.now(), None);
+                if context.redis_activity.set_error(None) {
+                    tracing::info!(member = member.id(), "Redis is usable again; rejoining the group");
+                    member.send(Command::Rejoin);
+                }
+                continue;
+            }
+            Ok(Err(error)) => error,
+            Err(_) => ErrorDetail::new(Cause::CommandTimeout).unavailable(),
+        };
+        // Compare the start times of two probes, so that one failure after a pause is not enough.
+        if now - *failing_since.get_or_insert(now) >= lease.mul_f64(OUTAGE)
+            && !context.redis_activity.set_error(Some(error.clone()))
+        {
+            tracing::error!(member = member.id(), %error, "cannot use Redis; releasing all shards");
+            member.send(Command::Leave);
+        }
+    }
+}
+
+/// Sends each essential command, on its usual connection, in a form that affects no message.
+async fn probe(context: &Context, key: &str) -> Result<(), RedisClientError> {
+    let no_message = MessageId::default();
+    let mut pending = claims::command("XPENDING", context, key);
+    pending.arg("-").arg("+").arg(1);
+    let reads = [reader::read_command(context, key, 1, END_OF_HISTORY), pending];
+    let mut writes = claims::claim_commands(context, key, [(no_message, 0)].into_iter());
+    writes.push(acks::command(context, key, Disposition::Ack, &[no_message]));
+    let always = || context.options.command_timeout;
+    let (reads, writes) = join(
+        context.send(ConnectionRole::Monitoring, key, &reads, &always),
+        context.send(ConnectionRole::Default, key, &writes, &always),
+    )
+    .await;
+    let mut failures = reads.into_iter().chain(writes).filter_map(Result::err);
+    failures
+        .find(|failure| !claims::is_shard_missing(failure))
+        .map(CommandError::into_error)
+        .map_or(Ok(()), Err)
+}

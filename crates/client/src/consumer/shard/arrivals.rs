@@ -1,0 +1,197 @@
+//! Wakes the readers of idle shards when a message arrives (ADR 0032).
+//!
+//! A watcher blocks in `XREAD`, which takes no messages, so it never delays a handoff and its reply
+//! may be lost. One watcher serves all shards of a single server. A cluster needs one per shard,
+//! up to the connection limit. A shard that is not being watched is polled.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use rsc_redis::CommandError;
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::consumer::context::Context;
+use crate::consumer::entries::{self, MessageId};
+
+/// `BLOCK 0` would block forever.
+const MIN_BLOCK: Duration = Duration::from_millis(1);
+/// The delay before watching again after a failure, or when no connection is free.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The delay before trying again if `XREAD` is denied or disabled.
+const UNAVAILABLE_DELAY: Duration = Duration::from_secs(60);
+
+/// The watchers of one consumer.
+#[derive(Default)]
+pub(crate) struct Arrivals {
+    shared: Mutex<Weak<WatcherTask>>,
+}
+
+/// One shard's registration with a watcher.
+pub(super) struct Subscription {
+    task: Arc<WatcherTask>,
+    key: String,
+    interest: Arc<watch::Sender<Interest>>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Interest {
+    /// The ID after which the reader expects messages. The watcher clears it when one arrives.
+    after: Option<MessageId>,
+    /// Whether the current `XREAD` includes the shard.
+    is_watched: bool,
+}
+
+struct Watcher {
+    context: Arc<Context>,
+    /// The key that selects the server and the connection.
+    key: String,
+    shards: Mutex<HashMap<String, Arc<watch::Sender<Interest>>>>,
+    changed: Notify,
+}
+
+/// Stops the watcher when its last subscription is dropped.
+struct WatcherTask {
+    watcher: Arc<Watcher>,
+    task: AbortHandle,
+}
+
+impl Arrivals {
+    pub(super) fn subscribe(&self, context: &Arc<Context>, key: &str) -> Subscription {
+        let mut shared = self.shared.lock();
+        // In a cluster, one command cannot read keys from different slots.
+        let task = shared.upgrade().filter(|_| !context.redis.is_cluster()).unwrap_or_else(|| {
+            let watcher = Arc::new(Watcher {
+                context: Arc::clone(context),
+                key: key.to_owned(),
+                shards: Mutex::default(),
+                changed: Notify::new(),
+            });
+            let task = context.background.spawn(Arc::clone(&watcher).run()).abort_handle();
+            Arc::new(WatcherTask { watcher, task })
+        });
+        *shared = Arc::downgrade(&task);
+        let interest = Arc::default();
+        task.watcher.shards.lock().insert(key.to_owned(), Arc::clone(&interest));
+        Subscription { task, key: key.to_owned(), interest }
+    }
+}
+
+impl Subscription {
+    /// Waits for a message after `after`, and returns whether the watcher saw one.
+    ///
+    /// Waits for at most `max`, or only for `poll` while the shard is not being watched.
+    pub(super) async fn wait(&self, after: MessageId, poll: Duration, max: Duration) -> bool {
+        self.interest.send_modify(|interest| interest.after = Some(after));
+        self.task.watcher.changed.notify_one();
+        let mut interest = self.interest.subscribe();
+        let _ = timeout(poll.min(max), interest.wait_for(|interest| interest.after.is_none())).await;
+        let _ = timeout(max.saturating_sub(poll), interest.wait_for(|interest| !interest.is_watched)).await;
+        self.interest.borrow().after.is_none()
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.task.watcher.shards.lock().remove(&self.key);
+    }
+}
+
+impl Drop for WatcherTask {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.watcher.context.redis.close_blocking(&self.watcher.key);
+    }
+}
+
+impl Watcher {
+    async fn run(self: Arc<Self>) {
+        let Context { redis, options, .. } = &*self.context;
+        let (mut last_arrival, mut has_warned) = (Instant::now(), false);
+        loop {
+            let (idle, is_complete) = self.watch_idle_shards();
+            if idle.is_empty() {
+                self.changed.notified().await;
+                continue;
+            }
+            if !redis.reserve_blocking(&self.key, options.max_connections) {
+                self.unwatch_all();
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+            // A shard that was just woken will probably be idle again soon, so return in time to
+            // include it.
+            let block = if is_complete {
+                options.block
+            } else {
+                last_arrival.elapsed().clamp(MIN_BLOCK, options.block)
+            };
+            match self.read(&idle, block).await {
+                Ok(arrivals) if arrivals.is_empty() => {}
+                Ok(arrivals) => {
+                    last_arrival = Instant::now();
+                    arrivals.iter().for_each(|(key, id)| self.wake(key, *id));
+                }
+                Err(failure) => {
+                    // The readers poll meanwhile, and report errors that also affect them.
+                    self.unwatch_all();
+                    let error = failure.into_error();
+                    if error.is_command_unavailable() && !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(%error, "XREAD unavailable; polling for new messages");
+                    }
+                    sleep(if error.is_command_unavailable() { UNAVAILABLE_DELAY } else { RETRY_DELAY }).await;
+                }
+            }
+        }
+    }
+
+    /// Marks the shards that expect messages as watched. Returns them, and whether that is all.
+    fn watch_idle_shards(&self) -> (Vec<(String, MessageId)>, bool) {
+        let (shards, mut idle) = (self.shards.lock(), Vec::new());
+        for (key, interest) in &*shards {
+            // No reader waits for this change.
+            interest.send_if_modified(|interest| {
+                interest.is_watched = interest.after.is_some();
+                idle.extend(interest.after.map(|after| (key.clone(), after)));
+                false
+            });
+        }
+        let is_complete = idle.len() == shards.len();
+        (idle, is_complete)
+    }
+
+    fn unwatch_all(&self) {
+        for interest in self.shards.lock().values() {
+            interest.send_if_modified(|interest| std::mem::take(&mut interest.is_watched));
+        }
+    }
+
+    fn wake(&self, key: &str, id: MessageId) {
+        let Some(interest) = self.shards.lock().get(key).cloned() else { return };
+        interest.send_modify(|interest| {
+            // The reader may have read the message since the command was sent.
+            if interest.after.is_some_and(|after| id > after) {
+                *interest = Interest::default();
+            }
+        });
+    }
+
+    /// Returns the first new message of each shard that has one.
+    async fn read(
+        &self,
+        shards: &[(String, MessageId)],
+        block: Duration,
+    ) -> Result<Vec<(String, MessageId)>, CommandError> {
+        let mut command = redis::cmd("XREAD");
+        command.arg("COUNT").arg(1).arg("BLOCK").arg(block.as_millis().to_string()).arg("STREAMS");
+        let (keys, ids): (Vec<&str>, Vec<MessageId>) =
+            shards.iter().map(|(key, id)| (key.as_str(), *id)).unzip();
+        command.arg(keys).arg(ids);
+        let reply = self.context.redis.blocking(&self.key, &command, block).await?;
+        let streams = entries::parse_streams(reply).map_err(CommandError::Unknown)?;
+        Ok(streams.into_iter().filter_map(|(key, entries)| Some((key, entries.first()?.position))).collect())
+    }
+}
