@@ -40,7 +40,7 @@ pub(crate) enum Row {
     Missing(String),
 }
 
-/// What a read of an index entry found.
+/// The result of reading an index entry.
 #[derive(Clone, Debug)]
 pub(crate) enum Finding {
     /// The metadata is readable. `problem` is set if the group cannot be locked.

@@ -1,4 +1,4 @@
-//! What this instance remembers about all groups, so that a request need not read them (ADR 0036).
+//! Caches the names and health of all groups, so that a request need not read them (ADR 0036).
 
 pub(crate) mod findings;
 pub(crate) mod index;

@@ -17,8 +17,10 @@ use crate::throughput::prepare;
 
 const MAX_DELAY: Duration = Duration::from_millis(100);
 const MAX_MEMORY_MIB: u64 = 256;
+/// The coordinator omits the group series from a scrape that takes this long.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
-const GROUPS_PER_STREAM: usize = 10;
+const GROUPS_PER_STREAM: usize = 50;
 const SHARDS: usize = 4;
 /// Heartbeats are sent by the members of this many groups.
 const ACTIVE_GROUPS: usize = 100;
@@ -31,7 +33,7 @@ const DURATION: Duration = Duration::from_secs(12);
 const READ_PAUSE: Duration = Duration::from_millis(1_100);
 const ROUTING_SAMPLES: u32 = 50;
 
-/// What is read during the heartbeats, all at the same time. A path with `limit` is paged through.
+/// The requests that run concurrently with the heartbeats. A path with `limit` is paged through.
 const READS: &[(&str, &str)] = &[
     ("scrape", "/metrics"),
     ("health", "/coord/v1/monitoring/health"),
@@ -114,12 +116,13 @@ pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
     println!("| {} groups | |\n| --- | ---: |", streams.len() * GROUPS_PER_STREAM);
     println!("| slowest of {} heartbeats (limit: {MAX_DELAY:?}) | {delay:.1?} |", outcome.heartbeats);
     println!("| peak resident memory (limit: {MAX_MEMORY_MIB} MiB) | {memory} MiB |");
-    for ((name, _), (slowest, bytes)) in READS.iter().zip(reads) {
-        println!("| slowest {name} | {slowest:.0?}, {:.1} KB |", bytes as f64 / 1e3);
+    for ((name, _), (slowest, bytes)) in READS.iter().zip(&reads) {
+        println!("| slowest {name} | {slowest:.0?}, {:.1} KB |", *bytes as f64 / 1e3);
     }
     for members in [1, 1_000] {
         runtime.block_on(report_routing(target, &deployment, members))?;
     }
+    ensure!(reads[0].0 < SCRAPE_TIMEOUT, "a scrape timed out and had no group series");
     ensure!(delay <= MAX_DELAY, "a heartbeat took {delay:.1?}; the limit is {MAX_DELAY:?}");
     ensure!(memory < MAX_MEMORY_MIB, "the coordinator used {memory} MiB; the limit is {MAX_MEMORY_MIB} MiB");
     Ok(())
@@ -152,11 +155,7 @@ fn read_repeatedly(target: Target<'_>, path: &str, is_done: &AtomicBool) -> Resu
             while let Some(current) = page.take() {
                 let body = connection.get(&current, None).await?.into_body();
                 bytes += body.len();
-                if path == "/metrics" {
-                    let is_complete =
-                        String::from_utf8_lossy(&body).contains("\nrsc_group_metrics_complete 1");
-                    ensure!(is_complete, "a scrape timed out and has no group series");
-                } else if path.contains("limit") {
+                if path.contains("limit") {
                     let list: Page = serde_json::from_slice(&body)?;
                     page = list.next.map(|next| format!("{path}&after={next}"));
                 }

@@ -10,7 +10,7 @@ use super::group::Group;
 /// The longest time for which an instance may issue routing without reading a newly created group.
 pub const MAX_INDEX_AGE: Duration = Duration::from_secs(30);
 
-/// What a routing request needs to know about one group. Its size does not depend on the members.
+/// The values of one group that a routing request needs. Their size does not depend on the members.
 ///
 /// Fields without a description equal those of [`Group`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
