@@ -169,6 +169,8 @@ impl Loaded {
         self.invalid_leases.extend(invalid);
         self.invalid_leases.sort_unstable();
         self.store_version = store_version;
+        // The other instance has set the `routing` field, or would outdate it again.
+        self.unrouted_snapshot_len = None;
         Some(ids)
     }
 }

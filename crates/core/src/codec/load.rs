@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::delta;
 use super::error::{LoadError, out_of_range, parse_field};
+use super::routing::current_routing;
 use super::snapshot::StoredGroup;
 use super::types::{LEASE_FIELD_PREFIX, Loaded, RawFields};
 use super::version::StoreVersion;
@@ -107,7 +108,9 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         assume_longest_leases(&mut group, &invalid_leases, settings);
     }
     merge_acknowledgements(&mut group);
-    Ok(Loaded { group, store_version, invalid_leases, delta })
+    let unrouted_snapshot_len =
+        Some(snapshot.len()).filter(|len| current_routing(fields, Some(*len as u64)).is_none());
+    Ok(Loaded { group, store_version, invalid_leases, delta, unrouted_snapshot_len })
 }
 
 /// Applies the hash's `updatedAt`, which lease-only writes advance without touching the snapshot.

@@ -23,12 +23,21 @@ pub(crate) fn encode_routing(group: &Group) -> Option<String> {
 /// if the hash looks damaged or unsupported. The caller must then [`load`](crate::load) the group.
 #[must_use]
 pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<RoutingState> {
-    let number = |field: &str| std::str::from_utf8(fields.get(field)?).ok()?.parse::<u64>().ok();
+    current_routing(fields, snapshot_len).filter(|state| {
+        number(fields, "schemaVersion") == Some(state.schema_version)
+            && state.schema_version <= CONTROLS_SCHEMA_VERSION
+            && number(fields, "layoutVersion").is_some_and(|layout| layout <= LAYOUT_VERSION)
+    })
+}
+
+/// Decodes the `routing` field if it describes the stored revision and snapshot.
+pub(super) fn current_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<RoutingState> {
     let state: RoutingState = serde_json::from_slice(fields.get(ROUTING_FIELD)?).ok()?;
-    let is_current = number("revision")? == state.store_revision.0
-        && number("schemaVersion")? == state.schema_version
-        && state.schema_version <= CONTROLS_SCHEMA_VERSION
-        && number("layoutVersion")? <= LAYOUT_VERSION
-        && snapshot_len.is_none_or(|len| number(SNAPSHOT_LEN_FIELD) == Some(len));
+    let is_current = number(fields, "revision")? == state.store_revision.0
+        && snapshot_len.is_none_or(|len| number(fields, SNAPSHOT_LEN_FIELD) == Some(len));
     is_current.then_some(state)
+}
+
+fn number(fields: &RawFields, field: &str) -> Option<u64> {
+    std::str::from_utf8(fields.get(field)?).ok()?.parse().ok()
 }

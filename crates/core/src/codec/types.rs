@@ -36,13 +36,15 @@ pub struct Loaded {
     pub invalid_leases: Vec<String>,
     /// The changes stored on top of the snapshot, if any.
     pub delta: Option<Delta>,
+    /// The snapshot's length in bytes, if the `routing` field is unusable. The next write sets it.
+    pub unrouted_snapshot_len: Option<usize>,
 }
 
 impl Loaded {
     /// Wraps a group that is stored without a delta.
     #[must_use]
     pub fn from_snapshot(group: Group, store_version: StoreVersion) -> Self {
-        Loaded { group, store_version, invalid_leases: Vec::new(), delta: None }
+        Loaded { group, store_version, invalid_leases: Vec::new(), delta: None, unrouted_snapshot_len: None }
     }
 }
 

@@ -55,6 +55,8 @@ pub struct Write {
     pub history: Option<String>,
     /// The field `routing`. Set by every write that changes the store revision.
     pub routing: Option<String>,
+    /// The field `aggregateBytes`, if it changes. Written only with `routing`.
+    pub snapshot_len: Option<usize>,
 }
 
 impl Write {
@@ -67,8 +69,13 @@ impl Write {
             WriteKind::Partial { .. } => (true, false),
             WriteKind::LeaseOnly => (delta.is_some(), false),
         };
+        let snapshot_len = match &kind {
+            WriteKind::Full { snapshot, .. } => Some(snapshot.len()),
+            _ => before.and_then(|before| before.unrouted_snapshot_len),
+        };
         Write {
             kind,
+            snapshot_len,
             leases: Vec::new(),
             removed_leases: Vec::new(),
             obsolete_fields: delta.filter(|_| clears_delta).into_iter().flat_map(Delta::fields).collect(),
@@ -121,9 +128,7 @@ impl Write {
         }
         if let Some(routing) = &self.routing {
             set.push((ROUTING_FIELD.into(), routing.into()));
-            if let WriteKind::Full { snapshot, .. } = &self.kind {
-                set.push((SNAPSHOT_LEN_FIELD.into(), snapshot.len().to_string().into()));
-            }
+            set.extend(self.snapshot_len.map(|len| (SNAPSHOT_LEN_FIELD.into(), len.to_string().into())));
         }
         set.push(("layoutVersion".into(), self.layout.to_string().into()));
         set.push(("updatedAt".into(), self.updated_at.to_string().into()));
@@ -180,6 +185,7 @@ impl Loaded {
         write: Option<&Write>,
     ) -> Group {
         if let Some(write) = write {
+            self.unrouted_snapshot_len.take_if(|_| write.routing.is_some());
             self.invalid_leases.retain(|id| write.leases.binary_search_by_key(&id, |(id, _)| id).is_err());
         }
         match write.map(|write| &write.kind) {

@@ -74,7 +74,9 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
         leases: leases.collect(),
         removed_leases: removed.cloned().collect(),
         history: add_history.then(|| history_entry(group, &txn.transitions)),
-        routing: txn.metadata_changed.then(|| encode_routing(group)).flatten(),
+        routing: (txn.metadata_changed || before.unrouted_snapshot_len.is_some())
+            .then(|| encode_routing(group))
+            .flatten(),
         ..Write::new(kind, Some(before), group.updated_at)
     };
     if !write.in_changelog && (before.delta.is_some() || is_large(&before.group)) {

@@ -437,3 +437,22 @@ fn tolerates_unknown_causes() {
     assert!(group.is_on_hold(1, fixture.now), "a hold with an unknown cause still applies");
     assert_eq!(group.members["p"].termination, None);
 }
+
+#[test]
+fn lease_renewal_repairs_the_routing_field() {
+    let routing = |fixture: &Fixture| {
+        rsc_core::load_routing(&fixture.fields, Some(fixture.fields["aggregate"].len() as u64))
+    };
+    for field in ["routing", "aggregateBytes"] {
+        let (mut fixture, mut member) = one_settled(2);
+        fixture.fields.remove(field);
+        assert_eq!(routing(&fixture), None);
+        for repairs in [true, false] {
+            fixture.advance(1);
+            member.heartbeat(&mut fixture);
+            assert!(fixture.is_lease_only());
+            assert_eq!(fixture.last_write().unwrap().routing.is_some(), repairs);
+            assert_eq!(routing(&fixture), Some(fixture.group().routing_state()));
+        }
+    }
+}
