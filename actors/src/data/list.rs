@@ -20,15 +20,20 @@ pub(crate) async fn streams(
 ) -> Result<StreamList> {
     let failed = failed("list the streams", "");
     let mut settings = services.store.all_stream_settings().await.map_err(&failed)?;
-    settings.retain(|_, settings| *settings != StreamSettings::default());
+    settings.retain(|prefix, settings| *settings != StreamSettings::default() && include(prefix));
     let mut groups: BTreeMap<_, _> = settings.keys().map(|prefix| (prefix.clone(), Vec::new())).collect();
     let index = services.catalog.index.recent().await.map_err(&failed)?;
     for entry in index.entries.iter().filter(|entry| entry.key.is_some()) {
-        if let Some(group) = owner(services, entry.candidates.clone()).await.map_err(&failed)? {
+        // Resolve only the entries that can be on this page.
+        let last = groups.keys().next_back().filter(|_| groups.len() > limit).map(String::as_str);
+        let is_wanted = |prefix: &str| last.is_none_or(|last| prefix <= last) && include(prefix);
+        if entry.candidates.iter().any(|group| is_wanted(group.stream_prefix()))
+            && let Some(group) = owner(services, entry.candidates.clone()).await.map_err(&failed)?
+            && is_wanted(group.stream_prefix())
+        {
             groups.entry(group.stream_prefix().to_owned()).or_default().push(group);
         }
     }
-    groups.retain(|prefix, _| include(prefix));
     let next = groups.keys().take(limit).next_back().filter(|_| groups.len() > limit).cloned();
     let summaries = groups.into_iter().take(limit).map(|(prefix, groups)| {
         let settings = settings.remove(&prefix).unwrap_or_default();

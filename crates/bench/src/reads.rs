@@ -39,6 +39,8 @@ const READS: &[(&str, &str)] = &[
     ("health", "/coord/v1/monitoring/health"),
     ("group list", "/coord/v1/monitoring/groups"),
     ("group list in pages", "/coord/v1/monitoring/groups?limit=1000"),
+    ("stream list in pages", "/coord/v1/monitoring/streams?limit=100"),
+    ("lag list", "/coord/v1/monitoring/lag"),
 ];
 
 /// The coordinator under test.

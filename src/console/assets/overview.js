@@ -10,6 +10,8 @@ import { controlBadges } from "./controls.js";
 import { PollStatus } from "./live.js";
 
 const PAGE_SIZE = 25;
+/** A longer list is only polled, because reloading it after every event would be too expensive. */
+const MAX_GROUPS_FOR_EVENTS = 1_000;
 const GROUPS_MS = 3_000;
 const MAX_PROBLEMS = 2;
 
@@ -117,6 +119,7 @@ export class OverviewPage {
   }
 
   event() {
+    if (this.groups?.length > MAX_GROUPS_FOR_EVENTS) return;
     clearTimeout(this.refreshTimer);
     this.refreshTimer = setTimeout(() => this.refresh().catch((error) => this.failed(error)), 400);
   }

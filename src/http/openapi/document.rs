@@ -304,15 +304,10 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
 fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
     let text = json!({"type": "string"});
     match name {
-        "limit"
-            if route.query.is_some_and(|names| names.contains(&"after"))
-                && !matches!(route.name, "streams" | "dead_letters") =>
-        {
-            (
-                "Page size. Without it, the whole list is returned.",
-                json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
-            )
-        }
+        "limit" if route.name == "groups" => (
+            "Page size. Without it, the whole list is returned.",
+            json!({"type": "integer", "minimum": 1, "maximum": query::MAX_LIMIT}),
+        ),
         "after" => ("Continue a list. Pass `next` of the previous page.", text),
         "limit" => (
             "Page size.",

@@ -4,6 +4,7 @@ use reqwest::Method;
 use rsc_protocol::instance::GroupList;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::streams::StreamList;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{Api, Cli, Daemon, Member, RedisServer, Stream, group_path, wait_until};
 use serde_json::json;
@@ -147,6 +148,14 @@ async fn pages_contain_every_entry_once() {
         let list: GroupList = api.get(&format!("{GROUPS}?stream={stream}")).await.parse();
         assert_eq!(list.groups.iter().map(|group| &group.consumer_group).collect::<Vec<_>>(), expected);
     }
+    let (mut streams, mut after) = (Vec::new(), Some(String::new()));
+    while let Some(cursor) = after {
+        let page: StreamList =
+            api.get(&format!("/coord/v1/monitoring/streams?limit=1&after={cursor}")).await.parse();
+        streams.extend(page.streams.into_iter().map(|it| (it.stream_prefix, it.consumer_groups.len())));
+        after = page.next;
+    }
+    assert_eq!(json!(streams), json!([["a", 3], ["a-b", 1], ["a:b", 1], ["é &", 1]]));
     api.get(&format!("{GROUPS}?limit=0")).await.expect_error(ErrorCode::InvalidRequest);
 }
 
