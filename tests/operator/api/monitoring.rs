@@ -210,7 +210,9 @@ async fn health_reports_corrupt_and_missing_groups() {
         actor["state"].is_string() && actor["mailboxDepth"].is_u64() && actor["restarts"].is_u64(),
         "{actor}"
     );
-    assert_eq!(api.get(&monitoring_path(&fine)).await.json(), api.get(&group_path(&fine)).await.json());
+    let mut summary = api.get(&monitoring_path(&fine)).await.json();
+    assert!(summary.as_object_mut().unwrap().remove("flow").is_some());
+    assert_eq!(summary, api.get(&group_path(&fine)).await.json());
 }
 
 #[tokio::test]

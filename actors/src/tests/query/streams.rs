@@ -130,8 +130,9 @@ fn shard_scan_stops_at_first_empty_window() {
         settings.max_shard_count = 10_000;
         let coordinator = start(settings, &store);
         create(&coordinator, &orders(), 4).await;
+        let before = store.calls("existing_streams");
         let offsets = coordinator.offsets(&orders()).await.unwrap();
         assert_eq!(offsets.shards.len(), 4);
-        assert_eq!(store.calls("existing_streams"), 1);
+        assert_eq!(store.calls("existing_streams") - before, 1);
     });
 }
