@@ -6,8 +6,8 @@ use rsc_protocol::lag::{FlowProblem, FlowProblemKind as Kind, FlowStatus, GroupL
 use rsc_protocol::resharding::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
-    Api, Cli, Daemon, DaemonBuilder, Member, RedisServer, Stream, group_path, heartbeat_until_stable,
-    monitoring_path, wait_until,
+    Api, Cli, Daemon, DaemonBuilder, Member, RedisCluster, RedisServer, Stream, group_path,
+    heartbeat_until_stable, monitoring_path, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -149,6 +149,26 @@ async fn repair_restores_keys_and_groups_without_skipping() {
     assert_eq!(repair(&["--output", "json"]).await.expect_success().json()["groups"], json!([]));
     let body = json!({"requestedBy": "test", "reason": "test"});
     api.post("/coord/v1/streams/nope/repair", &body).await.expect_error(ErrorCode::StreamNotFound);
+}
+
+#[tokio::test]
+async fn two_coordinators_sample_and_repair_a_cluster() {
+    let cluster = RedisCluster::start();
+    let start = || {
+        let daemon = Daemon::builder(&["--redis-mode", "cluster", "--redis-url", &cluster.urls()[0]]);
+        daemon.long_lease().set("lag", "sample-interval", "50ms").start()
+    };
+    let (one, other) = (start(), start());
+    let group = one.api().create_stream("orders", 6).await;
+    for key in (0..6).map(|shard| format!("orders:{shard}")) {
+        cluster.command_for::<String>(&key, &["XADD", &key, "*", "a", "b"]);
+    }
+    cluster.command_for::<u64>("orders:4", &["DEL", "orders:4"]);
+    assert_eq!(problem(&other.api(), &group, Kind::KeyMissing).await.shards.to_string(), "4");
+    let body = json!({"requestedBy": "test", "reason": "test"});
+    one.api().post("/coord/v1/streams/orders/repair", &body).await.success();
+    let total = sample(&other.api(), &group, |lag| lag.status == FlowStatus::Ok).await.total.unwrap();
+    assert_eq!((total.lag, total.lag_is_estimate), (5, false));
 }
 
 #[tokio::test]

@@ -148,8 +148,10 @@ async fn idle_groups_are_only_polled() {
         let (index_polls, version_polls) =
             (calls.get("smembers").unwrap_or(&0), calls.get("hmget").unwrap_or(&0));
         let others: Vec<_> =
-            calls.keys().filter(|command| !["smembers", "hmget"].contains(command)).collect();
+            calls.keys().filter(|command| !["smembers", "hmget", "hgetall"].contains(command)).collect();
         assert!(others.is_empty() && *version_polls <= 2 * (index_polls + 1), "{calls:?}");
+        // Retention reads the stream settings at the same interval, whatever the number of groups.
+        assert!(*calls.get("hgetall").unwrap_or(&0) <= index_polls + 3, "{calls:?}");
         *index_polls >= 10
     })
     .await;
