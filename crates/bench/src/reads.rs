@@ -25,7 +25,8 @@ const SHARDS: usize = 4;
 /// Heartbeats are sent by the members of this many groups.
 const ACTIVE_GROUPS: usize = 100;
 const MEMBERS_PER_GROUP: usize = 3;
-const CONNECTIONS: usize = 20;
+/// Enough that a heartbeat within the limit never delays the next one on its connection.
+const CONNECTIONS: usize = 100;
 const HEARTBEATS_PER_SECOND: f64 = 500.0;
 /// Longer than the index refresh interval, so that the measurement includes a refresh.
 const DURATION: Duration = Duration::from_secs(12);
