@@ -32,7 +32,7 @@ async fn frees_a_full_redis_and_survives_a_restart() {
     wait_until("the shard is trimmed", async || fixture.length("orders:0") == 10).await;
     fixture.expect("audit", 0, &["set_retention"]).await;
     fixture.restart();
-    fixture.exec("XGROUP SETID orders:0 mail $");
+    fixture.exec("XREADGROUP GROUP mail c NOACK STREAMS orders:0 >");
     wait_until("the new coordinator trims", async || fixture.length("orders:0") == 0).await;
     assert_eq!(fixture.length("orders:1"), 5);
 }

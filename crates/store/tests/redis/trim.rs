@@ -41,7 +41,7 @@ async fn keeps_what_any_group_needs() {
     assert_eq!(trim(&store, 0, &["billing"]).await, (141, "foreign PENDING 1-151".into()));
     server.exec(&["XDEL", KEY, "1-151"]);
     assert_eq!(trim(&store, 0, &["billing"]).await, (1, "foreign UNDELIVERED 1-153".into()));
-    server.exec(&["XGROUP", "DESTROY", KEY, "foreign"]);
+    server.exec(&["XREADGROUP", "GROUP", "foreign", "c", "NOACK", "STREAMS", KEY, ">"]);
     assert_eq!(trim(&store, 0, &["billing"]).await, (148, String::new()));
     assert_eq!((server.query::<u64>(&["XLEN", KEY]), server.exists(KEY)), (0, true));
 }
