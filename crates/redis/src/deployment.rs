@@ -41,7 +41,8 @@ impl Deployment {
     /// Fails if the settings are invalid or the I/O thread cannot be started.
     pub fn new(settings: &ConnectionSettings) -> Result<Self, SettingsError> {
         let ResolvedSettings { servers: configured, login, tls, mappings } = settings.resolve()?;
-        let (io_runtime, runtime) = IoRuntime::start()?;
+        let io_runtime = IoRuntime::start()?;
+        let runtime = io_runtime.handle().clone();
         let suppress_warnings = Arc::<AtomicBool>::default();
         let dialer = |login: RedisConnectionInfo, kind: ServerKind, tls: Option<Tls>| {
             Arc::new(Dialer {

@@ -449,18 +449,11 @@ impl ConsumerBuilder {
             "rsc-consumer".clone_into(&mut settings.client_name);
         }
         self.options.clamp_durations();
-        let redis = Redis::new(&settings, self.options.command_timeout)?;
+        let (redis, runtime) = Redis::with_runtime(&settings, self.options.command_timeout)?;
         let use_xackdel = self.detect_xackdel(&redis, &group).await?.into();
         if self.options.max_deliveries.is_some() {
             self.dead_letters.get_or_insert_with(|| DeadLetterSink::Stream(dead_letter_key(&group)));
         }
-        let application = Handle::current();
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("rsc-consumer")
-            .enable_all()
-            .build()
-            .map_err(StartError::Thread)?;
         let context = Context {
             clock: Clock::new(),
             redis,
@@ -472,7 +465,7 @@ impl ConsumerBuilder {
             dead_letters: self.dead_letters,
             use_xackdel,
             background: runtime.handle().clone(),
-            application,
+            application: Handle::current(),
         };
         Ok(Receiver(Consumer::spawn(runtime, context, coordinator, self.callbacks)))
     }

@@ -28,7 +28,7 @@ pub(crate) struct Context {
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
     pub(crate) metrics: Metrics,
-    /// Runs heartbeats, reads and acknowledgements.
+    /// Runs heartbeats, reads, acknowledgements and the Redis connections.
     pub(crate) background: Handle,
     /// Runs handlers and callbacks.
     pub(crate) application: Handle,

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
 use rsc_protocol::{FencingToken, Status};
+use rsc_redis::IoRuntime;
 use thiserror::Error;
-use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -46,7 +46,7 @@ pub struct Consumer(Arc<Inner>);
 struct Inner {
     member: Arc<Member>,
     /// The background runtime. Taken on drop.
-    runtime: Option<Runtime>,
+    runtime: Option<IoRuntime>,
 }
 
 /// A running consumer from which the application pulls messages. Clones share the messages.
@@ -144,7 +144,7 @@ pub enum MemberRejected {
 impl Consumer {
     /// Starts the member's tasks on the background `runtime`.
     pub(super) fn spawn(
-        runtime: Runtime,
+        runtime: IoRuntime,
         context: Context,
         coordinator: CoordinatorClient,
         callbacks: Callbacks,
@@ -313,8 +313,8 @@ impl Drop for Inner {
         let sessions = self.sessions(|_| true);
         // Wait for `on_lost` on another thread, because `drop` may run in an async context.
         let thread = std::thread::Builder::new().name("rsc-shutdown".to_owned()).spawn(move || {
-            let _ = runtime.block_on(async { timeout(SHUTDOWN_GRACE, all_finished(&sessions)).await });
-            runtime.shutdown_background();
+            let _ =
+                runtime.handle().block_on(async { timeout(SHUTDOWN_GRACE, all_finished(&sessions)).await });
         });
         if let Err(error) = thread {
             tracing::error!(%error, "failed to spawn the shutdown thread; skipping on_lost callbacks");

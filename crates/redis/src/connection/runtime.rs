@@ -16,25 +16,34 @@ use crate::error::SettingsError;
 /// A connection driven by its first caller's runtime would stall while that caller is busy, and
 /// would close when that runtime stops, even with another thread's commit in flight.
 #[derive(Debug)]
-pub struct IoRuntime(Option<Runtime>);
+pub struct IoRuntime {
+    /// Taken on drop.
+    runtime: Option<Runtime>,
+    handle: Handle,
+}
 
 impl IoRuntime {
-    pub(crate) fn start() -> Result<(Self, Handle), SettingsError> {
+    pub(crate) fn start() -> Result<Self, SettingsError> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("rsc-redis")
             .enable_all()
             .build()
             .map_err(|error| SettingsError::Thread(Arc::new(error)))?;
-        let handle = runtime.handle().clone();
-        Ok((IoRuntime(Some(runtime)), handle))
+        Ok(IoRuntime { handle: runtime.handle().clone(), runtime: Some(runtime) })
+    }
+
+    /// Returns a handle to the runtime. Tasks on it send commands without changing threads.
+    #[must_use]
+    pub fn handle(&self) -> &Handle {
+        &self.handle
     }
 }
 
 impl Drop for IoRuntime {
     fn drop(&mut self) {
         // A blocking shutdown would panic in an async context.
-        if let Some(runtime) = self.0.take() {
+        if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }

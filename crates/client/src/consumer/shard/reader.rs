@@ -52,6 +52,8 @@ pub(crate) struct Reader<'a> {
     /// The maximum read size. It starts small because the size of the messages is unknown, and is
     /// halved after a lost reply, which may have been too large to arrive within the timeout.
     batch_size: usize,
+    /// How fast the read size grows. It is lower once a reply has been lost.
+    growth: usize,
     /// Used to log repeated failures only once.
     last_error_kind: Option<String>,
     /// The time of the next redelivery scan.
@@ -80,6 +82,7 @@ impl<'a> Reader<'a> {
             backoff: INITIAL_BACKOFF,
             poll_interval: MIN_POLL_INTERVAL,
             batch_size: 1,
+            growth: 4,
             last_error_kind: None,
             redeliver_at: context.clock.now().saturating_add(context.options.redeliver_after),
             known_up_to: MessageId::default(),
@@ -230,11 +233,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Doubles the read size, up to the configured limit, after a full batch.
+    /// Raises the read size, up to the configured limit, after a reply with this many messages.
     fn grow_batch(&mut self, messages: usize) {
-        if messages >= self.batch_size {
-            self.batch_size = self.batch_size.saturating_mul(2).min(self.session.context.options.batch);
-        }
+        self.batch_size = self.batch_size.max(messages * self.growth).min(self.session.context.options.batch);
     }
 
     /// Waits until the shard may have a new message, or a redelivery scan is due.
@@ -289,7 +290,7 @@ impl<'a> Reader<'a> {
         let (context, stream) = (&self.session.context, self.session.key());
         self.cursor = Cursor::Unknown;
         if matches!(failure, CommandError::Unknown(_)) {
-            self.batch_size = (self.batch_size / 2).max(1);
+            (self.batch_size, self.growth) = ((self.batch_size / 2).max(1), 2);
             self.scan = Some(PendingScan::full());
         }
         if self.session.lease.phase() != Phase::Reading {

@@ -199,7 +199,7 @@ impl ShardSession {
         let mut slots = slots.into_iter().peekable();
         self.update(|state| {
             state.progress.read_at = context.clock.now();
-            state.message_size = largest.max(state.message_size / 4);
+            state.message_size = largest.max(state.message_size / 8);
             let share = self.budget.share();
             let fits = |used: usize, slot: &Slot| used == 0 || used + slot.entry.size <= share;
             while let Some(slot) = slots.next_if(|slot| fits(state.buffer.bytes(), slot)) {
