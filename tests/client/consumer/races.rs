@@ -144,24 +144,29 @@ async fn recovers_previous_owners_late_read_in_order() {
 async fn keeps_idle_consumer_name_that_becomes_active() {
     let (redis, daemon, _stream, log, proxy) = setup_with_proxy().await;
     redis.command::<i64>(&["XGROUP", "CREATECONSUMER", "orders:0", "g", "old"]).await;
+    add_messages(&redis, 1, 0..2).await;
+    let gate = Arc::new(Semaphore::new(0));
     let mut removal = proxy.delay_next("DELCONSUMER");
     let consumer = consumer_builder(&daemon, &redis, &log, "a")
         .redis(proxy.redis_url())
         .command_timeout(Duration::from_secs(20))
         .remove_idle_consumers_after(ms(1))
-        .redeliver_after(ms(500))
-        .start(recording_handler(&log))
+        .batch(1)
+        .start(gated_handler(&log, &gate))
         .await
         .unwrap();
     removal.reached().await;
+    // The buffer is full, so the consumer cannot read the next message.
+    wait_until("two messages are read", async || pending_entries(&redis, 0).await.len() == 2).await;
     let id = add_message(&redis, 0, 7).await;
     let _: redis::Value =
         redis.command(&["XREADGROUP", "GROUP", "g", "old", "COUNT", "1", "STREAMS", "orders:0", ">"]).await;
-    let before = pending_entries(&redis, 0).await;
-    assert_eq!(before, [(id, "old".to_owned(), 1)]);
+    assert_eq!(pending_entries(&redis, 0).await[2], (id, "old".to_owned(), 1));
     removal.release();
-    log.wait_for_messages(1).await;
-    assert_eq!(log.numbers(), [7]);
+    // Acknowledgements follow the removal on the same connection.
+    gate.add_permits(3);
+    log.wait_for_messages(3).await;
+    assert_eq!(log.numbers(), [0, 1, 7]);
     consumer.stop().await;
 }
 
