@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 type Entries = Vec<(String, Vec<(Vec<u8>, Vec<u8>)>)>;
 
 /// Counts handled messages, and records the latency of those that carry their publish time.
-struct Tally {
+struct Recorder {
     origin: Instant,
     handled: AtomicU64,
     first_us: AtomicU64,
@@ -141,34 +141,34 @@ impl Target {
 
     /// Returns messages per second, for a prepared backlog or while the messages are published.
     async fn throughput(&self, is_plain: bool, is_backlog: bool, messages: u64) -> Result<u64> {
-        let tally = Tally::new();
+        let recorder = Recorder::new();
         if is_backlog {
             self.publish(messages).await?;
         }
-        let reader = self.start(is_plain, &tally).await?;
+        let reader = self.start(is_plain, &recorder).await?;
         if !is_backlog {
             self.publish(messages).await?;
         }
-        tally.wait_for(messages).await?;
-        let elapsed_us = tally.now_us() - tally.first_us.load(Ordering::Relaxed);
+        recorder.wait_for(messages).await?;
+        let elapsed_us = recorder.now_us() - recorder.first_us.load(Ordering::Relaxed);
         self.finish(reader).await?;
         Ok(messages * 1_000_000 / elapsed_us.max(1))
     }
 
     async fn latencies(&self, is_plain: bool) -> Result<Vec<u64>> {
-        let tally = Tally::new();
-        let reader = self.start(is_plain, &tally).await?;
+        let recorder = Recorder::new();
+        let reader = self.start(is_plain, &recorder).await?;
         // Start once every shard is being read.
         self.publish(KEYS).await?;
-        tally.wait_for(KEYS).await?;
+        recorder.wait_for(KEYS).await?;
         let mut ticks = tokio::time::interval(Duration::from_millis(1));
         for number in 0..LATENCY_SAMPLES {
             ticks.tick().await;
-            self.producer.publish(number.to_string(), [("sent", tally.now_us().to_string())]).await?;
+            self.producer.publish(number.to_string(), [("sent", recorder.now_us().to_string())]).await?;
         }
-        tally.wait_for(KEYS + LATENCY_SAMPLES).await?;
+        recorder.wait_for(KEYS + LATENCY_SAMPLES).await?;
         self.finish(reader).await?;
-        Ok(tally.latencies_us.lock().map(|latencies| latencies.clone()).unwrap_or_default())
+        Ok(recorder.latencies_us.lock().map(|latencies| latencies.clone()).unwrap_or_default())
     }
 
     async fn publish(&self, messages: u64) -> Result<()> {
@@ -181,19 +181,19 @@ impl Target {
         Ok(())
     }
 
-    async fn start(&self, is_plain: bool, tally: &Arc<Tally>) -> Result<Reader> {
+    async fn start(&self, is_plain: bool, recorder: &Arc<Recorder>) -> Result<Reader> {
         if is_plain {
             let mut loops = JoinSet::new();
             for (url, keys) in &self.loops {
-                loops.spawn(plain_loop(connect(url).await?, keys.clone(), Arc::clone(tally)));
+                loops.spawn(plain_loop(connect(url).await?, keys.clone(), Arc::clone(recorder)));
             }
             return Ok(Reader::Plain { _loops: loops });
         }
-        let tally = Arc::clone(tally);
+        let recorder = Arc::clone(recorder);
         let builder = Consumer::builder().coordinator(&self.coordinator).basic_auth("bench", "bench");
         let builder = builder.redis_settings(self.redis.clone()).stream(&self.stream).group(GROUP);
         let handler = move |message: Message| {
-            tally.count(message.fields());
+            recorder.count(message.fields());
             std::future::ready(Ok::<(), BoxError>(()))
         };
         Ok(Reader::Library(builder.start(handler).await?))
@@ -225,7 +225,7 @@ async fn connect(url: &str) -> Result<MultiplexedConnection> {
 async fn plain_loop(
     mut connection: MultiplexedConnection,
     keys: Vec<String>,
-    tally: Arc<Tally>,
+    recorder: Arc<Recorder>,
 ) -> Result<()> {
     let mut read = redis::cmd("XREADGROUP");
     read.arg(&["GROUP", GROUP, "plain", "BLOCK", "5000", "COUNT"]).arg(READ_SIZE);
@@ -237,7 +237,7 @@ async fn plain_loop(
         for (key, entries) in streams {
             acks.cmd("XACK").arg(key).arg(GROUP);
             for (id, fields) in entries {
-                tally.count(&fields);
+                recorder.count(&fields);
                 acks.arg(id);
             }
         }
@@ -245,9 +245,9 @@ async fn plain_loop(
     }
 }
 
-impl Tally {
+impl Recorder {
     fn new() -> Arc<Self> {
-        Arc::new(Tally {
+        Arc::new(Recorder {
             origin: Instant::now(),
             handled: 0.into(),
             first_us: 0.into(),

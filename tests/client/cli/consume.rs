@@ -159,7 +159,7 @@ async fn warns_about_handler_that_runs_for_30_seconds() {
     let fixture = Fixture::new(1).await;
     let id = add_message(&fixture.redis, 0, 0).await;
     let _running = fixture.spawn_observed(fixture.command("consume", &["--handler-delay", "10m"]));
-    let expected = format!("its key is blocked stream=\"orders:0\" id={id} running_for_ms=30000");
+    let expected = format!("its key is blocked stream=\"orders:0\" id={id} threshold_ms=30000");
     wait_until("the warning is logged", async || fixture.stderr().contains(&expected)).await;
 }
 

@@ -169,6 +169,20 @@ async fn cancels_handler_after_drain_timeout() {
 }
 
 #[tokio::test]
+async fn drain_ends_before_rebalance_timeout() {
+    let (redis, daemon, _stream, log) = setup_with(2, |daemon| daemon.lease(5_000, 5_000)).await;
+    add_message(&redis, 1, 1).await;
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let a = consumer_builder(&daemon, &redis, &log, "a").start(gated_handler(&log, &gate)).await.unwrap();
+    log.wait_for_messages(1).await;
+    let other = EventLog::default();
+    let _b = consumer_builder(&daemon, &redis, &other, "b").start(recording_handler(&other)).await.unwrap();
+    other.wait_for_messages(1).await;
+    wait_for_heartbeats(&a, 2).await;
+    assert_eq!(log.shard_events()[2..], ["!1"], "the member is not fenced, so it keeps shard 0");
+}
+
+#[tokio::test]
 async fn releases_prefetched_messages_without_counting_delivery() {
     let (redis, daemon, _stream, log) = setup(1).await;
     for number in 0..20 {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_client::consumer::{Delivery, Receiver};
+use rsc_client::consumer::{Delivery, Permanent, Receiver};
 use rsc_testkit::{Proxy, wait_until};
 
 use crate::support::{
@@ -42,6 +42,24 @@ async fn next_message_of_a_key_waits_for_the_ack() {
     last.ack().unwrap();
     assert_eq!(receiver.consumer().stop().await.drained, [0]);
     assert_eq!(pending_entries(&redis, 0).await, []);
+}
+
+#[tokio::test]
+async fn dead_letter_waits_for_earlier_message_of_its_key() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a", "a", "a"]).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").retry_delay(ms(1)).max_deliveries(5);
+    let receiver = builder.subscribe().await.unwrap();
+    wait_until("all messages are buffered", async || {
+        receiver.consumer().health().await.shards.first().is_some_and(|shard| shard.in_flight == 3)
+    })
+    .await;
+    let mut batch = receiver.receive_in_order(2).await.unwrap();
+    batch.remove(1).fail(Permanent::new("unknown product"));
+    batch.remove(0).fail("out of stock");
+    receive(&receiver, &[(0, 2)]).await.remove(0).ack().unwrap();
+    receive(&receiver, &[(2, 1)]).await.remove(0).ack().unwrap();
+    assert_eq!(redis.command::<u64>(&["XLEN", "orders:g:dlq"]).await, 1);
 }
 
 /// With a delivery limit, `receive` waits for Redis after it has taken a message.

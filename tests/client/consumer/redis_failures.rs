@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
+use rsc_client::consumer::AckMode;
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 use rustix::process::Signal;
 
@@ -90,25 +91,23 @@ async fn backs_off_while_redis_group_is_missing() {
     consumer.stop().await;
 }
 
+/// `AckMode::Auto` assumes `XACKDEL` at first, which this server may lack.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn starts_before_redis() {
     let port = rsc_testkit::free_port();
-    let log = EventLog::default();
-    let elsewhere = RedisServer::start();
-    let daemon = Daemon::redis(&elsewhere).lease(20_000, 20_000).start();
-    let _stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    let (elsewhere, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(3_000, 20_000)).await;
     let consumer = consumer_builder(&daemon, &elsewhere, &log, "a")
         .redis(format!("redis://127.0.0.1:{port}"))
+        .ack_mode(AckMode::Auto)
         .start(recording_handler(&log))
         .await
         .unwrap();
-    wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
+    wait_until("the consumer releases the shard", async || log.shard_events() == ["+0", "!0"]).await;
     let redis = RedisServer::try_start(port).unwrap();
     redis.command::<String>(&["XGROUP", "CREATE", "orders:0", "g", "$", "MKSTREAM"]).await;
     add_message(&redis, 0, 1).await;
     log.wait_for_messages(1).await;
     wait_until("the message is acknowledged", async || pending_entries(&redis, 0).await.is_empty()).await;
-    assert_eq!(redis.call_count("xack"), 1);
     consumer.stop().await;
 }
 

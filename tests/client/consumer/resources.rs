@@ -7,8 +7,8 @@ use rsc_testkit::{Proxy, wait_until};
 use tokio::sync::Semaphore;
 
 use crate::support::{
-    add_message, add_messages, consumer_builder, gated_handler, ms, pending_entries, recording_handler,
-    setup, wait_for_heartbeats, wait_until_acked,
+    add_message, add_messages, consumer_builder, failing_handler, gated_handler, ms, pending_entries,
+    recording_handler, setup, wait_for_heartbeats, wait_until_acked,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,6 +77,17 @@ async fn read_ahead_stays_within_byte_budget() {
             log.deliveries().into_iter().filter(|(number, _)| number % 2 == shard).collect();
         assert_eq!(deliveries, (shard..141).step_by(2).map(|number| (number, 1)).collect::<Vec<_>>());
     }
+}
+
+#[tokio::test]
+async fn failing_message_larger_than_budget_blocks_no_other_shard() {
+    let (redis, daemon, _stream, log) = setup(2).await;
+    redis.exec(&["XADD", "orders:0", "*", "number", "0", "payload", &"x".repeat(20_000)]);
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_buffer_bytes(10_000);
+    let _consumer = builder.start(failing_handler(&log, 0)).await.unwrap();
+    log.wait_for_messages(2).await;
+    add_message(&redis, 1, 1).await;
+    wait_until("the other shard is read", async || log.numbers().contains(&1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -206,8 +206,8 @@ impl ConsumerBuilder {
 
     /// Sets how long a handler may keep running after a revocation or stop. Default: 30 s.
     ///
-    /// After that the handler is cancelled and its message stays pending. Keep this below the
-    /// coordinator's `rebalance-timeout`, or the coordinator fences the whole member.
+    /// After that the handler is cancelled and its message stays pending. The time is also
+    /// limited to 80% of the group's rebalance timeout, at which the whole member would be fenced.
     pub fn drain_timeout(mut self, duration: Duration) -> Self {
         self.options.drain_timeout = duration;
         self

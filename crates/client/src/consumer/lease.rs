@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rsc_protocol::{AssignedShard, FencingToken};
+use rsc_protocol::{AssignedShard, FencingToken, HeartbeatResponse};
 use tokio::sync::watch;
 
 use crate::clock::Clock;
@@ -20,18 +20,36 @@ pub(crate) struct MemberLease {
     pub(crate) clock: Clock,
     expires_at_micros: AtomicU64,
     duration_ms: AtomicU64,
+    rebalance_timeout_ms: AtomicU64,
 }
 
 impl MemberLease {
     pub(crate) fn new(member_id: String, clock: Clock) -> Self {
-        MemberLease { member_id, clock, expires_at_micros: 0.into(), duration_ms: DEFAULT_DURATION_MS.into() }
+        MemberLease {
+            member_id,
+            clock,
+            expires_at_micros: 0.into(),
+            duration_ms: DEFAULT_DURATION_MS.into(),
+            rebalance_timeout_ms: u64::MAX.into(),
+        }
     }
 
-    /// Records the `assignmentLeaseMs` of a response. Zero means that it has none.
-    pub(crate) fn set_duration(&self, millis: u64) {
-        if millis > 0 {
-            self.duration_ms.store(millis, Ordering::Relaxed);
+    /// Records the group's timing from a response. Zero means that the response has no value.
+    pub(crate) fn set_timing(&self, response: &HeartbeatResponse) {
+        for (stored, millis) in [
+            (&self.duration_ms, response.assignment_lease_ms),
+            (&self.rebalance_timeout_ms, response.rebalance_timeout_ms),
+        ] {
+            if millis > 0 {
+                stored.store(millis, Ordering::Relaxed);
+            }
         }
+    }
+
+    /// Returns the longest drain that leaves time to report the release before the coordinator fences
+    /// the member.
+    pub(crate) fn max_drain_time(&self) -> Duration {
+        Duration::from_millis(self.rebalance_timeout_ms.load(Ordering::Relaxed) / 5 * 4)
     }
 
     /// Returns the length of a fresh lease.

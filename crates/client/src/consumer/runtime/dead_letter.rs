@@ -32,6 +32,8 @@ pub(super) fn spawn(attempt: Attempt) {
                 tracing::warn!(stream, id, deliveries, error, "message dead-lettered");
                 attempt.settle(Disposition::Ack);
             }
+            // The shard's next owner stores the dead letter.
+            Err(_) if !message.is_current() => {}
             Err(error) => {
                 tracing::error!(
                     stream,

@@ -163,7 +163,7 @@ impl Attempt {
     }
 
     /// Counts the attempt. The next one is delivered alone, because it may fail again.
-    fn count(&mut self) {
+    fn count_and_isolate(&mut self) {
         self.taken.slot.is_isolated = true;
         self.taken.slot.attempts = self.taken.slot.attempts.saturating_add(1);
         self.taken.slot.stored_count = StoredCount::Exact;
@@ -187,7 +187,7 @@ impl Attempt {
         self.record_outcome(outcome);
         // An interrupted handler may have done part of its work.
         if !error.is::<Declined>() {
-            self.count();
+            self.count_and_isolate();
         }
         if outcome == HandlerOutcome::Cancelled {
             let (stream, id) = (self.taken.session.key(), &self.taken.slot.entry.id);
@@ -201,7 +201,8 @@ impl Attempt {
         let is_permanent = error.is::<Permanent>();
         slot.failure = Some(Arc::new(Failure { error: Arc::clone(&text), is_permanent, since }));
         if self.is_exhausted() {
-            return dead_letter::spawn(self);
+            // Behind another message of its key, it is dead-lettered when it is next received.
+            return if self.taken.is_first { dead_letter::spawn(self) } else { drop(self) };
         }
         let (delay, disposition) = match (self.options().failure_mode, self.backoff()) {
             (FailureMode::RetryInPlace, delay) => (delay, Disposition::Retry(delay)),
@@ -222,7 +223,7 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let Taken { session, lane, slot } = &self.taken;
+        let Taken { session, lane, slot, .. } = &self.taken;
         session.settle(*lane, slot.clone(), self.disposition);
     }
 }

@@ -157,7 +157,7 @@ impl<'a> HeartbeatLoop<'a> {
         status.last_error = (!response.reason.is_empty())
             .then(|| format!("{}: {}", response.status.as_str(), response.reason));
         drop(status);
-        self.member.lease.set_duration(response.assignment_lease_ms);
+        self.member.lease.set_timing(&response);
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             tracing::info!(member = self.member.id(), "heartbeats recovered");

@@ -50,8 +50,8 @@ async fn watch_handlers(member: &Member) {
             for id in
                 now.checked_sub(threshold).map(|deadline| session.take_slow(deadline)).unwrap_or_default()
             {
-                let (stream, running_for_ms) = (session.key(), threshold.as_millis());
-                tracing::warn!(stream, %id, running_for_ms, "handler is still running; its key is blocked");
+                let (stream, threshold_ms) = (session.key(), threshold.as_millis());
+                tracing::warn!(stream, %id, threshold_ms, "handler is still running; its key is blocked");
             }
             if let Some(failure) = session.oldest_failure().and_then(|slot| slot.failure) {
                 failing_since = failing_since.min(failure.since);
@@ -121,6 +121,12 @@ async fn probe(context: &Context, key: &str) -> Result<(), RedisClientError> {
         context.send(ConnectionRole::Default, key, &writes, &always),
     )
     .await;
+    // Otherwise only a real acknowledgement would discover that `XACKDEL` is unavailable.
+    if let Some(Err(CommandError::Rejected(error))) = writes.last()
+        && error.is_command_unavailable()
+    {
+        acks::fall_back_to_xack(context, &error.message);
+    }
     let mut failures = reads.into_iter().chain(writes).filter_map(Result::err);
     failures
         .find(|failure| !claims::is_shard_missing(failure))

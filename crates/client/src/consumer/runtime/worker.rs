@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tracing::{Instrument, Span};
 
-use super::callbacks::{Interrupted, error_chain, run_while_owned};
+use super::callbacks::{error_chain, run_while_owned};
 use super::delivery::{Delivery, receive};
 use super::member::Member;
 use crate::consumer::message::{BoxError, Declined, Handler, Message};
@@ -39,9 +39,9 @@ pub(crate) async fn run_batches(member: Arc<Member>, max: usize, handler: Handle
         let handling = async move { handler(messages).await }.instrument(span);
         match run_while_owned(&leases, timeout, handling).await {
             // The error may concern only one of the messages, so it counts for none of them.
-            Err(error) if deliveries.len() > 1 && is_failure(&error) => {
+            Err(error) if deliveries.len() > 1 && !error.is::<Declined>() => {
                 let (messages, error) = (deliveries.len(), error_chain(&error));
-                tracing::warn!(messages, error, "batch handler failed; retrying each message separately");
+                tracing::warn!(messages, error, "batch not handled; retrying each message separately");
                 deliveries.into_iter().for_each(Delivery::isolate);
             }
             result => deliveries.into_iter().for_each(|delivery| settle(delivery, &result)),
@@ -53,11 +53,6 @@ fn link(span: &Span, message: &Message) {
     if let Some(traceparent) = message.traceparent() {
         trace_context::link(span, traceparent, message.tracestate());
     }
-}
-
-fn is_failure(error: &BoxError) -> bool {
-    !error.is::<Declined>()
-        && !matches!(error.downcast_ref(), Some(Interrupted::Cancelled | Interrupted::Detached))
 }
 
 fn settle(delivery: Delivery, result: &Result<(), BoxError>) {

@@ -135,7 +135,7 @@ pub(crate) fn command(context: &Context, key: &str, disposition: Disposition, id
 }
 
 /// Switches from `XACKDEL` to `XACK` if the ack mode allows it, and returns whether it switched.
-fn fall_back_to_xack(context: &Context, error: &str) -> bool {
+pub(crate) fn fall_back_to_xack(context: &Context, error: &str) -> bool {
     let switched =
         context.options.ack_mode == AckMode::Auto && context.use_xackdel.swap(false, Ordering::Relaxed);
     if switched {

@@ -1,8 +1,13 @@
 //! Limits the memory that buffered messages use across all shards.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
+use tokio::time::timeout;
+
+/// How long a reader waits for free space before it checks whether it may exceed the budget.
+const OVERDRAFT_DELAY: Duration = Duration::from_millis(50);
 
 /// A byte budget. Each shard may use an equal share, so a stuck shard cannot starve the others.
 #[derive(Debug)]
@@ -46,10 +51,14 @@ impl Budget {
     /// Waits until the budget is not exhausted, then reserves `bytes`.
     ///
     /// The reservation may exceed the limit, so that a message larger than the budget is still read.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation<'_> {
+    /// A blocked shard can also hold more than its share, because shares shrink as shards are added.
+    /// The wait therefore ends if nothing is freed while `is_idle` says that no work is available.
+    pub(crate) async fn reserve(&self, bytes: usize, is_idle: impl Fn() -> bool) -> Reservation<'_> {
         let _first_in_line = self.queue.lock().await;
         while self.used() >= self.limit {
-            self.freed.notified().await;
+            if timeout(OVERDRAFT_DELAY, self.freed.notified()).await.is_err() && is_idle() {
+                break;
+            }
         }
         self.resize(0, bytes);
         Reservation { budget: self, bytes }

@@ -93,13 +93,17 @@ pub(super) fn new_slot(context: &Context, entry: Entry) -> Slot {
 
 /// Wraps a message that had the delivery count `count` before we read or claimed it.
 fn claimed_slot(context: &Context, entry: Entry, count: u64) -> Slot {
-    let offset = count_offset(context);
+    let (attempts, has_limit) =
+        (count.saturating_sub(count_offset(context)), context.options.max_deliveries.is_some());
+    // Reading or claiming has raised a count of 0 to 1.
+    let is_first_attempt_stored = count == 0 && !has_limit;
     Slot {
         entry: Arc::new(entry),
-        attempts: count.saturating_sub(offset),
-        stored_count: if count + offset == 0 { StoredCount::Ahead } else { StoredCount::Exact },
+        attempts,
+        stored_count: if is_first_attempt_stored { StoredCount::Ahead } else { StoredCount::Exact },
         failure: None,
-        is_isolated: count > offset && offset > 0,
+        // It may have crashed its previous owner, and must not use up the attempts of others.
+        is_isolated: has_limit && attempts > 0,
     }
 }
 

@@ -54,6 +54,8 @@ pub(crate) struct Reader<'a> {
     batch_size: usize,
     /// How fast the read size grows. It is lower once a reply has been lost.
     growth: usize,
+    /// Whether the next read is the first one or follows one that returned messages.
+    expects_messages: bool,
     /// Used to log repeated failures only once.
     last_error_kind: Option<String>,
     /// The time of the next redelivery scan.
@@ -83,6 +85,7 @@ impl<'a> Reader<'a> {
             poll_interval: MIN_POLL_INTERVAL,
             batch_size: 1,
             growth: 4,
+            expects_messages: true,
             last_error_kind: None,
             redeliver_at: context.clock.now().saturating_add(context.options.redeliver_after),
             known_up_to: MessageId::default(),
@@ -134,14 +137,18 @@ impl<'a> Reader<'a> {
         let (capacity, message_size) = session.capacity();
         let has_lease = session.lease.remaining() > LEASE_MARGIN;
         if capacity == 0 || !has_lease {
-            let max = if !has_lease || session.is_blocked_by_keys() { RECHECK_INTERVAL } else { MAX_IDLE };
+            let max = if !has_lease || session.needs_other_keys() { RECHECK_INTERVAL } else { MAX_IDLE };
             self.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
             return Ok(());
         }
         let count = capacity.min(self.batch_size);
-        let Some(reservation) = self.while_reading(session.budget.reserve(count * message_size)).await else {
-            return Ok(());
-        };
+        // Shards that are idle or unreachable must not tie up the budget of the others.
+        let max_bytes =
+            if std::mem::take(&mut self.expects_messages) { usize::MAX } else { session.budget.share() };
+        let reserving = session
+            .budget
+            .reserve(max_bytes.min(count * message_size), || session.ready.has_idle_receivers());
+        let Some(reservation) = self.while_reading(reserving).await else { return Ok(()) };
         if self.scan.is_none() && context.clock.now() >= self.redeliver_at {
             self.redeliver_at = context.clock.now().saturating_add(context.options.redeliver_after);
             self.scan = Some(PendingScan::idle(context.options.redeliver_after));
@@ -167,6 +174,7 @@ impl<'a> Reader<'a> {
         let (rows, is_complete) = scan.advance(self.session, count).await?;
         let slots = claims::claim(self.session, &rows).await?;
         self.scan = (!is_complete).then_some(scan);
+        self.expects_messages = scan.is_full();
         if scan.is_full() {
             self.known_up_to = self.known_up_to.max(scan.after);
         }
@@ -226,6 +234,7 @@ impl<'a> Reader<'a> {
 
     /// Buffers messages. If they are larger than expected, leaves the excess for a later claim.
     async fn push(&mut self, slots: Vec<Slot>) {
+        self.expects_messages = true;
         let excess = self.session.push(slots);
         if !excess.is_empty() {
             self.scan = Some(PendingScan::full());
@@ -339,7 +348,8 @@ impl<'a> Reader<'a> {
                 let outcome = if has_timed_out { Outcome::Abandoned } else { Outcome::Drained };
                 return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
             }
-            let until = progress.draining_since.saturating_add(context.options.drain_timeout);
+            let timeout = context.options.drain_timeout.min(lease.member.max_drain_time());
+            let until = progress.draining_since.saturating_add(timeout);
             if context.clock.now() >= until && lease.cancel() {
                 tracing::warn!(stream = session.key(), "drain timed out; cancelling handlers");
             }

@@ -27,6 +27,8 @@ pub(crate) struct Taken {
     pub(crate) session: Arc<ShardSession>,
     pub(crate) lane: LaneId,
     pub(crate) slot: Slot,
+    /// Whether no earlier message of the lane was handed out with it.
+    pub(crate) is_first: bool,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +72,7 @@ pub(crate) struct ShardSession {
     /// Whether a rebalance callback for this shard is running.
     pub(crate) in_callback: AtomicBool,
     pub(super) budget: Arc<Budget>,
-    ready: Arc<ReadyQueue>,
+    pub(super) ready: Arc<ReadyQueue>,
     state: Mutex<State>,
     /// Signals free buffer space or the progress of a drain.
     pub(super) wake_reader: Notify,
@@ -172,7 +174,7 @@ impl ShardSession {
         // keys for idle receivers.
         let messages = if buffered <= options.batch / 2 {
             options.batch - buffered
-        } else if self.is_starved(state) && self.ready.has_idle_receivers() {
+        } else if self.needs_other_keys_in(state) && self.ready.has_idle_receivers() {
             options.batch.min(options.max_buffered.saturating_sub(buffered))
         } else {
             return 0;
@@ -182,13 +184,14 @@ impl ShardSession {
         messages.min(fitting.max(usize::from(bytes == 0)))
     }
 
-    fn is_starved(&self, state: &State) -> bool {
+    /// Returns whether all buffered keys are busy and acknowledgements are keeping up.
+    fn needs_other_keys_in(&self, state: &State) -> bool {
         state.buffer.is_blocked_by_keys() && state.finished.len() <= self.context.options.batch / 2
     }
 
     /// Returns whether the capacity would grow if a receiver became idle, which wakes no reader.
-    pub(super) fn is_blocked_by_keys(&self) -> bool {
-        self.is_starved(&self.state.lock())
+    pub(super) fn needs_other_keys(&self) -> bool {
+        self.needs_other_keys_in(&self.state.lock())
     }
 
     /// Buffers the result of a read or claim, and returns the messages that exceed the shard's share
@@ -243,11 +246,12 @@ impl ShardSession {
             {
                 break;
             }
+            let first = batch.len();
             buffer.take(limits.per_key.min(limits.messages - batch.len()), now, |lane, slot| {
                 progress.running += 1;
                 progress.handled_at = now;
                 progress.last_delivered = progress.last_delivered.max(Some(slot.entry.position));
-                batch.push(Taken { session: Arc::clone(self), lane, slot });
+                batch.push(Taken { session: Arc::clone(self), lane, slot, is_first: batch.len() == first });
             });
         }
         *is_queued = is_reading && buffer.has_ready();
@@ -275,6 +279,8 @@ impl ShardSession {
             self.wake_acks.notify_one();
         }
         if let Some(delay) = retry_after {
+            // The receiver may be about to become idle.
+            self.wake_reader.notify_one();
             let session = Weak::clone(&self.this);
             self.context.background.spawn(async move {
                 tokio::time::sleep(delay).await;
