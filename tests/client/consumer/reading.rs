@@ -9,8 +9,8 @@ use rsc_protocol::FencingToken;
 use rsc_testkit::wait_until;
 
 use crate::support::{
-    ConsumerEvent, EventLog, add_message, add_messages, consumer_builder, failing_handler, gated_handler, ms,
-    pending_entries, recording_handler, setup, setup_with, wait_until_acked,
+    ConsumerEvent, EventLog, add_keyed, add_message, add_messages, consumer_builder, failing_handler,
+    gated_handler, ms, pending_entries, recording_handler, setup, setup_with, wait_until_acked,
 };
 
 /// Returns the delivered message numbers of each shard, in delivery order.
@@ -347,6 +347,24 @@ async fn poison_message_does_not_dead_letter_prefetched_messages() {
     handled.sort_unstable();
     assert_eq!(handled, (1..20).collect::<Vec<_>>());
     assert_eq!(log.numbers().into_iter().filter(|number| *number == 0).count(), 3);
+}
+
+#[tokio::test]
+async fn interrupted_messages_have_their_last_attempts_one_at_a_time() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["a", "b", "c"]).await;
+    // A consumer crashed during the first attempts of two messages.
+    redis.exec(&["XREADGROUP", "GROUP", "g", "dead", "COUNT", "2", "STREAMS", "orders:0", ">"]);
+    redis.exec(&["XCLAIM", "orders:0", "g", "dead", "0", &ids[0], &ids[1], "RETRYCOUNT", "2"]);
+    let gate = Arc::new(tokio::sync::Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(3).max_deliveries(2);
+    let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
+    wait_until("the new message starts", async || log.numbers().contains(&2) && log.numbers().contains(&0))
+        .await;
+    assert!(!log.numbers().contains(&1));
+    gate.add_permits(3);
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.deliveries()[2], (1, 2));
 }
 
 #[tokio::test]

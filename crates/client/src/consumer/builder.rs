@@ -1,7 +1,7 @@
 //! Consumer configuration and startup.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -10,6 +10,7 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::names::check_member_id;
 use rsc_redis::{CommandError, ConnectionSettings, RedisClientError};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use super::context::{Context, DeadLetterSink, RedisActivity};
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
@@ -175,6 +176,7 @@ impl ConsumerBuilder {
     /// Limits the memory for messages that are read ahead or being processed. Default: 64 MiB.
     ///
     /// The shards share it equally. A message that exceeds its shard's share is read on its own.
+    /// Redis cannot limit a reply by size, so a sudden increase in message size briefly exceeds it.
     pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
         self.options.max_buffer_bytes = bytes;
         self
@@ -464,6 +466,8 @@ impl ConsumerBuilder {
             options: self.options,
             dead_letters: self.dead_letters,
             use_xackdel,
+            last_attempt: Arc::new(Semaphore::new(1)),
+            keyless_notice: Once::new(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };

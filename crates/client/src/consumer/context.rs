@@ -1,6 +1,7 @@
 //! The settings and connections that every task of a consumer needs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
@@ -8,6 +9,7 @@ use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 use rsc_redis::{CommandError, ConnectionRole, RedisClientError};
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 
 use super::message::{Handler, Message};
 use super::metrics::Metrics;
@@ -27,6 +29,10 @@ pub(crate) struct Context {
     pub(crate) dead_letters: Option<DeadLetterSink>,
     /// Whether to acknowledge with `XACKDEL` rather than `XACK`.
     pub(crate) use_xackdel: AtomicBool,
+    /// Held while a message that may have crashed a consumer has its last attempt.
+    pub(crate) last_attempt: Arc<Semaphore>,
+    /// Limits the notice about messages without a key to one.
+    pub(crate) keyless_notice: Once,
     pub(crate) metrics: Metrics,
     /// Runs heartbeats, reads, acknowledgements and the Redis connections.
     pub(crate) background: Handle,

@@ -27,7 +27,7 @@ pub struct Health {
 pub struct MemberHealth {
     /// The member ID.
     pub member_id: String,
-    /// Time until the lease expires; zero without a lease.
+    /// Time until the lease expires; zero without a lease, or while Redis is unusable.
     pub lease_remaining: Duration,
     /// Time since the last successful heartbeat was sent, if any.
     pub since_heartbeat: Option<Duration>,
@@ -120,7 +120,7 @@ pub(super) fn member(member: &Member) -> MemberHealth {
     let redis_error = member.context.redis_activity.error();
     MemberHealth {
         member_id: member.id().to_owned(),
-        lease_remaining: member.lease.remaining(),
+        lease_remaining: if redis_error.is_some() { Duration::ZERO } else { member.lease.remaining() },
         since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
         last_error: redis_error.map(|error| format!("left the group: {error}")).or(status.last_error),
         is_terminated: member.is_terminated(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use rand::RngExt;
 use thiserror::Error;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::callbacks::{Interrupted, error_chain};
 use super::dead_letter;
@@ -52,6 +53,7 @@ pub(super) struct Attempt {
     pub(super) taken: Taken,
     disposition: Disposition,
     started_at: Duration,
+    last_attempt: Option<OwnedSemaphorePermit>,
 }
 
 /// Waits for messages whose attempt is recorded in Redis. Returns `None` once the consumer stops.
@@ -63,6 +65,7 @@ pub(crate) async fn receive(ready: &ReadyQueue, limits: BatchLimits) -> Option<V
         tokio::task::coop::consume_budget().await;
         let mut attempts: Vec<Attempt> = ready.next(limits).await?.into_iter().map(Attempt::new).collect();
         attempts.extract_if(.., |attempt| attempt.is_exhausted()).for_each(dead_letter::spawn);
+        attempts.retain_mut(Attempt::may_start);
         if attempts.iter().any(Attempt::is_unrecorded) {
             attempts = record(attempts).await;
         }
@@ -106,7 +109,12 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
 
 impl Attempt {
     fn new(taken: Taken) -> Self {
-        Attempt { started_at: Duration::ZERO, disposition: Disposition::Retry(Duration::ZERO), taken }
+        Attempt {
+            last_attempt: None,
+            started_at: Duration::ZERO,
+            disposition: Disposition::Retry(Duration::ZERO),
+            taken,
+        }
     }
 
     fn options(&self) -> &Options {
@@ -122,6 +130,23 @@ impl Attempt {
         let Slot { attempts, failure, .. } = &self.taken.slot;
         let is_permanent = failure.as_ref().is_some_and(|failure| failure.is_permanent);
         self.options().max_deliveries.is_some_and(|max| *attempts >= max || is_permanent)
+    }
+
+    /// Returns whether the attempt may start now. Otherwise it is put back for a moment.
+    ///
+    /// A crash uses up an attempt of every running message. Interrupted messages therefore have their
+    /// last attempts one at a time, so that only the one that causes the crash is dead-lettered.
+    fn may_start(&mut self) -> bool {
+        let Taken { session, slot, .. } = &self.taken;
+        let was_interrupted = slot.attempts > 0 && slot.failure.is_none();
+        if !was_interrupted || self.options().max_deliveries != slot.attempts.checked_add(1) {
+            return true;
+        }
+        self.last_attempt = Arc::clone(&session.context.last_attempt).try_acquire_owned().ok();
+        if self.last_attempt.is_none() {
+            self.disposition = Disposition::Retry(REQUEUE_DELAY);
+        }
+        self.last_attempt.is_some()
     }
 
     /// Returns the message as the application sees it after `delivery_count` deliveries.

@@ -8,6 +8,9 @@ use tokio::time::timeout;
 
 /// How long a reader waits for free space before it checks whether it may exceed the budget.
 const OVERDRAFT_DELAY: Duration = Duration::from_millis(50);
+/// A read is sized so that messages of this many bytes would just fit into the budget.
+const LARGE_MESSAGE: usize = 512 << 10;
+const MIN_READ_SIZE: usize = 8;
 
 /// A byte budget. Each shard may use an equal share, so a stuck shard cannot starve the others.
 #[derive(Debug)]
@@ -42,6 +45,13 @@ impl Budget {
     /// Returns the bytes that one shard may buffer.
     pub(crate) fn share(&self) -> usize {
         self.limit / self.shards.load(Ordering::Relaxed).max(1)
+    }
+
+    /// Returns the maximum number of messages per read.
+    ///
+    /// The size of the next messages is unknown, so a small budget needs small reads.
+    pub(crate) fn max_read_size(&self) -> usize {
+        (self.limit / LARGE_MESSAGE).max(MIN_READ_SIZE)
     }
 
     pub(crate) fn used(&self) -> usize {

@@ -154,7 +154,9 @@ async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<()
     let Some(id) = deleted.first() else { return Ok(()) };
     let (stream, messages) = (session.key(), deleted.len());
     session.context.metrics.deleted(messages);
-    tracing::warn!(stream, %id, messages, "pending message was trimmed or deleted before it was handled");
+    session.deletion_warning.call_once(|| {
+        tracing::warn!(stream, first_id = %id, "pending messages were trimmed or deleted before they were handled");
+    });
     send(session, command("XACK", &session.context, stream).arg(&deleted)).await.map(|_| ())
 }
 

@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
             self.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
             return Ok(());
         }
-        let count = capacity.min(self.batch_size);
+        let count = capacity.min(self.batch_size).min(session.budget.max_read_size());
         // Shards that are idle or unreachable must not tie up the budget of the others.
         let max_bytes =
             if std::mem::take(&mut self.expects_messages) { usize::MAX } else { session.budget.share() };

@@ -1,7 +1,7 @@
 //! The state of one shard, shared by its reader, its ack task and the receivers.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use foldhash::{HashMap, HashSet};
@@ -71,6 +71,8 @@ pub(crate) struct ShardSession {
     pub(crate) lease: Arc<ShardLease>,
     /// Whether a rebalance callback for this shard is running.
     pub(crate) in_callback: AtomicBool,
+    /// Limits the warning about deleted pending messages to one.
+    pub(super) deletion_warning: Once,
     pub(super) budget: Arc<Budget>,
     pub(super) ready: Arc<ReadyQueue>,
     state: Mutex<State>,
@@ -95,6 +97,7 @@ impl ShardSession {
             context,
             lease: Arc::new(lease),
             in_callback: AtomicBool::new(false),
+            deletion_warning: Once::new(),
             budget,
             ready,
             state: Mutex::new(State { progress, message_size: INITIAL_MESSAGE_SIZE, ..State::default() }),
@@ -217,6 +220,15 @@ impl ShardSession {
                     self.wake_acks.notify_one();
                 } else {
                     let key = entry.reserved(envelope::KEY).filter(|_| context.options.order == Order::Key);
+                    if key.is_none() && context.options.order == Order::Key && context.options.concurrency > 1
+                    {
+                        context.keyless_notice.call_once(|| {
+                            tracing::info!(
+                                stream = self.key(),
+                                "messages without a key run one at a time per shard"
+                            );
+                        });
+                    }
                     state.buffer.push(key, slot);
                 }
             }
