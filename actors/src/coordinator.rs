@@ -36,12 +36,12 @@ use crate::lag::sampler::Sampler;
 use crate::lag::{repair, warnings};
 use crate::message::{Reply, Request, Response};
 use crate::query::group::GroupSnapshot;
+use crate::query::health::{GroupHealth, GroupOverview};
 use crate::query::list::{GroupList, GroupQuery};
 use crate::query::lookup::StreamFilter;
 use crate::query::presence::{Presence, presence};
 use crate::query::streams::{MessagesQuery, StreamReader};
-use crate::query::survey::{GroupHealth, GroupOverview};
-use crate::query::{group, list, routing, survey};
+use crate::query::{group, health, list, routing};
 use crate::resharding::commands::ScaleOutcome;
 use crate::resharding::watcher::Resharder;
 use crate::runtime::watchdog::monitor_request_thread;
@@ -87,7 +87,7 @@ impl Coordinator {
         let scanned = Arc::clone(&services);
         services.runtime.background.spawn(move || async move {
             tokio::select! {
-                () = survey::scan(&scanned) => {}
+                () = health::scan(&scanned) => {}
                 () = scanned.runtime.shutdown.terminating() => {}
             }
         });
@@ -425,7 +425,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn group_health(&self, allows: StreamFilter<'_>) -> Result<GroupHealth> {
-        survey::health(&self.services, allows).await
+        health::check(&self.services, allows).await
     }
 
     /// Passes the metadata and actor status of up to `limit` groups to `visit`, those that most
@@ -434,7 +434,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn overviews(&self, limit: usize, visit: impl FnMut(GroupOverview)) -> Result<usize> {
-        survey::overviews(&self.services, limit, |group| self.sampler.flow(group), visit).await
+        health::overviews(&self.services, limit, |group| self.sampler.flow(group), visit).await
     }
 
     /// Updates `known`, a map from index entry to group, to match the group index.

@@ -212,7 +212,6 @@ groups:
         expr: |
           max without (instance) (rsc_group_oldest_unacked_age_seconds) > 900
           unless max without (instance) (rsc_group_degraded) == 1
-          unless max without (instance, state) (rsc_group_shards{state="PAUSED"}) > 0
         for: 5m
         labels:
           severity: critical

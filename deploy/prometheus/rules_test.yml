@@ -227,7 +227,7 @@ tests:
         eval_time: 4m
         exp_samples:
           - { labels: '{alertname="RscUnreadMessagesTrimmed"}', value: 1 }
-  # RscLagHigh: ignores degraded and paused groups
+  # RscLagHigh: ignores degraded groups, but not those with a paused shard
   - interval: 5s
     input_series:
       - { series: 'rsc_group_oldest_unacked_age_seconds{instance="a",stream="orders",group="paused"}', values: '600+5x200' }
@@ -243,7 +243,7 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
         eval_time: 10m30s
         exp_samples:
-          - { labels: '{alertname="RscLagHigh"}', value: 1 }
+          - { labels: '{alertname="RscLagHigh"}', value: 2 }
   # RscLagSampleStale
   - interval: 5s
     input_series:

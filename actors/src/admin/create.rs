@@ -10,9 +10,11 @@ use std::sync::Arc;
 use rsc_core::{Command, Group, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{Controls, Position};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{MutexToken, StreamSettings};
+use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings};
 
 use super::controls::check_limits;
 use super::reserve::{self, Reservation};
@@ -167,10 +169,14 @@ async fn create_locked(
     plan: &CreatePlan,
     stream_token: &MutexToken,
 ) -> Result<Vec<Group>> {
-    // A failed read does not block creation: a deletion stops when it finds a newer group.
-    if let Ok(Some(StreamSettings { deletion: Some(_), .. })) =
-        services.store.stream_settings(&plan.prefix).await
-    {
+    let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
+    let settings = match services.store.stream_settings(&plan.prefix).await {
+        Ok(settings) => settings.unwrap_or_default(),
+        // Retention and deletion cannot run either while Redis rejects the read.
+        Err(StoreError::Rejected(_)) => StreamSettings::default(),
+        Err(error) => return Err(failed(error)),
+    };
+    if settings.deletion.is_some() {
         return Err(CoordinatorError::deleting(&plan.prefix));
     }
     let others = existing_groups(services, plan).await?;
@@ -179,8 +185,19 @@ async fn create_locked(
     let mut controls = plan.timing.clone();
     if let (Some(position), Some(group)) = (plan.start_position, plan.groups.first()) {
         let start = controls.seek.insert(seek::unresolved(position, &ShardSet::from(0..shard_count)));
-        seek::resolve(services, group, start).await?;
-        report_progress();
+        let streams = seek::resolve(services, group, start).await?;
+        for group in &plan.groups {
+            check_no_read_position(services, group, &streams).await?;
+            report_progress();
+        }
+    }
+    if settings.retention_window_ms.is_some() {
+        // A running retention pass has already read the index, and finds the new groups here.
+        let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
+        let groups = keys.map(|key| key.consumer_group().to_owned()).collect();
+        let settings = StreamSettings { groups, ..settings };
+        stream_lock::renew(services, &plan.prefix, stream_token).await?;
+        services.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
     }
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
@@ -223,6 +240,34 @@ async fn create_locked(
         Some(error) if plan.groups.len() > 1 => Err(error.with_in_doubt(InDoubt::creation(&plan.groups))),
         Some(error) => Err(error),
     }
+}
+
+/// Rejects a start position that would move the cursor of an existing Redis consumer group.
+///
+/// A creation that was rolled back leaves consumer groups at ID 0, which must not block its retry.
+/// Those have a backlog of their own only if a tombstone shows that the group has existed.
+async fn check_no_read_position(
+    services: &Services,
+    group: &GroupKey,
+    streams: &seek::Streams,
+) -> Result<()> {
+    let failed = |error| CoordinatorError::store_logged(&error, "create a group", &group.hash_tag());
+    let was_deleted = matches!(
+        services.store.read(group).await.map_err(failed)?,
+        ReadResult::Missing { tombstone: Some(tombstone), .. } if tombstone.belongs_to(group)
+    );
+    let (prefix, name) = (group.stream_prefix(), group.consumer_group());
+    for (shard, stream) in streams {
+        let existing = stream.groups.iter().find(|view| view.consumer_group == name);
+        if existing.is_some_and(|view| view.cursor > EntryId::MIN || (was_deleted && stream.length > 0)) {
+            let key = shard_key(prefix, *shard);
+            let message =
+                format!("startPosition is not allowed: Redis already has consumer group {name} on {key}");
+            return Err(CoordinatorError::invalid(message)
+                .with_hint("create the group without a start position, then use rsc seek"));
+        }
+    }
+    Ok(())
 }
 
 /// Moves a new group's cursors before the response. If this fails, its actor does it.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::hash::shard_of;
@@ -10,7 +11,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_dead_letter_key;
 use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{MessagePage, MessageRange, NewMessage, StreamMessage};
+use rsc_store::{MessagePage, MessageRange, MutexToken, NewMessage, StreamMessage};
 
 use super::stream::{failed, locked};
 use crate::admin::task::run_detached;
@@ -21,6 +22,7 @@ use crate::query::streams::to_api_message;
 use crate::query::{group, routing};
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
+use crate::storage::stream_lock;
 
 /// Dead letters read per acquisition of the stream mutex.
 const BATCH_SIZE: usize = 500;
@@ -41,6 +43,8 @@ struct Queue {
     services: Arc<Services>,
     group: GroupKey,
     key: String,
+    /// Dead letters that were not selected because they may belong to another group.
+    skipped: AtomicU64,
 }
 
 /// Implements [`Coordinator::dead_letters`](crate::Coordinator::dead_letters).
@@ -82,7 +86,8 @@ pub(crate) async fn change(
                 &result,
             );
         }
-        Ok(DeadLetterResponse { count: result?, dead_letter_key: queue.key, dry_run })
+        let skipped = queue.skipped.into_inner();
+        Ok(DeadLetterResponse { count: result?, skipped, dead_letter_key: queue.key, dry_run })
     })
     .await
 }
@@ -99,7 +104,7 @@ impl Queue {
         }
         group::metadata(services, group).await?;
         let key = key.unwrap_or_else(|| dead_letter_key(group));
-        Ok(Queue { services: Arc::clone(services), group: group.clone(), key })
+        Ok(Queue { services: Arc::clone(services), group: group.clone(), key, skipped: AtomicU64::new(0) })
     }
 
     async fn read(&self, range: MessageRange) -> Result<MessagePage> {
@@ -154,8 +159,10 @@ impl Queue {
         }
         let (mut count, mut rest) = (0, Some(range));
         while let Some(range) = rest {
-            let batch = self.change_batch(action, range, ids, &mut count);
-            let result = locked(&self.services, self.group.stream_prefix(), |_| batch).await;
+            let batch = locked(&self.services, self.group.stream_prefix(), |token| {
+                self.change_batch(action, range, ids, token, &mut count)
+            });
+            let result = batch.await;
             rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
         }
         Ok(count)
@@ -177,6 +184,11 @@ impl Queue {
         let MessagePage { mut messages, more, .. } = self.read(range).await?;
         let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
         messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
+        if ids.is_empty() && self.key != dead_letter_key(&self.group) {
+            let found = messages.len();
+            messages.retain(|message| field(split(message).0, dead_letter::GROUP).is_some());
+            self.skipped.fetch_add((found - messages.len()) as u64, Ordering::Relaxed);
+        }
         Ok((messages, lowest.map(|lowest| MessageRange { lowest, ..range })))
     }
 
@@ -186,6 +198,7 @@ impl Queue {
         action: DeadLetterAction,
         range: MessageRange,
         ids: &BTreeSet<EntryId>,
+        token: MutexToken,
         count: &mut u64,
     ) -> Result<Option<MessageRange>> {
         let (selected, rest) = self.select(range, ids).await?;
@@ -198,6 +211,8 @@ impl Queue {
         let done: Vec<EntryId> = done.map(|(message, _)| message.id).collect();
         if !done.is_empty() {
             *count += done.len() as u64;
+            // Without the mutex, a scale-in may have deleted the shard that has the copy.
+            stream_lock::renew(&self.services, self.group.stream_prefix(), &token).await?;
             let deleted = self.services.store.delete_messages(&self.key, &done).await;
             deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
         }

@@ -36,10 +36,10 @@ pub(crate) async fn delete(
         let (services, prefix) = (&this, prefix.as_str());
         if request.dry_run {
             let stream = Stream::load_existing(services, prefix).await?;
-            let refusal = check(&stream, request.force).err();
-            let refusal = refusal.map(|error| ErrorBody::new(error.code, error.to_string()));
+            let rejection = check(&stream, request.force).err();
+            let rejection = rejection.map(|error| ErrorBody::new(error.code, error.to_string()));
             return Ok(DeleteStreamResponse {
-                refusal,
+                rejection,
                 ..plan(services, prefix, &stream, &request).await?.1
             });
         }
@@ -71,7 +71,7 @@ async fn start(
     check(&stream, request.force)?;
     let (deletion, response) = plan(services, prefix, &stream, request).await?;
     stream_lock::renew(services, prefix, &token).await?;
-    let settings = StreamSettings { retention_window_ms: None, deletion: Some(deletion) };
+    let settings = StreamSettings { deletion: Some(deletion), ..StreamSettings::default() };
     let stored = services.store.set_stream_settings(prefix, Some(&settings)).await;
     let in_doubt = InDoubt::StreamDeletion(prefix.to_owned());
     stored.map_err(|error| in_doubt.clone().unless_rejected(&error))?;
@@ -167,11 +167,11 @@ pub(super) async fn finish(services: &Arc<Services>, prefix: &str, token: MutexT
     let Some(deletion) = &stream.settings.deletion else { return Ok(()) };
     let StreamDeletion { requested_by, reason, delete_data, .. } = deletion;
     // Redis may have lost the end of the deletion, or an older coordinator may have added a group.
-    let is_recreated = stream
-        .readable_groups()
-        .any(|group| deletion.groups.get(group.key.consumer_group()) != Some(&Some(group.created_at)));
+    let is_recreated = stream.groups.iter().any(|(name, group)| {
+        deletion.groups.get(name) != Some(&group.as_ref().ok().map(|group| group.created_at))
+    });
     if is_recreated {
-        tracing::warn!(prefix, "abandoning stream deletion: the stream has a newer group");
+        tracing::warn!(prefix, "abandoning stream deletion: the stream may have a newer group");
     } else {
         for name in stream.groups.keys() {
             let group = GroupKey::new(prefix, name).map_err(CoordinatorError::from_validation)?;

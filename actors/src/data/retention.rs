@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse};
-use rsc_protocol::{ShardRef, Timestamp};
+use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::{MutexToken, StreamSettings, Trim};
 
 use super::stream::{MAX_IN_FLIGHT, Stream, failed, locked};
@@ -55,7 +55,7 @@ pub(crate) async fn set(
         if dry_run {
             return Ok((stream.settings.retention_window_ms, response));
         }
-        let result = locked(services, prefix, |_| store(services, prefix, window_ms)).await;
+        let result = locked(services, prefix, |token| store(services, prefix, token, window_ms)).await;
         metrics::admin_operation("retention", &result);
         let previous =
             result.inspect_err(|error| error.log_admin_failure("retention", prefix, &requested_by))?;
@@ -72,10 +72,18 @@ async fn load_changeable(services: &Services, prefix: &str) -> Result<Stream> {
 }
 
 /// Stores the window and returns the previous one.
-async fn store(services: &Services, prefix: &str, retention_window_ms: Option<u64>) -> Result<Option<u64>> {
-    let previous = load_changeable(services, prefix).await?.settings.retention_window_ms;
+async fn store(
+    services: &Services,
+    prefix: &str,
+    token: MutexToken,
+    retention_window_ms: Option<u64>,
+) -> Result<Option<u64>> {
+    let stream = load_changeable(services, prefix).await?;
+    let previous = stream.settings.retention_window_ms;
+    let groups = stream.groups.into_keys().filter(|_| retention_window_ms.is_some()).collect();
     // "Off" is stored too, so that `rsc restore` can tell it from a lost setting.
-    let settings = StreamSettings { retention_window_ms, deletion: None };
+    let settings = StreamSettings { retention_window_ms, groups, deletion: None };
+    stream_lock::renew(services, prefix, &token).await?;
     let stored = services.store.set_stream_settings(prefix, Some(&settings)).await;
     stored.map_err(|error| InDoubt::Retention(prefix.to_owned()).unless_rejected(&error))?;
     Ok(previous)
@@ -96,9 +104,16 @@ async fn preview(
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         let Some((consumer_group, reason, oldest_id)) = trim.holder else { continue };
+        let group = stream.groups.get(&consumer_group).filter(|_| reason == "SEEKING");
+        let seek_to = group.and_then(|group| Some(group.as_ref().ok()?.unmoved_seek()?.to));
         let holder = holders.entry((consumer_group.clone(), reason.clone()));
-        let holder =
-            holder.or_insert(RetentionHolder { consumer_group, reason, oldest_id, shards: Vec::new() });
+        let holder = holder.or_insert(RetentionHolder {
+            consumer_group,
+            reason,
+            oldest_id,
+            seek_to,
+            shards: Vec::new(),
+        });
         holder.oldest_id = holder.oldest_id.min(oldest_id);
         holder.shards.push(ShardRef { shard_index });
     }
@@ -108,11 +123,13 @@ async fn preview(
 }
 
 /// Trims every shard of a stream, releasing the stream mutex between batches.
-pub(super) async fn trim(services: &Arc<Services>, prefix: &str) -> Result<()> {
+///
+/// `index` holds the stream's entries in the group index at the start of the pass.
+pub(super) async fn trim(services: &Arc<Services>, prefix: &str, index: &[Vec<GroupKey>]) -> Result<()> {
     let mut calls = Calls::default();
     for _ in 0..MAX_BATCHES {
         let Some(_guard) = services.runtime.shutdown.try_guard() else { break };
-        if locked(services, prefix, |token| trim_batch(services, prefix, token, &mut calls)).await? {
+        if locked(services, prefix, |token| trim_batch(services, prefix, index, token, &mut calls)).await? {
             break;
         }
         tokio::time::sleep(BATCH_PAUSE).await;
@@ -124,8 +141,14 @@ pub(super) async fn trim(services: &Arc<Services>, prefix: &str) -> Result<()> {
 type Calls = BTreeMap<u32, Option<usize>>;
 
 /// Trims the unfinished shards that have had the fewest calls. Returns whether all are finished.
-async fn trim_batch(services: &Services, prefix: &str, token: MutexToken, calls: &mut Calls) -> Result<bool> {
-    let stream = Stream::load(services, prefix).await?;
+async fn trim_batch(
+    services: &Services,
+    prefix: &str,
+    index: &[Vec<GroupKey>],
+    token: MutexToken,
+    calls: &mut Calls,
+) -> Result<bool> {
+    let stream = Stream::reload(services, prefix, index).await?;
     let Some(window_ms) = stream.settings.retention_window_ms else { return Ok(true) };
     let made = |shard| Some((calls.get(&shard).copied().unwrap_or(Some(0))?, shard));
     let mut unfinished: Vec<(usize, u32)> = stream.shards().iter().filter_map(made).collect();

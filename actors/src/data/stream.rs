@@ -1,17 +1,16 @@
 //! A stream's stored state, and the helpers that the data operations share.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use rsc_core::{Group, ShardSet};
-use rsc_protocol::ErrorCode;
-use rsc_store::{MutexToken, StoreError, StreamSettings};
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::{StoreError, StreamSettings};
 
 use crate::error::{CoordinatorError, Result};
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
-use crate::storage::stream_lock::MutexKeepAlive;
-use crate::storage::{index, stream_lock};
+use crate::storage::index;
+pub(super) use crate::storage::stream_lock::locked;
 
 /// Number of shards processed concurrently.
 pub(super) const MAX_IN_FLIGHT: usize = 16;
@@ -31,8 +30,36 @@ impl Stream {
     pub(super) async fn load(services: &Services, prefix: &str) -> Result<Self> {
         let failed = failed("read a stream", prefix);
         let settings = services.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
+        let keys = index::candidates_for_stream(services, prefix).await.map_err(&failed)?;
+        Self::load_groups(services, prefix, settings, keys).await
+    }
+
+    /// Like [`Self::load`] for a stream with retention, given its entries in an earlier `index`.
+    ///
+    /// The settings name the groups that were created since then.
+    pub(super) async fn reload(services: &Services, prefix: &str, index: &[Vec<GroupKey>]) -> Result<Self> {
+        let failed = failed("read a stream", prefix);
+        let settings = services.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
+        let mut keys = index::candidates_in(services, index.to_vec(), prefix);
+        for name in &settings.groups {
+            let key = GroupKey::new(prefix, name).map_err(CoordinatorError::from_validation)?;
+            let is_listed = keys.iter().any(|candidates| candidates.contains(&key));
+            if !is_listed && services.store.index_contains(&key).await.map_err(&failed)? {
+                keys.push(vec![key]);
+            }
+        }
+        Self::load_groups(services, prefix, settings, keys).await
+    }
+
+    async fn load_groups(
+        services: &Services,
+        prefix: &str,
+        settings: StreamSettings,
+        keys: Vec<Vec<GroupKey>>,
+    ) -> Result<Self> {
+        let failed = failed("read a stream", prefix);
         let mut groups = BTreeMap::new();
-        for candidates in index::candidates_for_stream(services, prefix).await.map_err(&failed)? {
+        for candidates in keys {
             let unambiguous =
                 candidates.first().filter(|key| key.hash_tag().matches(':').count() == 1).cloned();
             let entry = index::resolve(services, candidates).await.map_err(&failed)?;
@@ -64,19 +91,6 @@ impl Stream {
         self.readable_groups().for_each(|group| shards.extend(group.known_shards().iter()));
         shards
     }
-}
-
-/// Runs the future that `work` returns while holding the stream mutex.
-pub(super) async fn locked<T, F: Future<Output = Result<T>>>(
-    services: &Arc<Services>,
-    prefix: &str,
-    work: impl FnOnce(MutexToken) -> F,
-) -> Result<T> {
-    let token = stream_lock::lock(services, prefix).await?;
-    let mutexes = MutexKeepAlive { stream: (prefix, &token), groups: Vec::new() };
-    let result = mutexes.run(services, work(token.clone())).await;
-    stream_lock::unlock(services, prefix, token).await;
-    result
 }
 
 /// Returns a function that logs and wraps a store error, naming the causes an operator can fix.

@@ -1,9 +1,12 @@
 //! Applies retention and resumes stream deletions in the background.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rsc_protocol::ErrorCode;
+use rsc_protocol::keys::candidates;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::StoreError;
 
 use super::stream::locked;
 use super::{deletion, retention};
@@ -33,13 +36,20 @@ async fn pass(services: Arc<Services>) {
         Ok(streams) => streams,
         Err(error) => return tracing::warn!(%error, "failed to read stream settings"),
     };
+    let mut index = HashMap::new();
+    if streams.values().any(|settings| settings.retention_window_ms.is_some()) {
+        match index_by_stream(&services).await {
+            Ok(read) => index = read,
+            Err(error) => return tracing::warn!(%error, "failed to read the group index for retention"),
+        }
+    }
     for (prefix, settings) in streams {
         let Some(_guard) = services.runtime.shutdown.try_guard() else { return };
         let (operation, result) = if settings.deletion.is_some() {
             let finish = |token| deletion::finish(&services, &prefix, token);
             ("delete_stream", locked(&services, &prefix, finish).await)
         } else if settings.retention_window_ms.is_some() {
-            ("trim", retention::trim(&services, &prefix).await)
+            ("trim", retention::trim(&services, &prefix, &index.remove(&prefix).unwrap_or_default()).await)
         } else {
             continue;
         };
@@ -49,4 +59,19 @@ async fn pass(services: Arc<Services>) {
             tracing::warn!(prefix, operation, %error, "background stream operation failed; will retry");
         }
     }
+}
+
+/// Returns the [`candidates`] of the index entries, by each stream that they may belong to.
+async fn index_by_stream(services: &Services) -> Result<HashMap<String, Vec<Vec<GroupKey>>>, StoreError> {
+    let mut streams: HashMap<String, Vec<_>> = HashMap::new();
+    for entries in services.store.index().await?.chunks(256) {
+        for keys in entries.iter().map(|entry| candidates(entry)) {
+            for key in &keys {
+                streams.entry(key.stream_prefix().to_owned()).or_default().push(keys.clone());
+            }
+        }
+        // Parsing a large index at once would delay the heartbeats on this thread.
+        tokio::task::yield_now().await;
+    }
+    Ok(streams)
 }

@@ -36,7 +36,7 @@ pub(super) fn find(
     };
     let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
     for (index, state) in shards {
-        let (owner, is_assigned) = (layout.owner(*index), layout.assigned.contains(*index));
+        let (owner, is_assigned) = (layout.owner(*index), layout.read_set.contains(*index));
         let stall =
             state.head.as_deref().filter(|head| *at - head.since >= timeout).and_then(|head| match owner {
                 _ if !is_assigned => Some(Kind::Stranded),
@@ -52,6 +52,7 @@ pub(super) fn find(
     let mut problems: Vec<_> =
         rows.iter().map(|((kind, owner), shards)| describe(key, *kind, *owner, shards, *at)).collect();
     problems.extend(drains.iter().filter_map(|drain| stalled_scale_in(key, layout, drain)));
+    problems.extend(stalled_seek(key, sample, timeout));
     problems.sort_by_key(|problem| problem.kind);
     problems
 }
@@ -115,6 +116,20 @@ fn describe(
         message: format!("{place}: {message}"),
         hint,
     }
+}
+
+/// Reports a seek that has outlasted the time that members have to release their shards.
+fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<FlowProblem> {
+    let (_, shards) = sample.layout.seek.as_ref()?;
+    let elapsed = sample.at - sample.seeking_since;
+    let group = format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()));
+    (elapsed > sample.layout.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
+        kind: Kind::SeekStalled,
+        shards: shards.clone(),
+        member_id: None,
+        message: format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs()),
+        hint: format!("run rsc explain {group} and check the coordinator's log, or run rsc seek {group} --cancel --reason TEXT"),
+    })
 }
 
 /// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.

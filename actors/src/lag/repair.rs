@@ -7,7 +7,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::ShardSample;
+use rsc_store::{MutexToken, ShardSample};
 
 use super::{sample_shards, unpaced};
 use crate::admin::task::run_detached;
@@ -17,7 +17,6 @@ use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::provision::create_streams;
-use crate::storage::stream_lock::MutexKeepAlive;
 use crate::storage::{index, stream_lock};
 
 /// Implements [`Coordinator::repair_shards`](crate::Coordinator::repair_shards).
@@ -34,10 +33,7 @@ pub(crate) async fn repair(
     let (owned, prefix) = (Arc::clone(services), prefix.to_owned());
     run_detached(services, Some(InDoubt::Repair(prefix.clone())), async move {
         // The mutex keeps a scale-in from deleting a key that this would then recreate.
-        let token = stream_lock::lock(&owned, &prefix).await?;
-        let mutex = MutexKeepAlive { stream: (&prefix, &token), groups: Vec::new() };
-        let result = mutex.run(&owned, apply(&owned, &prefix)).await;
-        stream_lock::unlock(&owned, &prefix, token).await;
+        let result = stream_lock::locked(&owned, &prefix, |token| apply(&owned, &prefix, token)).await;
         metrics::admin_operation("repair", &result);
         let RepairRequest { requested_by, reason, .. } = &request;
         match &result {
@@ -51,10 +47,14 @@ pub(crate) async fn repair(
     .await
 }
 
-async fn apply(services: &Services, prefix: &str) -> Result<RepairResponse> {
+async fn apply(services: &Services, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
     let plan = plan(services, prefix).await?;
-    for GroupRepair { consumer_group, shards, .. } in &plan.groups {
+    for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
+        let renewed = stream_lock::renew(services, prefix, &token).await;
+        renewed.map_err(|error| {
+            error.with_in_doubt((repaired > 0).then(|| InDoubt::Repair(prefix.to_owned())))
+        })?;
         let created = create_streams(services, &key, shards).await;
         created.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
         report_progress();

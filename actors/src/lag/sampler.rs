@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use rsc_core::{Group, ShardSet};
+use rsc_core::{Group, Settings, ShardSet};
 use rsc_protocol::lag::{Backlog, FlowProblem};
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::ShardSample;
@@ -49,6 +49,9 @@ pub(super) struct Sample {
     /// In index order.
     pub(super) shards: Vec<(u32, ShardState)>,
     pub(super) total: Backlog,
+    pub(super) oldest_unpaused_age_ms: u64,
+    /// When a sample first showed the running seek.
+    pub(super) seeking_since: Instant,
     pub(super) problems: Vec<FlowProblem>,
 }
 
@@ -56,23 +59,28 @@ pub(super) struct Sample {
 pub(super) struct Layout {
     revision: StoreRevision,
     created_at: Timestamp,
-    pub(super) assigned: ShardSet,
-    /// `assigned`, and the removed shards that a stale producer could still write to.
+    pub(super) read_set: ShardSet,
+    /// `read_set`, and the removed shards that a stale producer could still write to.
     known: ShardSet,
     /// Shards that a pause or a seek keeps unassigned.
     pub(super) paused: ShardSet,
+    /// The ID and the shards of the running seek.
+    pub(super) seek: Option<(String, ShardSet)>,
+    pub(super) rebalance_timeout: Duration,
     owners: BTreeMap<u32, Box<str>>,
     is_scaling_in: bool,
 }
 
 impl Layout {
-    fn of(group: &Group) -> Self {
+    fn of(group: &Group, defaults: &Settings) -> Self {
         Layout {
             revision: group.store_revision,
             created_at: group.created_at,
-            assigned: group.read_set().to_set(),
+            read_set: group.read_set().to_set(),
             known: group.known_shards(),
             paused: group.paused_shards(),
+            seek: group.controls.seek.as_ref().map(|seek| (seek.seek_id.clone(), seek.shards())),
+            rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
             is_scaling_in: group.active_migration().is_some_and(|it| !it.removed().is_empty()),
         }
@@ -84,9 +92,11 @@ impl Layout {
         Layout {
             revision: StoreRevision(1),
             created_at: Timestamp::default(),
-            assigned: ShardSet::from(0..shard_count),
+            read_set: ShardSet::from(0..shard_count),
             known: ShardSet::from(0..shard_count),
             paused: ShardSet::new(),
+            seek: None,
+            rebalance_timeout: Duration::from_secs(60),
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
             is_scaling_in: false,
         }
@@ -198,7 +208,7 @@ impl Sampler {
         }
         let group = group::metadata(services, key).await?;
         self.spend(1 + group.members.len() as u64).await;
-        Ok((!group.provisioning_pending).then(|| Arc::new(Layout::of(&group))))
+        Ok((!group.provisioning_pending).then(|| Arc::new(Layout::of(&group, &services.settings.timing))))
     }
 
     fn record_failure(&self, group: &GroupKey, error: &CoordinatorError) {
@@ -243,19 +253,33 @@ impl Sample {
             let mut state = ShardState::next(before, sample, (key.consumer_group(), layout.created_at), at);
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
             if let Some(head) = state.head.as_mut().filter(|_| layout.paused.contains(*index)) {
-                // The stall timeout starts when the shard is resumed.
+                // The stall timeout starts when the shard is resumed. A seek has its own timeout.
                 (head.since, head.is_overtaken) = (at, false);
             }
             shards.push((*index, state));
         }
         let unreadable = Backlog { lag_is_estimate: true, entries_added: Some(0), ..Backlog::default() };
-        let assigned = shards.iter().filter(|(index, _)| layout.assigned.contains(*index));
+        let assigned = shards.iter().filter(|(index, _)| layout.read_set.contains(*index));
+        let unpaused = assigned.clone().filter(|(index, _)| !layout.paused.contains(*index));
+        let oldest_unpaused_age_ms =
+            Backlog::sum(unpaused.filter_map(|(_, state)| state.backlog)).oldest_unacked_age_ms;
+        let seeking_since =
+            previous.filter(|it| it.layout.seek == layout.seek).map_or(at, |it| it.seeking_since);
         let total = Backlog::sum(assigned.map(|(_, state)| state.backlog.unwrap_or(unreadable)));
         let redis_time = samples.values().find_map(|sample| match sample {
             ShardSample::Stream(stream) => Some(stream.now),
             ShardSample::Absent | ShardSample::OtherType(_) => None,
         });
-        let mut sample = Sample { layout, at, redis_time, shards, total, problems: Vec::new() };
+        let mut sample = Sample {
+            layout,
+            at,
+            redis_time,
+            shards,
+            total,
+            oldest_unpaused_age_ms,
+            seeking_since,
+            problems: Vec::new(),
+        };
         sample.problems = problems::find(key, &sample, drains, settings.stall_timeout);
         sample
     }

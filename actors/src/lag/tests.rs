@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rsc_protocol::lag::FlowProblemKind::{self, MessageStuck, Stalled, Trimmed};
+use rsc_protocol::lag::FlowProblemKind::{self, MessageStuck, SeekStalled, Stalled, Trimmed};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupSample, ShardSample, StreamSample};
@@ -32,8 +32,20 @@ fn problems<const N: usize>(
     rounds: u64,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Vec<(FlowProblemKind, String)> {
+    kinds(&last_sample(Layout::owned_by("m", N as u32), rounds, script))
+}
+
+fn kinds(sample: &Sample) -> Vec<(FlowProblemKind, String)> {
+    sample.problems.iter().map(|problem| (problem.kind, problem.shards.to_string())).collect()
+}
+
+fn last_sample<const N: usize>(
+    layout: Layout,
+    rounds: u64,
+    script: impl Fn(u64) -> [GroupSample; N],
+) -> Sample {
     let (key, started) = (GroupKey::new("orders", "g").unwrap(), Instant::now());
-    let layout = Arc::new(Layout::owned_by("m", N as u32));
+    let layout = Arc::new(layout);
     let mut sample = None;
     for round in 0..rounds {
         let stream = |group| {
@@ -59,7 +71,7 @@ fn problems<const N: usize>(
             &LagSettings::default(),
         ));
     }
-    sample.unwrap().problems.iter().map(|problem| (problem.kind, problem.shards.to_string())).collect()
+    sample.unwrap()
 }
 
 fn on(kind: FlowProblemKind, shards: &str) -> Vec<(FlowProblemKind, String)> {
@@ -118,4 +130,25 @@ fn reports_trimming_only_of_unread_messages() {
     // Without counters, a first message 50-7 shows that 50-6 is gone.
     let burst = GroupSample { next_id: Some(EntryId { milliseconds: 50, sequence: 7 }), ..trimmed_to(5, 50) };
     assert_eq!(problems(1, |_| [burst]), on(Trimmed, "0"));
+}
+
+#[test]
+fn reports_seek_after_rebalance_and_stall_timeouts_but_never_a_pause() {
+    let run = |is_seek: bool, rounds| {
+        let mut layout = Layout::owned_by("m", 1);
+        layout.paused.insert(0);
+        layout.seek = is_seek.then(|| ("s".to_owned(), layout.paused.clone()));
+        kinds(&last_sample(layout, rounds, |_| [at(5, &[])]))
+    };
+    assert_eq!(run(true, 19), []);
+    assert_eq!(run(true, 20), on(SeekStalled, "0"));
+    assert_eq!(run(false, 20), []);
+}
+
+#[test]
+fn excludes_paused_shards_from_the_unpaused_age() {
+    let mut layout = Layout::owned_by("m", 2);
+    layout.paused.insert(0);
+    let sample = last_sample(layout, 1, |_| [at(99, &[]), at(899, &[])]);
+    assert_eq!((sample.total.oldest_unacked_age_ms, sample.oldest_unpaused_age_ms), (4_900, 4_100));
 }

@@ -29,6 +29,7 @@ impl Sampler {
             sample_age_ms: sample.map(|it| u64::try_from(it.at.elapsed().as_millis()).unwrap_or(u64::MAX)),
             sampled_at: sample.and_then(|sample| sample.redis_time),
             total: sample.map(|sample| sample.total),
+            oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
             problems: problems.take(if is_detailed { usize::MAX } else { MAX_SUMMARY_PROBLEMS }).collect(),
             shards: sample.filter(|_| is_detailed).map(shard_rows).unwrap_or_default(),
         }
@@ -92,8 +93,8 @@ fn shard_rows(sample: &Sample) -> Vec<ShardLag> {
     let Sample { layout, total, .. } = sample;
     let kinds = sample.problems.iter().rev().flat_map(|it| it.shards.iter().map(|shard| (shard, it.kind)));
     let kinds: BTreeMap<u32, FlowProblemKind> = kinds.collect();
-    let others = layout.assigned.len().saturating_sub(1) as u64;
-    let assigned = sample.shards.iter().filter(|(index, _)| layout.assigned.contains(*index));
+    let others = layout.read_set.len().saturating_sub(1) as u64;
+    let assigned = sample.shards.iter().filter(|(index, _)| layout.read_set.contains(*index));
     assigned
         .map(|(index, state)| {
             let unacked = state.backlog.map_or(0, |backlog| backlog.unacked());

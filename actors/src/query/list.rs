@@ -9,7 +9,7 @@ use rsc_protocol::GroupKey;
 pub use rsc_protocol::instance::GroupList;
 
 use super::lookup::{StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error};
-use crate::catalog::findings::Row;
+use crate::catalog::last_reads::Row;
 use crate::error::Result;
 use crate::services::Services;
 

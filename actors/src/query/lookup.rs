@@ -1,4 +1,4 @@
-//! Reads the group behind an index entry and remembers the finding.
+//! Reads the group behind an index entry and caches the result.
 
 use futures_util::{Stream, StreamExt, stream};
 use rsc_core::Group;
@@ -7,8 +7,8 @@ use rsc_store::StoreError;
 
 use super::blocked;
 use super::views::group_response;
-use crate::catalog::findings::{Attention, Finding, Row};
 use crate::catalog::index::Entry;
+use crate::catalog::last_reads::{LastRead, Row, Urgency};
 use crate::error::{CoordinatorError, Result};
 use crate::health::write_errors::Scope;
 use crate::message::unhealthy_response;
@@ -22,7 +22,7 @@ pub(super) const MAX_CONCURRENT_READS: usize = 8;
 pub type StreamFilter<'a> = &'a (dyn Fn(&str) -> bool + Sync);
 
 /// The state of the group behind an index entry.
-pub(super) enum Found {
+pub(super) enum EntryState {
     /// The metadata, and an error if the mutex key has the wrong type.
     Group(Box<Group>, Option<CoordinatorError>),
     /// The metadata is corrupt, or both it and the index entry are lost.
@@ -32,15 +32,15 @@ pub(super) enum Found {
     Absent,
 }
 
-impl Found {
+impl EntryState {
     /// Returns the group's name, if readable metadata confirms it.
     pub(super) fn owner(&self) -> Option<&GroupKey> {
-        if let Found::Group(group, _) = self { Some(&group.key) } else { None }
+        if let EntryState::Group(group, _) = self { Some(&group.key) } else { None }
     }
 
     /// Converts to a list item. A group that cannot be written is unhealthy.
     pub(super) async fn into_row(mut self, services: &Services) -> Option<Row> {
-        if let Found::Group(group, blocked) = &mut self {
+        if let EntryState::Group(group, blocked) = &mut self {
             *blocked = blocked::write_blocker(services, &group.key, blocked.take()).await;
         }
         self.row()
@@ -48,20 +48,20 @@ impl Found {
 
     fn row(&self) -> Option<Row> {
         Some(match self {
-            Found::Group(group, blocked) => Row::Group(Box::new(group_response(group, blocked.clone()))),
-            Found::Damaged(group, error) => Row::Group(Box::new(unhealthy_response(group, None, error))),
-            Found::Missing(key, _) => Row::Missing(key.clone()),
-            Found::Absent => return None,
+            EntryState::Group(group, blocked) => Row::Group(Box::new(group_response(group, blocked.clone()))),
+            EntryState::Damaged(group, error) => Row::Group(Box::new(unhealthy_response(group, None, error))),
+            EntryState::Missing(key, _) => Row::Missing(key.clone()),
+            EntryState::Absent => return None,
         })
     }
 
-    fn finding(&self) -> Finding {
-        let Found::Group(group, blocked) = self else {
-            return self.row().map_or(Finding::Absent, Finding::Damaged);
+    fn last_read(&self) -> LastRead {
+        let EntryState::Group(group, blocked) = self else {
+            return self.row().map_or(LastRead::Absent, LastRead::Damaged);
         };
         let problem = blocked.as_ref().and_then(|_| self.row());
-        let attention = if problem.is_some() { Attention::Unhealthy } else { Attention::of(group) };
-        Finding::Group { key: group.key.clone(), attention, problem }
+        let urgency = if problem.is_some() { Urgency::Unhealthy } else { Urgency::of(group) };
+        LastRead::Group { key: group.key.clone(), urgency, problem }
     }
 }
 
@@ -94,33 +94,33 @@ pub(super) fn store_error(services: &Services, error: StoreError) -> Coordinator
 pub(super) fn lookup_all<'a>(
     services: &'a Services,
     entries: impl IntoIterator<Item = &'a Entry>,
-) -> impl Stream<Item = Result<(&'a Entry, Found)>> {
+) -> impl Stream<Item = Result<(&'a Entry, EntryState)>> {
     let read = move |entry| async move {
         Ok((entry, lookup(services, entry).await.map_err(|error| store_error(services, error))?))
     };
     stream::iter(entries).map(read).buffered(MAX_CONCURRENT_READS)
 }
 
-pub(super) async fn lookup(services: &Services, entry: &Entry) -> Result<Found, StoreError> {
+pub(super) async fn lookup(services: &Services, entry: &Entry) -> Result<EntryState, StoreError> {
     let found = read(services, entry).await;
-    let finding = found.as_ref().map_or(Finding::Unreadable, Found::finding);
-    services.catalog.findings.lock().insert(entry.position.clone(), finding);
+    let last_read = found.as_ref().map_or(LastRead::Unreadable, EntryState::last_read);
+    services.catalog.last_reads.lock().insert(entry.position.clone(), last_read);
     found
 }
 
-async fn read(services: &Services, entry: &Entry) -> Result<Found, StoreError> {
+async fn read(services: &Services, entry: &Entry) -> Result<EntryState, StoreError> {
     let existed = |group: &GroupKey| services.registry.is_known_to_exist(group);
     if entry.key.is_none() && !entry.candidates.iter().any(existed) {
-        return Ok(Found::Absent);
+        return Ok(EntryState::Absent);
     }
     let mut lost = match resolve(services, entry.candidates.clone()).await? {
         IndexEntry::Group { group, loaded, invalid_mutex } => {
             let blocked = invalid_mutex.map(|found| CoordinatorError::invalid_mutex(&group, &found));
-            return Ok(Found::Group(Box::new(loaded.group), blocked));
+            return Ok(EntryState::Group(Box::new(loaded.group), blocked));
         }
         IndexEntry::Corrupt { group, cause } => {
             let error = CoordinatorError::corrupt(&group, cause);
-            return Ok(Found::Damaged(group, error));
+            return Ok(EntryState::Damaged(group, error));
         }
         IndexEntry::Missing { candidates } => candidates,
         IndexEntry::InvalidKey => entry.candidates.iter().filter(|it| existed(it)).cloned().collect(),
@@ -137,10 +137,10 @@ async fn read(services: &Services, entry: &Entry) -> Result<Found, StoreError> {
         (key, _) => key.is_some(),
     };
     Ok(match (entry.key.clone().filter(|_| is_indexed), lost.first()) {
-        (Some(key), _) => Found::Missing(key, lost),
+        (Some(key), _) => EntryState::Missing(key, lost),
         (None, Some(group)) if existed(group) => {
-            Found::Damaged(group.clone(), CoordinatorError::missing(group))
+            EntryState::Damaged(group.clone(), CoordinatorError::missing(group))
         }
-        (None, _) => Found::Absent,
+        (None, _) => EntryState::Absent,
     })
 }

@@ -2,10 +2,10 @@
 
 pub(crate) mod blocked;
 pub(crate) mod group;
+pub(crate) mod health;
 pub(crate) mod list;
 pub(crate) mod lookup;
 pub(crate) mod presence;
 pub(crate) mod routing;
 pub(crate) mod streams;
-pub(crate) mod survey;
 pub(crate) mod views;

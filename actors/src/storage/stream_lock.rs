@@ -13,6 +13,19 @@ use crate::runtime::backoff::Backoff;
 use crate::runtime::time::millis;
 use crate::services::Services;
 
+/// Runs the future that `work` returns while holding the stream mutex.
+pub(crate) async fn locked<T, F: Future<Output = Result<T>>>(
+    services: &Arc<Services>,
+    prefix: &str,
+    work: impl FnOnce(MutexToken) -> F,
+) -> Result<T> {
+    let token = lock(services, prefix).await?;
+    let mutexes = MutexKeepAlive { stream: (prefix, &token), groups: Vec::new() };
+    let result = mutexes.run(services, work(token.clone())).await;
+    unlock(services, prefix, token).await;
+    result
+}
+
 /// Acquires the stream mutex, waiting up to the mutex acquire timeout.
 pub(crate) async fn lock(services: &Arc<Services>, prefix: &str) -> Result<MutexToken> {
     let deadline = Instant::now() + services.settings.mutex_acquire_timeout;

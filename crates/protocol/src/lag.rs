@@ -21,6 +21,9 @@ pub struct GroupLag {
     pub sampled_at: Option<Timestamp>,
     /// Sums over the assigned shards, and their highest age; `null` if there is no sample.
     pub total: Option<Backlog>,
+    /// The highest `oldestUnackedAgeMs` of the shards that are neither paused nor seeking, or 0.
+    #[serde(default)]
+    pub oldest_unpaused_age_ms: u64,
     /// Why the status is `DEGRADED` or `STALE`. A summary has only the first ten.
     pub problems: Vec<FlowProblem>,
     /// The assigned shards, in index order. Absent in a summary.
@@ -153,6 +156,8 @@ pub enum FlowProblemKind {
     GroupMissing,
     /// Messages were removed from the shard before they were delivered.
     Trimmed,
+    /// A seek has run for longer than the rebalance timeout plus the stall timeout.
+    SeekStalled,
     /// A consumer group is not draining a shard that is being removed.
     ScaleInStalled,
     /// A removed shard has messages that no member will read.

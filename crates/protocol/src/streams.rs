@@ -4,6 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::controls::Position;
 use crate::monitoring::{EntryId, Message};
 use crate::{ErrorBody, ShardRef};
 
@@ -79,8 +80,12 @@ pub struct RetentionHolder {
     pub consumer_group: String,
     /// `UNDELIVERED`, `PENDING`, `GROUP_MISSING` or `SEEKING`.
     pub reason: String,
-    /// The oldest message that it needs, or the target of its seek.
+    /// The oldest message that it needs, or the cursor that its seek will set.
     pub oldest_id: EntryId,
+    /// The requested position, if the reason is `SEEKING`.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seek_to: Option<Position>,
     /// The shards that it holds back.
     pub shards: Vec<ShardRef>,
 }
@@ -127,7 +132,7 @@ pub struct DeleteStreamResponse {
     /// The Redis consumer groups, coordinated or not, that have not finished reading.
     pub unread: Vec<UnreadMessages>,
     /// In a dry run, the error that the deletion would get.
-    pub refusal: Option<ErrorBody>,
+    pub rejection: Option<ErrorBody>,
 }
 
 /// The messages that a Redis consumer group has not acknowledged, over all shards.
@@ -192,4 +197,7 @@ pub struct DeadLetterResponse {
     pub dry_run: bool,
     /// Number of dead letters redriven or purged.
     pub count: u64,
+    /// Number of dead letters that `all` skipped because they may belong to another group.
+    #[serde(default)]
+    pub skipped: u64,
 }

@@ -30,8 +30,8 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
       const planned = edits;
       const result = await send({ ...audit.body(), dryRun: true });
       if (planned !== edits) return;
-      replace(plan, show(result), result.refusal ? h("p", { class: "error" }, `The request would be rejected: ${result.refusal.message}`) : null);
-      confirm.hidden = Boolean(result.refusal);
+      replace(plan, show(result), result.rejection ? h("p", { class: "error" }, `The request would be rejected: ${result.rejection.message}`) : null);
+      confirm.hidden = Boolean(result.rejection);
     } },
     { text: action, danger: true, run: async () => {
       const result = await send(audit.body());

@@ -12,6 +12,7 @@ const ACTIONS = [
   { name: "Redrive", done: "redriven", text: "The messages return to the stream for this group. Clients that ignore rsc-only-group process them again in other groups too." },
   { name: "Purge", done: "purged", text: "The dead letters are deleted permanently." },
 ];
+const skipped = (result) => (result.skipped ? ` Skipped ${plural(result.skipped, "dead letter")} without rsc-group, which may belong to another group. List them and select them one by one.` : "");
 
 export class DeadLetters {
   constructor(group, session) {
@@ -30,8 +31,8 @@ export class DeadLetters {
     return ACTIONS.map(({ name, done, text }) => [" ", button(name + suffix, () => confirmPlan({
       title: [`${name} dead letters of `, isolated(this.group.name)], text, fields: [], action: name, session: this.session,
       send: (body) => post(adminPath(this.group, "dead-letters", name.toLowerCase()), { ...body, ...selection() }),
-      show: (plan) => h("p", {}, `${plural(plan.count, "dead letter")} would be ${done} from `, isolated(plan.deadLetterKey), "."),
-      onDone: (result) => replace(this.result, h("p", {}, `${plural(result.count, "dead letter")} ${done}.`)),
+      show: (plan) => h("p", {}, `${plural(plan.count, "dead letter")} would be ${done} from `, isolated(plan.deadLetterKey), ".", skipped(plan)),
+      onDone: (result) => replace(this.result, h("p", {}, `${plural(result.count, "dead letter")} ${done}.`, skipped(result))),
     }), { class: suffix ? "" : "small" })]);
   }
 

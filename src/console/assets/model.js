@@ -36,6 +36,7 @@ export const PROBLEMS = {
   KEY_MISSING: "key missing",
   GROUP_MISSING: "Redis group missing",
   TRIMMED: "unread messages trimmed",
+  SEEK_STALLED: "seek stalled",
   SCALE_IN_STALLED: "scale-in stalled",
   STRANDED: "messages stranded",
   NO_CONSUMER: "no consumer",

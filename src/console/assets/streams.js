@@ -9,7 +9,8 @@ import { canWrite } from "./login.js";
 
 const PAGE_SIZE = 50;
 const HOUR_MS = 3_600_000;
-const CAUSES = { PENDING: "has not acknowledged", UNDELIVERED: "has not read", SEEKING: "is seeking to", GROUP_MISSING: "is missing in Redis and would start at" };
+const CAUSES = { PENDING: "has not acknowledged", UNDELIVERED: "has not read", GROUP_MISSING: "is missing in Redis and would start at" };
+const cause = ({ reason, oldestId, seekTo }) => (seekTo ? `is seeking to ${seekTo}` : `${CAUSES[reason] ?? "needs"} message ${oldestId}`);
 
 export class StreamsPage {
   constructor({ session }) {
@@ -64,7 +65,7 @@ function showRetention(result) {
   if (result.windowMs === null) return h("p", {}, "No messages are trimmed.");
   return [
     h("p", {}, `${result.trimmableIsAtLeast ? "At least " : ""}${plural(result.trimmable, "message")} can be trimmed now.`),
-    result.heldBy.map((holder) => h("p", {}, "Group ", isolated(holder.consumerGroup), ` holds back ${shards(holder.shards.map((item) => item.shardIndex))}: it ${CAUSES[holder.reason] ?? "needs"} message ${holder.oldestId}.`)),
+    result.heldBy.map((holder) => h("p", {}, "Group ", isolated(holder.consumerGroup), ` holds back ${shards(holder.shards.map((item) => item.shardIndex))}: it ${cause(holder)}.`)),
   ];
 }
 
@@ -93,7 +94,7 @@ function removeStream({ stream, session, onDone }) {
     show: (plan) => [
       h("p", {}, `${plural(plan.consumerGroups.length, "group")} with ${plural(plan.liveMembers, "live member")} would be deleted. `,
         plan.deleteData ? `${plural(plan.messages, "message")} and ${plural(plan.deadLetters, "dead letter")} would be deleted.` : `${plural(plan.messages, "message")} would be kept.`),
-      plan.unread.map((item) => h("p", {}, isolated(item.consumerGroup), `: ${item.undeliveredIsAtLeast ? "at least " : ""}${count(item.undelivered)} unread, ${count(item.pending)} pending`)),
+      plan.unread.map((item) => h("p", {}, isolated(item.consumerGroup), `: ${item.undeliveredIsAtLeast ? "at least " : ""}${count(item.undelivered)} undelivered, ${count(item.pending)} pending`)),
     ],
   });
 }

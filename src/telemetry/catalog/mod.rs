@@ -148,7 +148,7 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_pending() "Messages delivered and not acknowledged.";
     Gauge rsc_group_length() "Messages stored in the group's shards.";
     Gauge rsc_group_oldest_unacked_age_seconds()
-        "Age of the oldest undelivered or pending message, or 0.";
+        "Age of the oldest undelivered or pending message outside paused shards, or 0.";
     Gauge rsc_shard_lag(shard) "Messages not yet delivered.";
     Gauge rsc_shard_pending(shard) "Messages delivered and not acknowledged.";
     Gauge rsc_shard_length(shard) "Messages stored.";

@@ -220,6 +220,30 @@ async fn start_position_applies_only_to_existing_shards() {
 }
 
 #[tokio::test]
+async fn start_position_never_moves_an_existing_read_position() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().start();
+    let cli = Cli::for_daemon(&daemon);
+    publish(&redis, "orders:0", 3);
+    expect(&cli, "create orders g --shards 1", 0, "created").await;
+    expect(&cli, "delete orders g --reason r", 0, "deleted").await;
+    expect(&cli, "create orders g --shards 1 --start latest", 2, "rsc seek").await;
+    expect_group(&redis, "orders:0", "0-0", 0, 3);
+    read(&redis, "1");
+    redis.exec(&["DEL", "redis-stream:coord:{orders:g}:tombstone"]);
+    expect(&cli, "create orders g --shards 1 --start latest", 2, "rsc seek").await;
+
+    // The first attempt leaves a Redis consumer group on shard 0.
+    publish(&redis, "mail:0", 3);
+    redis.exec(&["SET", "mail:1", "x"]);
+    expect(&cli, "create mail g --shards 2 --start latest", 5, "PROVISIONING_FAILED").await;
+    redis.exec(&["DEL", "mail:1"]);
+    redis.exec(&["EVAL", "redis.pcall('XGROUP', 'CREATE', KEYS[1], 'g', 0)", "1", "mail:0"]);
+    expect(&cli, "create mail g --shards 2 --start latest", 0, "created").await;
+    expect_group(&redis, "mail:0", "3-0", 0, 0);
+}
+
+#[tokio::test]
 async fn delayed_move_of_another_coordinator_has_no_effect_after_the_grant() {
     let redis = RedisServer::start();
     let proxy = Proxy::start(redis.port());

@@ -32,8 +32,8 @@ async fn deletes_data_only_on_request() {
     Member::new(&api, &fixture.stream.groups[1], "m").heartbeat().await;
     let counts = [
         "including 150 messages in 2 shards and 1 dead letter",
-        "\"billing\": 90 unread, 60 pending",
-        "\"mail\": 150 unread, 0 pending",
+        "\"billing\": 90 undelivered, 60 pending",
+        "\"mail\": 150 undelivered, 0 pending",
         "GROUP_HAS_ACTIVE_MEMBERS",
     ];
     fixture.expect("delete-stream orders --reason r --delete-data --dry-run", 4, &counts).await;
@@ -75,4 +75,9 @@ async fn another_coordinator_finishes_a_deletion_but_spares_a_new_stream() {
     wait_until("the stale deletion is dropped", async || !fixture.redis.exists(SETTINGS)).await;
     assert!(fixture.redis.exists("orders:0"));
     fixture.expect("group orders mail", 0, &[]).await;
+
+    fixture.exec("HSET redis-stream:coord:{orders:mail}:metadata aggregate x");
+    fixture.redis.exec(&["HSET", SETTINGS, "orders", &deletion]);
+    wait_until("the stale deletion is dropped", async || !fixture.redis.exists(SETTINGS)).await;
+    assert!(fixture.redis.exists("orders:0"), "an unreadable group may be a new one");
 }

@@ -2,6 +2,7 @@
 
 mod dead_letters;
 mod deletion;
+mod mutex;
 mod retention;
 mod tail;
 

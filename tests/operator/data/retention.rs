@@ -50,7 +50,9 @@ async fn waits_for_a_seek() {
     Member::new(&api, fixture.stream.group(), "m").heartbeat().await;
     let seek = json!({"to": "earliest", "shards": [0], "requestedBy": "t", "reason": "r"});
     api.post("/coord/v1/streams/orders/groups/billing/seek", &seek).await.success();
-    fixture.expect("retention orders --window 0s --reason r", 0, &["shard 0: it is seeking"]).await;
+    fixture
+        .expect("retention orders --window 0s --reason r", 0, &["shard 0: it is seeking to earliest"])
+        .await;
     wait_until("the batch ends", async || api.metric("rsc_trimmed_messages_total").await > 0.0).await;
     assert_eq!((fixture.length("orders:0"), fixture.length("orders:1")), (3, 0));
 }

@@ -201,7 +201,8 @@ pub fn delete(
 ///
 /// Restoring discards later writes, so the same write starts a metadata correction. Grants and
 /// expiry are then suspended on every instance before any client reports. Members, targets, leases
-/// and the metadata version stay as in the backup.
+/// and the metadata version stay as in the backup. A waiting seek is cancelled, because it may have
+/// run since the backup.
 #[must_use]
 pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: MetadataVersion) -> Creation {
     let context = Context {
@@ -217,6 +218,10 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
     };
     let mut txn = GroupTxn::new(loaded.group.clone(), &context);
     txn.emit(Transition::Restored {});
+    if let Some(seek) = txn.group.controls.seek.as_mut().filter(|seek| seek.moved_at.is_none()) {
+        (seek.cancelled, seek.moved_at) = (true, Some(now));
+        txn.emit(Transition::ControlsChanged { message: "cancelled the seek".to_owned() });
+    }
     correction::start_for_known_loss(&mut txn, observed_metadata_version);
     let decision = finish(txn, &loaded, Vec::new(), Vec::new());
     let history = history_entry(&decision.group, &decision.transitions);

@@ -84,6 +84,10 @@ pub type NewMessage = (String, Vec<(Vec<u8>, Vec<u8>)>);
 pub struct StreamSettings {
     /// The replay window in milliseconds, or `None` if retention is off.
     pub retention_window_ms: Option<u64>,
+    /// While retention is on, the stream's groups as of the last creation or change of the window.
+    /// A group is named before it is written, so it may not exist.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<String>,
     /// A deletion that has started and not finished.
     pub deletion: Option<StreamDeletion>,
 }

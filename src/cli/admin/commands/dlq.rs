@@ -87,9 +87,16 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
     let SelectionArguments { queue, ids, all, reason, change } = arguments;
     let path = ["streams", &queue.group.stream, "groups", &queue.group.group, "dead-letters", action];
     let body = json!({"ids": ids, "all": all, "deadLetterKey": queue.dead_letter_key, "reason": reason});
-    let describe = |DeadLetterResponse { dead_letter_key, dry_run, count }| {
+    let describe = |DeadLetterResponse { dead_letter_key, dry_run, count, skipped }| {
         let (count, verb) = (pluralize(count, "dead letter"), if dry_run { "would be " } else { "" });
-        Outcome { lines: vec![format!("{count} {verb}{done} from {dead_letter_key}")], refusal: None }
+        let mut lines = vec![format!("{count} {verb}{done} from {dead_letter_key}")];
+        if skipped > 0 {
+            let skipped = pluralize(skipped, "dead letter");
+            lines.push(format!(
+                "skipped {skipped} without rsc-group, which may belong to another group; select by ID"
+            ));
+        }
+        Outcome { lines, refusal: None }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
 }

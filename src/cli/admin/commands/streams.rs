@@ -140,12 +140,14 @@ fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
         let shards: ShardSet = holder.shards.iter().map(|shard| shard.shard_index).collect();
         let cause = match holder.reason.as_str() {
             "PENDING" => "it has not acknowledged",
-            "SEEKING" => "it is seeking to",
             "GROUP_MISSING" => "its Redis consumer group is missing and would start at",
             _ => "it has not read",
         };
         let (group, id) = (&holder.consumer_group, holder.oldest_id);
-        format!("- group {group:?} holds back {}: {cause} message {id}", shards.describe())
+        let cause = holder
+            .seek_to
+            .map_or_else(|| format!("{cause} message {id}"), |to| format!("it is seeking to {to}"));
+        format!("- group {group:?} holds back {}: {cause}", shards.describe())
     }));
     Outcome { lines, refusal: None }
 }
@@ -184,7 +186,10 @@ fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
     )];
     lines.extend(response.unread.iter().map(|it| {
         let bound = at_least(it.undelivered_is_at_least);
-        format!("- group {:?}: {bound}{} unread, {} pending", it.consumer_group, it.undelivered, it.pending)
+        format!(
+            "- group {:?}: {bound}{} undelivered, {} pending",
+            it.consumer_group, it.undelivered, it.pending
+        )
     }));
-    Outcome { lines, refusal: response.refusal }
+    Outcome { lines, refusal: response.rejection }
 }

@@ -25,10 +25,10 @@ async fn try_restore(
     prefix: &str,
     window_ms: u64,
 ) -> Result<Option<(Outcome, &'static str)>, StoreError> {
-    let saved = StreamSettings { retention_window_ms: Some(window_ms), deletion: None };
+    let saved = StreamSettings { retention_window_ms: Some(window_ms), ..StreamSettings::default() };
     let reason = match redis.store.stream_settings(prefix).await? {
         None => "it was missing",
-        Some(stored) if stored == saved => return Ok(None),
+        Some(stored) if stored.retention_window_ms == Some(window_ms) => return Ok(None),
         Some(stored) if stored.deletion.is_some() => {
             return Ok(Some((Outcome::Refused, "the stream is being deleted")));
         }

@@ -2,8 +2,10 @@
 
 use crate::support::lost_writes::two_members;
 use crate::support::*;
-use rsc_core::{RawFields, WriteKind, lifecycle, load};
+use rsc_core::{Command, ControlChange, RawFields, WriteKind, lifecycle, load};
 use rsc_protocol::admin::GroupState;
+use rsc_protocol::controls::{Position, Seek};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{MetadataVersion, Status};
 use serde_json::{Value, json};
 
@@ -101,4 +103,16 @@ fn resynchronises_running_members() {
     let mut owned = [&p.owned[..], &m.owned, &c.owned].concat();
     owned.sort_unstable();
     assert_eq!(owned, [0, 1, 2, 3]);
+}
+
+#[test]
+fn cancels_a_waiting_seek() {
+    let (mut fixture, ..) = two_members();
+    let (to, cursors) = (Position::Earliest, [(0, EntryId::MIN)].into());
+    let seek = Seek { seek_id: "s".into(), to, cursors, moved_at: None, cancelled: false };
+    fixture.run(&[Command::Control(ControlChange::StartSeek(seek.clone()).into())]);
+    let backup = fixture.fields.clone();
+    restore(&mut fixture, &backup, MetadataVersion(77));
+    let cancelled = Seek { moved_at: Some(fixture.now), cancelled: true, ..seek };
+    assert_eq!(fixture.group().controls.seek, Some(cancelled));
 }

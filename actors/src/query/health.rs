@@ -14,10 +14,11 @@ use rsc_protocol::{GroupKey, Timestamp};
 
 use super::list::{GroupList, to_list};
 use super::lookup::{
-    Found, MAX_CONCURRENT_READS, StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error,
+    EntryState, MAX_CONCURRENT_READS, StreamFilter, is_visible, lookup, lookup_all, may_be_visible,
+    store_error,
 };
-use crate::catalog::findings::{Attention, Finding, Row};
 use crate::catalog::index::Entry;
+use crate::catalog::last_reads::{LastRead, Row, Urgency};
 use crate::error::{CoordinatorError, Result};
 use crate::handle::status::ActorStatus;
 use crate::services::Services;
@@ -52,24 +53,24 @@ pub struct GroupHealth {
 }
 
 /// Ranks an entry by its last read and the state of its actor.
-fn attention(services: &Services, entry: &Entry) -> Attention {
+fn urgency(services: &Services, entry: &Entry) -> Urgency {
     // The supervisor starts no actor for missing or corrupt metadata.
     let mut actors = entry.candidates.iter().filter_map(|group| services.registry.get(group));
     let Some(actor) = actors.find(|actor| actor.status.stats().error.is_none()) else {
-        return Attention::Unhealthy;
+        return Urgency::Unhealthy;
     };
     let has_members = actor.status.stats().has_members;
-    let at_least = if has_members { Attention::Stable } else { Attention::Empty };
-    match services.catalog.findings.lock().get(&entry.position) {
-        Some(Finding::Group { attention, .. }) => at_least.min(*attention),
-        Some(Finding::Damaged(_) | Finding::Unreadable) => Attention::Unhealthy,
-        Some(Finding::Absent) | None => at_least,
+    let at_least = if has_members { Urgency::Stable } else { Urgency::Empty };
+    match services.catalog.last_reads.lock().get(&entry.position) {
+        Some(LastRead::Group { urgency, .. }) => at_least.min(*urgency),
+        Some(LastRead::Damaged(_) | LastRead::Unreadable) => Urgency::Unhealthy,
+        Some(LastRead::Absent) | None => at_least,
     }
 }
 
 /// Reads all groups if there are few. Otherwise reads only some that appear unhealthy, and reports
-/// the last findings for the rest.
-pub(crate) async fn health(services: &Services, allows: StreamFilter<'_>) -> Result<GroupHealth> {
+/// the last reads for the rest.
+pub(crate) async fn check(services: &Services, allows: StreamFilter<'_>) -> Result<GroupHealth> {
     let failed = |error| store_error(services, error);
     let mut index = services.catalog.index.recent().await.map_err(failed)?;
     if index.entries.len() <= MAX_HEALTH_READS {
@@ -79,9 +80,8 @@ pub(crate) async fn health(services: &Services, allows: StreamFilter<'_>) -> Res
         services.store.ping().await.map_err(failed)?;
     }
     let entries: Vec<&Entry> = index.entries.iter().filter(|entry| may_be_visible(entry, allows)).collect();
-    let is_due = |entry: &&Entry| {
-        entries.len() <= MAX_HEALTH_READS || attention(services, entry) == Attention::Unhealthy
-    };
+    let is_due =
+        |entry: &&Entry| entries.len() <= MAX_HEALTH_READS || urgency(services, entry) == Urgency::Unhealthy;
     let mut lookups =
         pin!(lookup_all(services, entries.iter().copied().filter(is_due).take(MAX_HEALTH_READS)));
     let (mut checked, mut rows) = (BTreeSet::new(), BTreeMap::new());
@@ -91,13 +91,13 @@ pub(crate) async fn health(services: &Services, allows: StreamFilter<'_>) -> Res
     }
 
     let (mut count, mut problems) = (0, Vec::new());
-    let findings = services.catalog.findings.lock();
+    let last_reads = services.catalog.last_reads.lock();
     for entry in &entries {
-        let (owner, last_row) = match findings.get(&entry.position) {
-            Some(Finding::Group { key, problem, .. }) => (Some(key), problem.as_ref()),
-            Some(Finding::Damaged(row)) => (None, Some(row)),
-            Some(Finding::Absent) if entry.key.is_none() || rows.contains_key(&entry.position) => continue,
-            Some(Finding::Absent | Finding::Unreadable) | None => (None, None),
+        let (owner, last_row) = match last_reads.get(&entry.position) {
+            Some(LastRead::Group { key, problem, .. }) => (Some(key), problem.as_ref()),
+            Some(LastRead::Damaged(row)) => (None, Some(row)),
+            Some(LastRead::Absent) if entry.key.is_none() || rows.contains_key(&entry.position) => continue,
+            Some(LastRead::Absent | LastRead::Unreadable) | None => (None, None),
         };
         if is_visible(entry, owner, allows) {
             let row = rows.get(&entry.position).map_or(last_row, Option::as_ref);
@@ -124,9 +124,9 @@ pub(crate) async fn overviews(
     entries.dedup_by_key(|entry| &entry.position);
     // Ties keep their order, so that successive scrapes select the same groups.
     entries.sort_by_cached_key(|entry| {
-        let attention = attention(services, entry);
+        let urgency = urgency(services, entry);
         let flow = entry.candidates.iter().map(&flow).fold(FlowStatus::Ok, FlowStatus::min);
-        (attention != Attention::Unhealthy, flow, attention)
+        (urgency != Urgency::Unhealthy, flow, urgency)
     });
     let mut visit = |key: GroupKey, metadata: Result<Group>| {
         let instance_id = &services.settings.instance_id;
@@ -141,12 +141,12 @@ pub(crate) async fn overviews(
     let mut lookups = pin!(lookup_all(services, entries.into_iter().take(limit)));
     while let Some((_, found)) = lookups.try_next().await? {
         match found {
-            Found::Group(group, blocked) => visit(group.key.clone(), blocked.map_or(Ok(*group), Err)),
-            Found::Damaged(key, error) => visit(key, Err(error)),
-            Found::Missing(_, lost) => {
+            EntryState::Group(group, blocked) => visit(group.key.clone(), blocked.map_or(Ok(*group), Err)),
+            EntryState::Damaged(key, error) => visit(key, Err(error)),
+            EntryState::Missing(_, lost) => {
                 lost.iter().for_each(|key| visit(key.clone(), Err(CoordinatorError::missing(key))));
             }
-            Found::Absent => {}
+            EntryState::Absent => {}
         }
     }
     Ok(omitted)
@@ -157,12 +157,12 @@ pub(crate) async fn scan(services: &Services) {
     loop {
         tokio::time::sleep(services.settings.index_refresh_interval).await;
         let Ok(index) = services.catalog.index.recent().await else { continue };
-        services.catalog.findings.lock().retain(|position, _| index.contains(position));
+        services.catalog.last_reads.lock().retain(|position, _| index.contains(position));
         if index.entries.len() <= MAX_HEALTH_READS {
             continue;
         }
         for batch in index.entries.chunks(MAX_CONCURRENT_READS) {
-            // A failure is stored as a finding, so the next health check repeats the read.
+            // A failure is stored as the last read, so the next health check repeats the read.
             let _results = join_all(batch.iter().map(|entry| lookup(services, entry))).await;
             tokio::time::sleep(SCAN_DELAY).await;
         }

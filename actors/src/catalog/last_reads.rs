@@ -9,7 +9,7 @@ use rsc_protocol::admin::{GroupResponse, GroupState};
 
 /// How much a group needs an operator's attention, most first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Attention {
+pub(crate) enum Urgency {
     /// The group is unusable or could not be read.
     Unhealthy,
     /// A metadata correction is running, or a consumer misbehaves.
@@ -20,7 +20,7 @@ pub(crate) enum Attention {
     Empty,
 }
 
-impl Attention {
+impl Urgency {
     pub(crate) fn of(group: &Group) -> Self {
         match group.state {
             _ if group.metadata_correction.is_some() || !group.warnings.is_empty() => Self::Warning,
@@ -42,9 +42,9 @@ pub(crate) enum Row {
 
 /// The result of reading an index entry.
 #[derive(Clone, Debug)]
-pub(crate) enum Finding {
+pub(crate) enum LastRead {
     /// The metadata is readable. `problem` is set if the group cannot be locked.
-    Group { key: GroupKey, attention: Attention, problem: Option<Row> },
+    Group { key: GroupKey, urgency: Urgency, problem: Option<Row> },
     /// The metadata is missing or corrupt.
     Damaged(Row),
     /// The group does not exist.
@@ -53,5 +53,5 @@ pub(crate) enum Finding {
     Unreadable,
 }
 
-/// Findings by the position of their index entry.
-pub(crate) type Findings = Mutex<HashMap<String, Finding>>;
+/// The last reads by the position of their index entry.
+pub(crate) type LastReads = Mutex<HashMap<String, LastRead>>;
