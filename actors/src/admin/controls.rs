@@ -135,15 +135,20 @@ pub(super) fn check_limits(
 ) -> Result<()> {
     let leases = settings.group_lease_ms.clone();
     let timeouts = *leases.start()..=settings.max_group_rebalance_timeout_ms;
-    check_range("memberLeaseTtlMs", lease_ms, leases)
-        .and(check_range("rebalanceTimeoutMs", rebalance_timeout_ms, timeouts))
-        .map_err(|error| error.with_hint("the limits are in the coordinator's [coordination] section"))
+    let check = |field, value: Option<u64>, range: RangeInclusive<u64>, max_key| {
+        let key = if value < Some(*range.start()) { "min-group-lease-ttl" } else { max_key };
+        check_range(field, value, range)
+            .map_err(|error| error.with_hint(format!("the limit is coordination.{key} in the configuration")))
+    };
+    check("memberLeaseTtlMs", lease_ms, leases, "max-group-lease-ttl")?;
+    check("rebalanceTimeoutMs", rebalance_timeout_ms, timeouts, "max-group-rebalance-timeout")
 }
 
 fn check_range(field: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<()> {
     let Some(value) = value.filter(|value| !range.contains(value)) else { return Ok(()) };
     let (min, max) = range.into_inner();
-    Err(CoordinatorError::invalid(format!("{field} is {value}: {min} to {max} are allowed")))
+    let (bound, limit) = if value < min { ("least", min) } else { ("most", max) };
+    Err(CoordinatorError::invalid(format!("{field} must be at {bound} {limit}, but is {value}")))
 }
 
 pub(crate) fn response(settings: &CoordinatorSettings, controls: Controls) -> ControlsResponse {

@@ -230,8 +230,11 @@ impl Queue {
         let failed = failed("append messages with XADD", prefix);
         let results = self.services.store.append(&messages).await.map_err(|it| self.in_doubt(failed(it)))?;
         let check = |(result, (key, _)): (Result<bool, _>, NewMessage)| {
-            let missing =
-                || CoordinatorError::new(ErrorCode::NotFound, format!("shard key {key} does not exist"));
+            let missing = || {
+                let stream = rsc_protocol::shell_quote(prefix);
+                CoordinatorError::new(ErrorCode::NotFound, format!("shard key {key} does not exist"))
+                    .with_hint(format!("run rsc repair shards {stream} --reason TEXT, then redrive again"))
+            };
             result.map_err(&failed)?.then_some(()).ok_or_else(missing)
         };
         Ok(results.into_iter().zip(messages).map(check).collect())

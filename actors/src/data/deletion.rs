@@ -1,6 +1,6 @@
 //! Deletes a stream (protocol: "Stream deletion").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -35,7 +35,7 @@ pub(crate) async fn delete(
     run_detached(services, (!request.dry_run).then(|| InDoubt::StreamDeletion(prefix.clone())), async move {
         let (services, prefix) = (&this, prefix.as_str());
         if request.dry_run {
-            let stream = Stream::load_existing(services, prefix).await?;
+            let stream = load(services, prefix, request.delete_data).await?;
             let rejection = check(&stream, request.force).err();
             let rejection = rejection.map(|error| ErrorBody::new(error.code, error.to_string()));
             return Ok(DeleteStreamResponse {
@@ -48,6 +48,15 @@ pub(crate) async fn delete(
         result.inspect_err(|error| error.log_admin_failure("delete_stream", prefix, &request.requested_by))
     })
     .await
+}
+
+/// Loads the stream. With `delete_data`, it exists as long as its first shard does.
+async fn load(services: &Services, prefix: &str, delete_data: bool) -> Result<Stream> {
+    let first = services.store.existing_streams(prefix, 0..u32::from(delete_data)).await;
+    if first.map_err(failed("inspect shards", prefix))?.is_empty() {
+        return Stream::load_existing(services, prefix).await;
+    }
+    Stream::load(services, prefix).await
 }
 
 /// Applies the preconditions of group deletion to every group.
@@ -67,7 +76,7 @@ async fn start(
     token: MutexToken,
     request: &DeleteStreamRequest,
 ) -> Result<DeleteStreamResponse> {
-    let stream = Stream::load_existing(services, prefix).await?;
+    let stream = load(services, prefix, request.delete_data).await?;
     check(&stream, request.force)?;
     let (deletion, response) = plan(services, prefix, &stream, request).await?;
     stream_lock::renew(services, prefix, &token).await?;
@@ -94,6 +103,11 @@ async fn plan(
     let mut listed = stream.shards();
     listed.extend(shards);
     let found = with_unlisted_shards(services, prefix, listed.clone(), 0).await.map_err(&failed)?;
+    if stream.groups.is_empty() {
+        // Deleting the last group leaves its shards, but no metadata that lists them.
+        listed.extend((0..u32::MAX).take_while(|shard| found.contains(*shard)));
+    }
+    let mut readers = BTreeSet::<String>::new();
     let mut response = DeleteStreamResponse {
         dry_run: request.dry_run,
         delete_data: request.delete_data,
@@ -110,8 +124,11 @@ async fn plan(
         {
             let ShardView::Stream(view) = view else { continue };
             // An unlisted stream without any of the groups may belong to another application.
-            if listed.contains(shard) || view.groups.iter().any(|it| groups.contains_key(&it.consumer_group))
-            {
+            let names = view.groups.iter().map(|it| &it.consumer_group);
+            let is_known =
+                |name: &String| groups.contains_key(name) || (groups.is_empty() && readers.contains(name));
+            if listed.contains(shard) || names.clone().any(is_known) {
+                readers.extend(names.cloned());
                 shards.push(shard);
                 response.messages += view.length;
                 count_unread(&view, groups.keys().filter(|_| listed.contains(shard)), &mut unread);
@@ -121,8 +138,15 @@ async fn plan(
     }
     response.shard_keys = shards.len() as u64;
     response.unread = unread.into_values().filter(|it| it.undelivered + it.pending > 0).collect();
-    for key in dead_letter_keys(prefix, &response.consumer_groups).into_iter().filter(|_| request.delete_data)
-    {
+    // A group that was deleted earlier has left its Redis consumer group and its dead letters.
+    for name in readers {
+        let Ok(key) = GroupKey::new(prefix, &name) else { continue };
+        // `a` with `b:c` has the same keys as `a:b` with `c`, which may be in use.
+        if request.delete_data && !services.store.index_contains(&key).await.map_err(&failed)? {
+            groups.entry(name).or_insert(None);
+        }
+    }
+    for key in dead_letter_keys(prefix, groups.keys()).into_iter().filter(|_| request.delete_data) {
         response.dead_letters += services.store.time_and_length(&key).await.map_err(&failed)?.1;
         report_progress();
     }

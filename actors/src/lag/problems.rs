@@ -84,8 +84,12 @@ fn describe(
         Kind::GroupMissing => (format!("the Redis consumer group does not exist, with {backlog}"), repair),
         Kind::Trimmed => {
             let trimmed = states.iter().filter_map(|(_, state)| state.trimmed.as_deref());
-            let count =
-                pluralize(trimmed.fold(0_u64, |sum, it| sum.saturating_add(it.count)), "unread message");
+            let (unread, pending) = trimmed.fold((0_u64, 0_u64), |(unread, pending), it| {
+                (unread.saturating_add(it.unread), pending.saturating_add(it.pending))
+            });
+            let counts = [(unread, "unread message"), (pending, "pending message")];
+            let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+            let count = counts.map(|(count, noun)| pluralize(count, noun)).collect::<Vec<_>>().join(" and ");
             let hint = "publish the messages again, and raise or remove the MAXLEN or MINID limit";
             (format!("trimming removed at least {count}"), hint.to_owned())
         }

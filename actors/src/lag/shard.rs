@@ -20,6 +20,8 @@ pub(super) struct ShardState {
     cursor: EntryId,
     /// The last known [`GroupSample::skipped`].
     skipped: Option<u64>,
+    /// The last [`GroupSample::trimmed_pending`].
+    trimmed_pending: u64,
     /// The newest message known to have been removed from the start of the stream.
     removed_id: EntryId,
 }
@@ -37,11 +39,13 @@ pub(super) struct Head {
     pub(super) advanced_at: [Option<Instant>; 2],
 }
 
-/// Messages that were removed before they were delivered.
+/// Messages that were removed before they were acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Trimmed {
-    /// A lower bound.
-    pub(super) count: u64,
+    /// A lower bound of the undelivered messages.
+    pub(super) unread: u64,
+    /// A lower bound of the pending messages.
+    pub(super) pending: u64,
     /// When the latest removal was detected.
     pub(super) at: Instant,
 }
@@ -89,12 +93,19 @@ impl ShardState {
         let removed_id = removed_id(stream, group);
         let lost = if is_reset { 0 } else { count_trimmed(previous, stream, group, created_at) };
         let earlier = previous.and_then(|previous| previous.trimmed.clone());
-        let count = lost.saturating_add(earlier.as_ref().map_or(0, |trimmed| trimmed.count));
+        let lost_pending = group.trimmed_pending.saturating_sub(previous.map_or(0, |it| it.trimmed_pending));
+        let (unread, pending) = earlier.as_ref().map_or((0, 0), |it| (it.unread, it.pending));
+        let trimmed = Trimmed {
+            unread: unread.saturating_add(lost),
+            pending: pending.saturating_add(lost_pending),
+            at,
+        };
         ShardState {
             backlog,
             fault: None,
             head: Head::next(previous, group, at).map(Box::new),
-            trimmed: if lost > 0 { Some(Box::new(Trimmed { count, at })) } else { earlier },
+            trimmed: if lost > 0 || lost_pending > 0 { Some(Box::new(trimmed)) } else { earlier },
+            trimmed_pending: group.trimmed_pending,
             cursor: group.cursor,
             skipped: group.skipped.or(previous.and_then(|previous| previous.skipped)),
             removed_id,

@@ -49,6 +49,11 @@ pub(crate) async fn create_streams(services: &Services, group: &GroupKey, shards
                     .with_hint("the health report shows the command that grants this permission")
                     .with_source(error)
             }
+            ProvisionError::Store(cause) if cause.server_error().is_some_and(|it| it.is_out_of_memory()) => {
+                CoordinatorError::new(code, format!("{context}: Redis is out of memory"))
+                    .with_hint("free memory or raise maxmemory")
+                    .with_source(error)
+            }
             ProvisionError::Store(cause @ StoreError::Unavailable(_)) => {
                 CoordinatorError::store(cause).context(ErrorCode::RedisUnavailable, &context)
             }

@@ -62,23 +62,33 @@ pub(crate) fn unresolved(to: Position, shards: &ShardSet) -> Seek {
 
 /// Sets the cursors of `seek` from the current ends of its shards, and returns what it read.
 pub(crate) async fn resolve(services: &Services, group: &GroupKey, seek: &mut Seek) -> Result<Streams> {
-    if let Position::Time(time) = seek.to {
-        let now = services.store.ping().await.map_err(store_error(group))?;
-        // Allow for the requester's clock.
-        if time > now.plus(60_000) {
-            return Err(CoordinatorError::invalid(format!("{time} is in the future: Redis time is {now}")));
-        }
-    }
     if !services.store.may_move_cursors(group).await.map_err(store_error(group))? {
         let message = format!("the Redis user may not run XGROUP SETID on {}:*", group.stream_prefix());
         return Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message)
             .with_hint("add +xgroup|setid to its permissions on the shards"));
     }
     let streams = read_streams(services, group, &seek.shards()).await?;
+    reject_future(services, group, seek.to, &streams).await?;
     for (shard, stream) in &streams {
         seek.cursors.insert(*shard, seek.to.cursor(stream.last_generated_id));
     }
     Ok(streams)
+}
+
+/// Rejects a position in the future, unless it is an ID that every shard has reached.
+async fn reject_future(services: &Services, group: &GroupKey, to: Position, streams: &Streams) -> Result<()> {
+    let reached = streams.values().map(|stream| stream.last_generated_id).min();
+    let time_ms = match to {
+        Position::Time(time) => time.as_millis(),
+        Position::Id(id) if Some(id) > reached => i64::try_from(id.milliseconds).unwrap_or(i64::MAX),
+        Position::Id(_) | Position::Earliest | Position::Latest => return Ok(()),
+    };
+    let now = services.store.ping().await.map_err(store_error(group))?;
+    // Allow for the requester's clock.
+    if time_ms > now.plus(60_000).as_millis() {
+        return Err(CoordinatorError::invalid(format!("{to} is in the future: Redis time is {now}")));
+    }
+    Ok(())
 }
 
 /// Counts a range of a shard, without reading it if it contains the whole stream.

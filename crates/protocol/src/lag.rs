@@ -154,7 +154,7 @@ pub enum FlowProblemKind {
     KeyMissing,
     /// The Redis consumer group does not exist on the shard.
     GroupMissing,
-    /// Messages were removed from the shard before they were delivered.
+    /// Messages were removed from the shard before they were acknowledged.
     Trimmed,
     /// A seek has run for longer than the rebalance timeout plus the stall timeout.
     SeekStalled,

@@ -22,7 +22,7 @@ export function lagOf(backlog) {
 }
 
 export function oldestOf(backlog) {
-  if (!backlog) return amount(null);
+  if (!backlog || (backlog.lag + backlog.pending && !backlog.oldestUnackedAgeMs)) return amount(null);
   return backlog.lag + backlog.pending ? h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs)) : h("span", { class: "muted" }, "none");
 }
 

@@ -35,7 +35,7 @@ export const PROBLEMS = {
   WRONG_TYPE: "wrong key type",
   KEY_MISSING: "key missing",
   GROUP_MISSING: "Redis group missing",
-  TRIMMED: "unread messages trimmed",
+  TRIMMED: "unprocessed messages trimmed",
   SEEK_STALLED: "seek stalled",
   SCALE_IN_STALLED: "scale-in stalled",
   STRANDED: "messages stranded",

@@ -108,8 +108,9 @@ export class OverviewPage {
       for (const wait of waits) {
         const waiting = name({ streamPrefix: group.streamPrefix, consumerGroup: wait.consumerGroup });
         const backlog = (blockers.get(waiting)?.backlog ?? 0) + wait.undelivered + wait.pending;
+        const isAtLeast = blockers.get(waiting)?.isAtLeast || wait.undeliveredIsAtLeast;
         const hasNoMembers = migrating.get(waiting)?.liveMembers === 0;
-        if (wait.coordinated && backlog && (hasNoMembers || wait.stillSince)) blockers.set(waiting, { backlog, hasNoMembers, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
+        if (wait.coordinated && backlog && (hasNoMembers || wait.stillSince)) blockers.set(waiting, { backlog, isAtLeast, hasNoMembers, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
       }
     }
     this.readingBlockers = false;
@@ -178,7 +179,7 @@ export class OverviewPage {
     if (!blocker && lag) return h("p", { class: "message" }, `No consumers: ${plural(lag, "message is", "messages are")} waiting.`);
     if (blocker?.unmanaged) return h("p", { class: "error" }, "The migration is waiting for the unmanaged group ", h("span", { class: "name" }, blocker.unmanaged), ". Open the group for details.");
     if (blocker && !blocker.hasNoMembers) return h("p", { class: "error" }, "The migration has stalled. Open the group for details.");
-    return blocker ? h("p", { class: "error" }, `No consumers, so the migration is blocked by ${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`) : null;
+    return blocker ? h("p", { class: "error" }, `No consumers, so the migration is blocked by ${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`) : null;
   }
 
   /** Order: unhealthy, degraded, needing attention, behind, changing, without members, stable. */

@@ -192,6 +192,29 @@ async fn reports_trimming_to_the_group_that_had_not_read() {
 }
 
 #[tokio::test]
+async fn reports_trimming_of_pending_messages() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing"]).await;
+    for key in ["orders:0", "orders:1", "orders:2"] {
+        let script = "for i = 1, 50 do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end";
+        redis.exec(&["EVAL", script, "1", key]);
+        run(&redis, &format!("XREADGROUP GROUP billing dead STREAMS {key} >")).await;
+    }
+    // Like retention and `XACKDEL`, this removes only acknowledged messages.
+    run(&redis, "XACK orders:2 billing 1-0 2-0").await;
+    run(&redis, "XDEL orders:2 1-0").await;
+    run(&redis, "XTRIM orders:2 MINID 3-0").await;
+    run(&redis, "XTRIM orders:0 MAXLEN 0").await;
+    run(&redis, "XTRIM orders:1 MAXLEN 10").await;
+    let lag = sample(&api, stream.group(), |lag| lag.total.is_some_and(|total| total.length == 58)).await;
+    let trimmed = lag.problems.iter().find(|problem| problem.kind == Kind::Trimmed).unwrap();
+    assert_eq!((lag.status, trimmed.shards.len()), (FlowStatus::Degraded, 2), "{lag:?}");
+    assert!(trimmed.message.ends_with("trimming removed at least 90 pending messages"), "{lag:?}");
+}
+
+#[tokio::test]
 async fn reports_stalled_scale_in_and_late_messages() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis).start();

@@ -67,11 +67,33 @@ async fn group_with_short_lease_recovers_from_kill_in_about_three_seconds() {
 }
 
 #[tokio::test]
+async fn seek_accepts_a_future_id_only_if_the_shards_have_reached_it() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let cli = Cli::for_daemon(&daemon);
+    expect(&cli, "create orders g --shards 2", 0, "created").await;
+    redis.exec(&["XADD", "orders:0", "99999999999999-0", "n", "1"]);
+    for (to, code, text) in [
+        ("99999999999999-0", 2, "99999999999999-0 is in the future"),
+        ("99999999999999-1 --shard 0", 2, "is in the future"),
+        ("18446744073709551615-0 --shard 0", 2, "is in the future"),
+        ("99999999999999-0 --shard 0", 0, "skips 0"),
+        ("5-0", 0, "skips 0"),
+    ] {
+        expect(&cli, &format!("seek orders g --to {to} --reason r --dry-run"), code, text).await;
+    }
+}
+
+#[tokio::test]
 async fn settings_are_validated_and_audited() {
     let daemon = Daemon::memory().start();
     let cli = Cli::for_daemon(&daemon);
     for (line, code, text) in [
-        ("create orders g --lease 1s", 2, "memberLeaseTtlMs is 1000: 2000 to 300000 are allowed"),
+        (
+            "create orders g --lease 1s",
+            2,
+            "must be at least 2000, but is 1000; the limit is coordination.min-",
+        ),
         ("create orders g --rebalance-timeout 5s", 2, "shorter than the lease of 15000 ms"),
         ("create orders g", 0, "created"),
         ("settings orders g --lease 3s --dry-run", 0, "nothing was changed: lease 3s"),
@@ -82,13 +104,14 @@ async fn settings_are_validated_and_audited() {
             "lease 2m, rebalance timeout 2m (default), heartbeat interval 3s",
         ),
         ("settings orders g --lease 3s --rebalance-timeout 5s", 0, "5s, heartbeat interval 600ms"),
+        ("settings orders g --lease 2s --dry-run", 0, "takes full effect later"),
         ("settings orders g --lease 6s", 2, "5000 ms is shorter than the lease of 6000 ms"),
-        ("settings orders g --rebalance-timeout 2h", 2, "to 3600000 are allowed"),
+        ("settings orders g --rebalance-timeout 2h", 2, "coordination.max-group-rebalance-timeout"),
         ("group orders g", 0, "rebalance timeout"),
         ("settings orders g --reset", 0, "lease 15s (default), rebalance timeout 1m (default)"),
         ("history orders g", 0, "the lease is now 3000 ms"),
         ("audit", 0, "change_settings"),
-        ("pause orders g --for 0s", 2, "durationMs is 0"),
+        ("pause orders g --for 0s", 2, "durationMs must be at least 1, but is 0"),
         ("pause orders g --shard 12", 3, "does not read shard 12"),
         ("seek orders g --to 2999-01-01T00:00:00Z --reason r", 2, "is in the future"),
         ("seek orders g --to earliest", 2, "--reason"),

@@ -37,7 +37,9 @@ async fn deletes_data_only_on_request() {
         "GROUP_HAS_ACTIVE_MEMBERS",
     ];
     fixture.expect("delete-stream orders --reason r --delete-data --dry-run", 4, &counts).await;
-    fixture.expect("delete-stream orders --reason r --delete-data", 4, &["--force"]).await;
+    fixture
+        .expect("delete-stream orders --reason r --delete-data", 4, &["force the deletion with --force"])
+        .await;
     fixture.expect("streams", 0, &["billing, mail"]).await;
 
     fixture.expect("delete-stream orders --reason r --force", 0, &["keeping 150 messages"]).await;
@@ -52,6 +54,37 @@ async fn deletes_data_only_on_request() {
     fixture.expect("delete-stream orders --reason r --delete-data --force", 0, &[]).await;
     assert_eq!(fixture.redis.query::<Vec<String>>(&["KEYS", "orders*"]), ["orders:7"]);
     fixture.expect("streams", 0, &["no streams"]).await;
+}
+
+#[tokio::test]
+async fn deletes_the_data_of_groups_that_were_deleted_earlier() {
+    let fixture = Fixture::new().await;
+    let api = fixture.daemon.api();
+    // An unmanaged reader has the same default dead-letter key as a group of another stream.
+    fixture.exec("XGROUP CREATE orders:0 eu:g 0");
+    api.create_group(&rsc_protocol::GroupKey::new("orders:eu", "g").unwrap(), 1).await;
+    let kept = ["orders:7", "orders:eu:0", "orders:eu:g:dlq"];
+    kept.iter().for_each(|key| fixture.fill(key, 1));
+    for before in [
+        &["delete orders mail"][..],
+        &["delete orders mail", "delete orders billing"],
+        &["retention orders --window 1h", "delete orders mail", "delete orders billing"],
+    ] {
+        if !fixture.redis.exists("orders:0") {
+            Stream::create(&api, "orders", 2, &["billing", "mail"]).await;
+        }
+        fixture.fill("orders:1", 10);
+        fixture.fill("orders:mail:dlq", 1);
+        for command in before {
+            fixture.expect(&format!("{command} --reason r"), 0, &[]).await;
+        }
+        let counts = ["including 10 messages in 2 shards and 1 dead letter"];
+        fixture.expect("delete-stream orders --reason r --delete-data", 0, &counts).await;
+        let mut keys: Vec<String> = fixture.redis.query(&["KEYS", "orders*"]);
+        keys.sort();
+        assert_eq!(keys, kept, "{before:?}");
+    }
+    fixture.expect("delete-stream orders --reason r --delete-data", 3, &["STREAM_NOT_FOUND"]).await;
 }
 
 #[tokio::test]

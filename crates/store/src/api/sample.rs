@@ -55,4 +55,6 @@ pub struct GroupSample {
     /// Messages that were removed without being delivered, if Redis's counters show it. Only
     /// increases are meaningful, because moving the cursor resets the counters.
     pub skipped: Option<u64>,
+    /// Pending entries that are older than the first message. Counting may stop at 100.
+    pub trimmed_pending: u64,
 }

@@ -96,7 +96,7 @@ pub struct StreamSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct StreamDeletion {
-    /// The groups to delete, with their creation time if their metadata was readable.
+    /// The current and former groups, with their creation time if their metadata was readable.
     pub groups: BTreeMap<String, Option<Timestamp>>,
     /// The indexes of the stream's shard keys.
     pub shards: Vec<u32>,

@@ -57,9 +57,10 @@ impl RedisStore {
 }
 
 fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
-    let row: [Value; 9] =
-        list(value)?.try_into().map_err(|_| unexpected("expected 9 elements in a group sample"))?;
-    let [name, cursor, lag, is_estimate, pending, next_id, oldest_pending_id, is_at_start, skipped] = row;
+    let row: [Value; 10] =
+        list(value)?.try_into().map_err(|_| unexpected("expected 10 elements in a group sample"))?;
+    let [name, cursor, lag, is_estimate, pending, next_id, oldest_pending_id, is_at_start, skipped, trimmed] =
+        row;
     let sample = GroupSample {
         cursor: parse_id(cursor)?,
         lag: number(lag)?,
@@ -69,6 +70,7 @@ fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
         oldest_pending_id: optional(oldest_pending_id, parse_id)?,
         is_at_start: number(is_at_start)? != 0,
         skipped: optional(skipped, number)?,
+        trimmed_pending: number(trimmed)?,
     };
     Ok((text(name)?, sample))
 }

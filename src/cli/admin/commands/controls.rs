@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct ControlArguments {
     #[command(flatten)]
     group: GroupArguments,
-    /// Reason for the audit log; required for a seek
+    /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
     #[command(flatten)]
@@ -88,7 +88,8 @@ pub(crate) struct ResumeArguments {
 /// if they are pending. Use --dry-run to see how many messages are skipped and replayed.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SeekArguments {
-    /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID
+    /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID;
+    /// needs --reason
     #[arg(long, value_name = "POSITION", required_unless_present = "cancel", requires = "reason")]
     to: Option<Position>,
     #[command(flatten)]
@@ -147,8 +148,12 @@ pub(crate) async fn settings(
 ) -> CommandResult {
     let SettingsArguments { timing: TimingArguments { lease, rebalance_timeout }, reset, control } =
         arguments;
+    let current = client.get(&control.path("settings"), &[]).await;
+    let lease_of = |body: &ResponseBody| Some(body.parse::<ControlsResponse>().ok()?.member_lease_ttl_ms);
+    // A user may be allowed to change the settings, but not to read them.
+    let old_lease = current.as_ref().ok().and_then(lease_of);
     let response = if lease.is_none() && rebalance_timeout.is_none() && !reset {
-        client.get(&control.path("settings"), &[]).await?
+        current?
     } else {
         let body =
             json!({"memberLeaseTtlMs": lease, "rebalanceTimeoutMs": rebalance_timeout, "reset": reset});
@@ -162,7 +167,14 @@ pub(crate) async fn settings(
             show(response.rebalance_timeout_ms, response.controls.rebalance_timeout_ms),
             format_millis(response.heartbeat_interval_ms)
         )
-    })
+    })?;
+    if screen.is_json() || lease_of(&response) >= old_lease {
+        return Ok(());
+    }
+    screen.print(
+        "the shorter lease takes full effect later: running leases keep their length, and so do expiry \
+         grace periods for up to coordination.stale-member-retention",
+    )
 }
 
 fn describe_pauses(response: &ControlsResponse) -> String {

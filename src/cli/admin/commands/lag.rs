@@ -133,13 +133,16 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
 
 /// Returns the lag, pending count, length and age of the oldest unacknowledged message.
 pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 4] {
-    let age =
-        |it: Backlog| if it.unacked() == 0 { NONE.to_owned() } else { millis(it.oldest_unacked_age_ms) };
+    let age = |it: Backlog| match (it.unacked(), it.oldest_unacked_age_ms) {
+        (0, _) => Some(NONE.to_owned()),
+        (_, 0) => None,
+        (_, age) => Some(millis(age)),
+    };
     [
         or_unknown(backlog.map(|it| format!("{}{}", if it.lag_is_estimate { "~" } else { "" }, it.lag))),
         or_unknown(backlog.map(|it| it.pending)),
         or_unknown(backlog.map(|it| it.length)),
-        or_unknown(backlog.map(age)),
+        or_unknown(backlog.and_then(age)),
     ]
 }
 

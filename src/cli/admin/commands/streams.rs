@@ -12,7 +12,7 @@ use serde_json::json;
 use super::mutation::{Mutation, Outcome};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
-use crate::cli::admin::error::CommandResult;
+use crate::cli::admin::error::{CommandError, CommandResult};
 use crate::cli::admin::output::format::{escaped, field, or_none, or_unknown};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
@@ -162,11 +162,10 @@ pub(crate) async fn delete(
     let mutation = Mutation { method: Method::DELETE, path: &["streams", stream], body };
     let result = mutation.run(client, screen, change, |response| describe_deletion(stream, response)).await;
     result.map_err(|error| match error.code {
-        Some(
-            ErrorCode::GroupHasActiveMembers
-            | ErrorCode::ActiveMigrationExists
-            | ErrorCode::GroupMetadataCorrupt,
-        ) if !force => error.with_hint("to delete anyway, run again with --force"),
+        // The coordinator's hint ends with "or force the deletion".
+        Some(ErrorCode::GroupHasActiveMembers | ErrorCode::ActiveMigrationExists) if !force => {
+            CommandError { message: format!("{error} with --force"), ..error }
+        }
         _ => error,
     })
 }

@@ -3,7 +3,8 @@
 -- ARGV: the groups to measure, or none for all
 -- Returns { 'absent' }, { 'wrong_type', type } or { 'stream', time, length, last generated ID,
 -- entries added, has deletions, rows, cost, deferred groups }. Each row is:
--- { name, cursor, lag, is estimate, pending, next ID, oldest pending ID, is at start, skipped }
+-- { name, cursor, lag, is estimate, pending, next ID, oldest pending ID, is at start, skipped,
+-- trimmed pending }
 
 -- Once a call has cost this much, the remaining groups are deferred to another call.
 local MAX_COST = 200
@@ -154,6 +155,17 @@ local function oldest_pending(name)
   return false
 end
 
+-- Counts pending entries that are older than the first message, up to `MAX_COUNT`.
+local function trimmed_pending(group)
+  if length == 0 or group.pending == 0 then
+    return group.pending
+  end
+  local stop = '(' .. stream['first-entry'][1]
+  local counted = #redis.call('XPENDING', key, group.name, '-', stop, MAX_COUNT)
+  cost = cost + counted / 10
+  return counted
+end
+
 local function measure(group)
   cost = cost + 1
   local cursor = group['last-delivered-id']
@@ -165,7 +177,8 @@ local function measure(group)
     skipped = false
   end
   return { group.name, cursor, lag, is_estimate and 1 or 0, group.pending, next_id,
-    group.pending > 0 and oldest_pending(group.name), lag == length and 1 or 0, skipped }
+    group.pending > 0 and oldest_pending(group.name), lag == length and 1 or 0, skipped,
+    trimmed_pending(group) }
 end
 
 local wanted, rows, deferred = {}, {}, {}
