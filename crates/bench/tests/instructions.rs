@@ -13,9 +13,14 @@ const LONG_RUN: u64 = 60;
 /// Allowed deviation from the expected count, in either direction.
 const TOLERATED_PERCENT: u64 = 15;
 
-fn instructions(work: &str, times: u64) -> u64 {
+/// Counts only the engine. The fixture's own work includes dropping a group, and whether that code is
+/// optimized in the test profile depends on which crate instantiates it.
+const ENGINE_ONLY: &[&str] = &["--toggle-collect=rsc_core::engine::decide"];
+
+fn instructions(work: &str, options: &[&str], times: u64) -> u64 {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
+        .args(options)
         .arg(env!("CARGO_BIN_EXE_rsc-bench"))
         .args(["count", work, "--times", &times.to_string()])
         .output()
@@ -26,8 +31,9 @@ fn instructions(work: &str, times: u64) -> u64 {
     collected.unwrap_or_else(|| panic!("no count in {stderr}")).1.trim().parse().unwrap()
 }
 
-fn check(work: &str, expected: u64) {
-    let each = (instructions(work, LONG_RUN) - instructions(work, SHORT_RUN)) / (LONG_RUN - SHORT_RUN);
+fn check(work: &str, options: &[&str], expected: u64) {
+    let each = (instructions(work, options, LONG_RUN) - instructions(work, options, SHORT_RUN))
+        / (LONG_RUN - SHORT_RUN);
     let (min, max) = (expected * (100 - TOLERATED_PERCENT) / 100, expected * (100 + TOLERATED_PERCENT) / 100);
     // The expected counts are specific to x86-64.
     if cfg!(target_arch = "x86_64") {
@@ -41,15 +47,15 @@ fn check(work: &str, expected: u64) {
 
 #[test]
 fn heartbeat_batch_stays_within_budget() {
-    check("decision", 3_770_000);
+    check("decision", ENGINE_ONLY, 2_660_000);
 }
 
 #[test]
 fn metadata_change_stays_within_budget() {
-    check("change", 2_650_000);
+    check("change", ENGINE_ONLY, 1_840_000);
 }
 
 #[test]
 fn actor_transaction_stays_within_budget() {
-    check("transaction", 450_000);
+    check("transaction", &[], 450_000);
 }

@@ -102,9 +102,9 @@ impl Producer {
         }
     }
 
-    /// Returns the cached shard count, or `None` if the routing has expired.
+    /// Returns the shard count of the cached routing, even if that has expired.
     pub fn shard_count(&self) -> Option<u32> {
-        self.cached.as_ref().filter(|cached| Instant::now() < cached.until).map(|it| it.routing.shard_count)
+        self.cached.as_ref().map(|cached| cached.routing.shard_count)
     }
 
     /// Returns the remaining validity of the cached routing.
