@@ -172,8 +172,10 @@ async fn create_locked(
     let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
     let settings = match services.store.stream_settings(&plan.prefix).await {
         Ok(settings) => settings.unwrap_or_default(),
-        // Retention and deletion cannot run either while Redis rejects the read.
-        Err(StoreError::Rejected(_)) => StreamSettings::default(),
+        // Retention and deletion cannot run either while the key is inaccessible.
+        Err(StoreError::Rejected(error)) if error.is_permission_denied() || error.code == "WRONGTYPE" => {
+            StreamSettings::default()
+        }
         Err(error) => return Err(failed(error)),
     };
     if settings.deletion.is_some() {
