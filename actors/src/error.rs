@@ -78,6 +78,11 @@ impl CoordinatorError {
         Self { in_doubt: operation.into().map(Box::new), ..self }
     }
 
+    /// Returns whether the cause is temporary, such as a timeout or a lost mutex.
+    pub(crate) fn is_retryable(&self) -> bool {
+        matches!(self.hint, Some(Hint::Retry))
+    }
+
     /// Prefixes the message with the operation that failed.
     pub(crate) fn context(self, code: ErrorCode, context: &str) -> Self {
         Self { code, message: format!("{context}: {}", self.message), ..self }
@@ -246,10 +251,14 @@ pub enum InDoubt {
     )]
     StreamDeletion(String),
     /// Redriving or purging the dead letters of this group.
-    #[error("some dead letters of group {0} may have been processed; list the remaining ones")]
+    #[error(
+        "some dead letters of group {0} may have been processed, or may still be; list the remaining ones"
+    )]
     DeadLetters(GroupKey),
     /// Repairing the shards of the stream with this prefix.
-    #[error("some shards of stream {0} may have been repaired; it is safe to repeat the request")]
+    #[error(
+        "some shards of stream {0} may have been repaired, or may still be; it is safe to repeat the request"
+    )]
     Repair(String),
 }
 

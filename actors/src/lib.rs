@@ -90,7 +90,6 @@ pub use admin::controls::ControlRequest;
 pub use admin::validate::{check_reason, check_request};
 pub use config::{CoordinatorSettings, LagSettings};
 pub use coordinator::Coordinator;
-pub use data::dead_letters::DeadLetterAction;
 pub use error::{CoordinatorError, InDoubt};
 #[doc(hidden)]
 pub use group::manual;
@@ -102,4 +101,5 @@ pub use query::list::{GroupList, GroupQuery};
 pub use query::lookup::StreamFilter;
 pub use query::streams::MessagesQuery;
 pub use resharding::commands::ScaleOutcome;
+pub use rsc_store::DeadLetterAction;
 pub use rsc_store::TRACE_TARGET;

@@ -11,7 +11,8 @@ use rsc_protocol::streams::{
 };
 
 use super::Coordinator;
-use crate::data::dead_letters::{self, DeadLetterAction};
+use crate::DeadLetterAction;
+use crate::data::dead_letters;
 use crate::data::{deletion, list, retention};
 use crate::error::Result;
 

@@ -10,10 +10,14 @@ use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_dead_letter_key;
 use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
-use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{MessagePage, MessageRange, MutexToken, NewMessage, StreamMessage};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::{
+    DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage, PendingOperation,
+    PendingWork, StreamMessage,
+};
 
-use super::stream::{failed, locked};
+use super::pending;
+use super::stream::failed;
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
 use crate::error::{CoordinatorError, InDoubt, Result};
@@ -24,24 +28,16 @@ use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::stream_lock;
 
-/// Dead letters read per acquisition of the stream mutex.
+/// Dead letters read and changed at a time.
 const BATCH_SIZE: usize = 500;
 const HEADER_FIELDS: [&str; 5] =
     [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
-
-/// A change to the selected dead letters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeadLetterAction {
-    /// Append them to the stream for their group, then delete them.
-    Redrive,
-    /// Delete them.
-    Purge,
-}
 
 /// The dead letters of one group, in a Redis stream that other groups may share.
 struct Queue {
     services: Arc<Services>,
     group: GroupKey,
+    created_at: Timestamp,
     key: String,
     /// Dead letters that were not selected because they may belong to another group.
     skipped: AtomicU64,
@@ -79,17 +75,42 @@ pub(crate) async fn change(
     }
     let queue = Queue::open(services, group, dead_letter_key).await?;
     run_detached(services, (!dry_run).then(|| InDoubt::DeadLetters(group.clone())), async move {
-        let result = queue.change(action, &ids.into_iter().collect(), dry_run).await;
-        if !dry_run {
-            metrics::admin_operation(
-                if action == DeadLetterAction::Purge { "purge" } else { "redrive" },
-                &result,
-            );
-        }
+        let change = queue.plan(action, ids.into_iter().collect()).await?;
+        let count = if dry_run {
+            queue.count(&change).await?
+        } else {
+            if !all {
+                queue.count(&change).await?;
+            }
+            let work = PendingWork::DeadLetters(change.clone());
+            let operation = PendingOperation { work, requested_by, reason };
+            let (prefix, in_doubt) = (queue.group.stream_prefix(), InDoubt::DeadLetters(queue.group.clone()));
+            let apply = |token| queue.apply(&change, token);
+            let result = pending::run(&queue.services, prefix, &operation, in_doubt, apply).await;
+            metrics::admin_operation(operation.work.name(), &result);
+            result?
+        };
         let skipped = queue.skipped.into_inner();
-        Ok(DeadLetterResponse { count: result?, skipped, dead_letter_key: queue.key, dry_run })
+        Ok(DeadLetterResponse { count, skipped, dead_letter_key: queue.key, dry_run })
     })
     .await
+}
+
+/// Changes the dead letters that an interrupted request has left.
+pub(super) async fn resume(
+    services: &Arc<Services>,
+    prefix: &str,
+    token: &MutexToken,
+    change: &DeadLetterChange,
+) -> Result<()> {
+    let group = GroupKey::new(prefix, &change.consumer_group).map_err(CoordinatorError::from_validation)?;
+    let queue = Queue::open(services, &group, Some(change.key.clone())).await?;
+    queue.apply(change, token.clone()).await.map(drop)
+}
+
+fn range_of(change: &DeadLetterChange) -> MessageRange {
+    let lowest = *change.ids.first().unwrap_or(&EntryId::MIN);
+    MessageRange { lowest, highest: change.last_id, newest_first: false, limit: BATCH_SIZE }
 }
 
 impl Queue {
@@ -102,9 +123,10 @@ impl Queue {
                 )));
             }
         }
-        group::metadata(services, group).await?;
+        let created_at = group::metadata(services, group).await?.created_at;
         let key = key.unwrap_or_else(|| dead_letter_key(group));
-        Ok(Queue { services: Arc::clone(services), group: group.clone(), key, skipped: AtomicU64::new(0) })
+        let skipped = AtomicU64::new(0);
+        Ok(Queue { services: Arc::clone(services), group: group.clone(), created_at, key, skipped })
     }
 
     async fn read(&self, range: MessageRange) -> Result<MessagePage> {
@@ -130,39 +152,45 @@ impl Queue {
         is_own_stream && field(header, dead_letter::GROUP).is_none_or(|group| group == name)
     }
 
-    /// Applies `action` to `ids`, or to all dead letters if there are none, and returns their number.
-    async fn change(&self, action: DeadLetterAction, ids: &BTreeSet<EntryId>, dry_run: bool) -> Result<u64> {
+    /// Selects `ids`, or all current dead letters if there are none.
+    async fn plan(&self, action: DeadLetterAction, ids: BTreeSet<EntryId>) -> Result<DeadLetterChange> {
         // Fix the end first, so that messages that fail again are not redriven again.
         let newest =
             MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
         let end = self.read(newest).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
-        let (lowest, highest) = (*ids.first().unwrap_or(&EntryId::MIN), *ids.last().unwrap_or(&end));
-        let range = MessageRange { lowest, highest, newest_first: false, limit: BATCH_SIZE };
-        let mut count = 0;
-        if dry_run || !ids.is_empty() {
-            let (mut missing, mut rest) = (ids.clone(), Some(range));
-            while let Some(range) = rest {
-                let selected;
-                (selected, rest) = self.select(range, ids).await?;
-                count += selected.len() as u64;
-                for message in selected {
-                    missing.remove(&message.id);
-                }
-            }
-            if let Some(id) = missing.first() {
-                let message = format!("group {} has no dead letter {id} in {}", self.group, self.key);
-                return Err(CoordinatorError::new(ErrorCode::NotFound, message));
-            }
-        }
-        if dry_run {
-            return Ok(count);
-        }
-        let (mut count, mut rest) = (0, Some(range));
+        Ok(DeadLetterChange {
+            consumer_group: self.group.consumer_group().to_owned(),
+            created_at: self.created_at,
+            key: self.key.clone(),
+            action,
+            last_id: *ids.last().unwrap_or(&end),
+            ids,
+        })
+    }
+
+    /// Counts the selected dead letters. Fails with `NOT_FOUND` if a selected ID is not one.
+    async fn count(&self, change: &DeadLetterChange) -> Result<u64> {
+        let (mut count, mut missing, mut rest) = (0, change.ids.clone(), Some(range_of(change)));
         while let Some(range) = rest {
-            let batch = locked(&self.services, self.group.stream_prefix(), |token| {
-                self.change_batch(action, range, ids, token, &mut count)
-            });
-            let result = batch.await;
+            let selected;
+            (selected, rest) = self.select(range, &change.ids).await?;
+            count += selected.len() as u64;
+            for message in selected {
+                missing.remove(&message.id);
+            }
+        }
+        if let Some(id) = missing.first() {
+            let message = format!("group {} has no dead letter {id} in {}", self.group, self.key);
+            return Err(CoordinatorError::new(ErrorCode::NotFound, message));
+        }
+        Ok(count)
+    }
+
+    /// Changes the selected dead letters that still exist, and returns their number.
+    async fn apply(&self, change: &DeadLetterChange, token: MutexToken) -> Result<u64> {
+        let (mut count, mut rest) = (0, Some(range_of(change)));
+        while let Some(range) = rest {
+            let result = self.change_batch(change, range, &token, &mut count).await;
             rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
         }
         Ok(count)
@@ -195,14 +223,19 @@ impl Queue {
     /// Changes one page and returns the rest of the range.
     async fn change_batch(
         &self,
-        action: DeadLetterAction,
+        change: &DeadLetterChange,
         range: MessageRange,
-        ids: &BTreeSet<EntryId>,
-        token: MutexToken,
+        token: &MutexToken,
         count: &mut u64,
     ) -> Result<Option<MessageRange>> {
-        let (selected, rest) = self.select(range, ids).await?;
-        let results = match action {
+        // Deleting a group does not take the stream mutex.
+        if group::metadata(&self.services, &self.group).await?.created_at != change.created_at {
+            let message = format!("group {} was deleted and created again", self.group);
+            return Err(CoordinatorError::new(ErrorCode::GroupNotFound, message));
+        }
+        let (selected, rest) = self.select(range, &change.ids).await?;
+        stream_lock::renew(&self.services, self.group.stream_prefix(), token).await?;
+        let results = match change.action {
             DeadLetterAction::Redrive if !selected.is_empty() => self.append(&selected).await?,
             _ => vec![Ok(()); selected.len()],
         };
@@ -212,7 +245,7 @@ impl Queue {
         if !done.is_empty() {
             *count += done.len() as u64;
             // Without the mutex, a scale-in may have deleted the shard that has the copy.
-            stream_lock::renew(&self.services, self.group.stream_prefix(), &token).await?;
+            stream_lock::renew(&self.services, self.group.stream_prefix(), token).await?;
             let deleted = self.services.store.delete_messages(&self.key, &done).await;
             deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
         }

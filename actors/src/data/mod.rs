@@ -5,6 +5,7 @@
 pub(crate) mod dead_letters;
 pub(crate) mod deletion;
 pub(crate) mod list;
+pub(crate) mod pending;
 pub(crate) mod retention;
 mod stream;
 pub(crate) mod worker;

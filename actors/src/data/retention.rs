@@ -82,7 +82,7 @@ async fn store(
     let previous = stream.settings.retention_window_ms;
     let groups = stream.groups.into_keys().filter(|_| retention_window_ms.is_some()).collect();
     // "Off" is stored too, so that `rsc restore` can tell it from a lost setting.
-    let settings = StreamSettings { retention_window_ms, groups, deletion: None };
+    let settings = StreamSettings { retention_window_ms, groups, only_pending: false, ..stream.settings };
     stream_lock::renew(services, prefix, &token).await?;
     let stored = services.store.set_stream_settings(prefix, Some(&settings)).await;
     stored.map_err(|error| InDoubt::Retention(prefix.to_owned()).unless_rejected(&error))?;

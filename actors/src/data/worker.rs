@@ -1,4 +1,4 @@
-//! Applies retention and resumes stream deletions in the background.
+//! Applies retention and resumes interrupted operations in the background.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,8 @@ use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::StoreError;
 
 use super::stream::locked;
-use super::{deletion, retention};
+use super::{deletion, pending, retention};
+use crate::error::Result;
 use crate::metrics;
 use crate::services::Services;
 
@@ -45,19 +46,25 @@ async fn pass(services: Arc<Services>) {
     }
     for (prefix, settings) in streams {
         let Some(_guard) = services.runtime.shutdown.try_guard() else { return };
-        let (operation, result) = if settings.deletion.is_some() {
-            let finish = |token| deletion::finish(&services, &prefix, token);
-            ("delete_stream", locked(&services, &prefix, finish).await)
-        } else if settings.retention_window_ms.is_some() {
-            ("trim", retention::trim(&services, &prefix, &index.remove(&prefix).unwrap_or_default()).await)
-        } else {
-            continue;
-        };
-        // A busy mutex usually means that a peer is doing the same work.
-        if let Some(error) = result.err().filter(|error| error.code != ErrorCode::MutexUnavailable) {
-            metrics::lifecycle(operation, "failed");
-            tracing::warn!(prefix, operation, %error, "background stream operation failed; will retry");
+        if !settings.pending.is_empty() {
+            let resume = |token| pending::resume(&services, &prefix, token);
+            report(&prefix, "pending", locked(&services, &prefix, resume).await);
         }
+        if settings.deletion.is_some() {
+            let finish = |token| deletion::finish(&services, &prefix, token);
+            report(&prefix, "delete_stream", locked(&services, &prefix, finish).await);
+        } else if settings.retention_window_ms.is_some() {
+            let index = index.remove(&prefix).unwrap_or_default();
+            report(&prefix, "trim", retention::trim(&services, &prefix, &index).await);
+        }
+    }
+}
+
+fn report(prefix: &str, operation: &'static str, result: Result<()>) {
+    // A busy mutex usually means that a peer is doing the same work.
+    if let Some(error) = result.err().filter(|error| error.code != ErrorCode::MutexUnavailable) {
+        metrics::lifecycle(operation, "failed");
+        tracing::warn!(prefix, operation, %error, "background stream operation failed; will retry");
     }
 }
 

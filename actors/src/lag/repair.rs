@@ -7,11 +7,12 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{GroupRepair, RepairRequest, RepairResponse};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::{MutexToken, ShardSample};
+use rsc_store::{MutexToken, PendingOperation, PendingWork, ShardSample};
 
 use super::{sample_shards, unpaced};
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
+use crate::data::pending;
 use crate::error::{CoordinatorError, InDoubt, Result};
 use crate::metrics;
 use crate::runtime::timeout::report_progress;
@@ -33,9 +34,13 @@ pub(crate) async fn repair(
     let (owned, prefix) = (Arc::clone(services), prefix.to_owned());
     run_detached(services, Some(InDoubt::Repair(prefix.clone())), async move {
         // The mutex keeps a scale-in from deleting a key that this would then recreate.
-        let result = stream_lock::locked(&owned, &prefix, |token| apply(&owned, &prefix, token)).await;
+        let RepairRequest { requested_by, reason, .. } = request;
+        let operation = PendingOperation { work: PendingWork::Repair, requested_by, reason };
+        let in_doubt = InDoubt::Repair(prefix.clone());
+        let work = |token| apply(&owned, &prefix, token);
+        let result = pending::run(&owned, &prefix, &operation, in_doubt, work).await;
         metrics::admin_operation("repair", &result);
-        let RepairRequest { requested_by, reason, .. } = &request;
+        let PendingOperation { requested_by, reason, .. } = &operation;
         match &result {
             Ok(done) => {
                 tracing::info!(prefix, groups = done.groups.len(), requested_by, reason, "repaired shards")
@@ -47,7 +52,8 @@ pub(crate) async fn repair(
     .await
 }
 
-async fn apply(services: &Services, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
+/// Creates what is missing while `token` holds the stream mutex.
+pub(crate) async fn apply(services: &Services, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
     let plan = plan(services, prefix).await?;
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;

@@ -16,7 +16,10 @@ pub use api::audit::AuditTrail;
 pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::sample::{GroupSample, ShardSample, StreamSample};
-pub use api::stream_data::{NewMessage, StreamData, StreamDeletion, StreamSettings, Trim};
+pub use api::stream_data::{
+    DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork, StreamData,
+    StreamDeletion, StreamSettings, Trim,
+};
 pub use api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,

@@ -50,6 +50,7 @@ async fn keeps_dead_letters_that_were_not_appended() {
     fixture.exec("CONFIG SET maxmemory 1");
     fixture.expect("dlq redrive orders billing --all --reason r", 5, &["Redis is full"]).await;
     assert_eq!(fixture.messages(DLQ), ["rsc-stream orders:1 n 1"]);
+    assert!(!fixture.redis.exists("redis-stream:coord:streams"), "a failed redrive is not resumed");
     fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
 }
 

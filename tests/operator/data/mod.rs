@@ -3,6 +3,7 @@
 mod dead_letters;
 mod deletion;
 mod mutex;
+mod pending;
 mod retention;
 mod tail;
 

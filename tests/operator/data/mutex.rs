@@ -38,9 +38,13 @@ async fn writes_nothing_after_losing_the_mutex() {
             step.release();
         });
         response.expect_error(ErrorCode::MutexUnavailable);
+        assert_eq!(response.json()["inDoubt"] == true, !path.ends_with("retention"), "{path}");
     }
     assert_eq!(redis.query::<u64>(&["XLEN", "orders:g:dlq"]), 1);
-    assert!(!redis.exists("redis-stream:coord:streams"));
+    let settings: String = redis.query(&["HGET", "redis-stream:coord:streams", "orders"]);
+    let settings: serde_json::Value = serde_json::from_str(&settings).unwrap();
+    assert_eq!(settings["retentionWindowMs"], json!(null));
+    assert_eq!(settings["pending"].as_array().unwrap().len(), 2, "the redrive and the repair resume later");
     assert!(redis.query::<Vec<redis::Value>>(&["XINFO", "GROUPS", "orders:0"]).is_empty());
 }
 

@@ -1,6 +1,6 @@
 //! Stream settings, and operations that change messages (protocol: "Stream data").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use async_trait::async_trait;
 use rsc_protocol::Timestamp;
@@ -90,6 +90,73 @@ pub struct StreamSettings {
     pub groups: Vec<String>,
     /// A deletion that has started and not finished.
     pub deletion: Option<StreamDeletion>,
+    /// Other operations that have started and not finished, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending: Vec<PendingOperation>,
+    /// Whether the settings exist only to hold `pending`, so that retention is unset rather than off.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub only_pending: bool,
+}
+
+/// A request that any instance finishes after a crash (protocol: "Pending operations").
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct PendingOperation {
+    /// The requested work.
+    pub work: PendingWork,
+    /// The requester.
+    pub requested_by: String,
+    /// The requester's reason.
+    pub reason: String,
+}
+
+/// The work of a [`PendingOperation`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum PendingWork {
+    /// Recreate missing shard keys and Redis consumer groups.
+    Repair,
+    /// Redrive or purge dead letters.
+    DeadLetters(DeadLetterChange),
+}
+
+impl PendingWork {
+    /// Returns the operation's name in logs and metrics.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Repair => "repair",
+            Self::DeadLetters(change) if change.action == DeadLetterAction::Purge => "purge",
+            Self::DeadLetters(_) => "redrive",
+        }
+    }
+}
+
+/// A redrive or purge, with its selection fixed at the time of the request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct DeadLetterChange {
+    /// The group's name.
+    pub consumer_group: String,
+    /// The group's creation time, which tells it from a later group with the same name.
+    pub created_at: Timestamp,
+    /// The key of the dead-letter stream.
+    pub key: String,
+    /// The change to apply.
+    pub action: DeadLetterAction,
+    /// The selected IDs, or none to select all up to `last_id`.
+    pub ids: BTreeSet<EntryId>,
+    /// The highest ID that may be changed.
+    pub last_id: EntryId,
+}
+
+/// A change to the selected dead letters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum DeadLetterAction {
+    /// Append them to the stream for their group, then delete them.
+    Redrive,
+    /// Delete them.
+    Purge,
 }
 
 /// The remaining work of a stream deletion.

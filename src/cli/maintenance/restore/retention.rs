@@ -25,8 +25,10 @@ async fn try_restore(
     prefix: &str,
     window_ms: u64,
 ) -> Result<Option<(Outcome, &'static str)>, StoreError> {
-    let saved = StreamSettings { retention_window_ms: Some(window_ms), ..StreamSettings::default() };
-    let reason = match redis.store.stream_settings(prefix).await? {
+    let stored = redis.store.stream_settings(prefix).await?;
+    let pending = stored.as_ref().map(|stored| stored.pending.clone()).unwrap_or_default();
+    let saved = StreamSettings { retention_window_ms: Some(window_ms), pending, ..StreamSettings::default() };
+    let reason = match stored.filter(|stored| !stored.only_pending) {
         None => "it was missing",
         Some(stored) if stored.retention_window_ms == Some(window_ms) => return Ok(None),
         Some(stored) if stored.deletion.is_some() => {
