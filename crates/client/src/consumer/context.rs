@@ -50,7 +50,7 @@ pub(crate) enum DeadLetterSink {
 impl Context {
     /// Pipelines commands on a shard. Nothing is sent once `send_within` returns zero.
     ///
-    /// Commands that return messages use [`ConnectionRole::Monitoring`], where they cannot delay
+    /// Commands that return messages use [`ConnectionRole::Bulk`], where they cannot delay
     /// acknowledgements and get more time for a large reply.
     pub(crate) async fn send(
         &self,

@@ -20,7 +20,7 @@ pub enum ConnectionRole {
     /// Short, latency-sensitive commands.
     Default,
     /// Reads whose large replies must not delay other commands.
-    Monitoring,
+    Bulk,
     /// Writes followed by `WAIT`, which blocks the connection.
     Durable,
     /// Blocking commands such as `XREAD BLOCK`. Each key has its own connection until
@@ -34,7 +34,7 @@ pub struct Node {
     pool: Vec<Arc<Connection>>,
     /// Indexed by thread ID.
     thread_local: Mutex<HashMap<usize, Arc<Connection>>>,
-    monitoring: Arc<Connection>,
+    bulk: Arc<Connection>,
     durable: Vec<Arc<Connection>>,
     /// Indexed by Redis key.
     blocking: Mutex<HashMap<String, Arc<Connection>>>,
@@ -52,7 +52,7 @@ impl Node {
         Node {
             pool: create_pool(connections),
             thread_local: Mutex::default(),
-            monitoring: connection(),
+            bulk: connection(),
             durable: create_pool(connections.max(DURABLE_CONNECTIONS)),
             blocking: Mutex::default(),
             dialer: Arc::clone(dialer),
@@ -69,7 +69,7 @@ impl Node {
                 None => &self.pool,
             },
             ConnectionRole::Durable => &self.durable,
-            ConnectionRole::Monitoring => return Arc::clone(&self.monitoring),
+            ConnectionRole::Bulk => return Arc::clone(&self.bulk),
             ConnectionRole::Blocking => {
                 let mut blocking = self.blocking.lock();
                 let create = || Arc::new(Connection::new(Arc::clone(&self.dialer), self.target.clone()));
@@ -98,7 +98,7 @@ impl Node {
     pub(crate) fn reserve_blocking(&self, key: &str, max_connections: usize) -> bool {
         self.connection(ConnectionRole::Blocking, key);
         let mut blocking = self.blocking.lock();
-        // The monitoring connection counts too.
+        // The bulk connection counts too.
         let fits = blocking.len() + self.pool.len() < max_connections;
         if !fits {
             blocking.remove(key);
@@ -114,6 +114,6 @@ impl Node {
     pub fn connections(&self) -> impl Iterator<Item = Arc<Connection>> {
         let mut others: Vec<_> = self.blocking.lock().values().cloned().collect();
         others.extend(self.thread_local.lock().values().cloned());
-        self.pool.iter().chain([&self.monitoring]).chain(&self.durable).cloned().chain(others)
+        self.pool.iter().chain([&self.bulk]).chain(&self.durable).cloned().chain(others)
     }
 }

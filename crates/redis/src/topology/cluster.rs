@@ -494,7 +494,7 @@ impl Cluster {
         let deadline = Instant::now() + self.dialer.connect_timeout / 2;
         let mut command = redis::cmd("CLUSTER");
         command.arg("SLOTS");
-        let reply = node.connection(ConnectionRole::Monitoring, "").command(&command, deadline).await;
+        let reply = node.connection(ConnectionRole::Bulk, "").command(&command, deadline).await;
         let reply = reply.map_err(|failure| match failure {
             CommandError::Rejected(error) if error.code == "ERR" => {
                 ErrorDetail::at(address, Cause::Reply(error))

@@ -22,10 +22,8 @@ impl AuditTrail for RedisStore {
         let command = redis::cmd(arguments[0]).arg(&key).arg(&arguments[1..]).to_owned();
         let started = Clock::now();
         let deadline = Instant::now() + self.command_timeout;
-        let replies = self
-            .client
-            .multi_key_pipeline(ConnectionRole::Monitoring, &[(key.clone(), command)], deadline)
-            .await;
+        let replies =
+            self.client.multi_key_pipeline(ConnectionRole::Bulk, &[(key.clone(), command)], deadline).await;
         metrics::record_latency("append_audit", started.elapsed());
         match replies.map_err(CommandError::into_error)?.pop() {
             Some(Err(error)) if error.is_out_of_memory() => self.write_when_full(&key, &arguments).await,

@@ -30,8 +30,7 @@ impl Cursors for RedisStore {
                 return Ok((total, false));
             }
             let arguments = [after.to_string(), range.until.to_string(), pending_of.to_owned()];
-            let reply =
-                self.run_on(ConnectionRole::Monitoring, &SCRIPTS.count_range, &[&key], &arguments).await;
+            let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.count_range, &[&key], &arguments).await;
             let [count, last] = list(reply.map_err(CommandError::into_error)?)?
                 .try_into()
                 .map_err(|_| unexpected("expected a count and an ID"))?;

@@ -35,7 +35,7 @@ impl RedisStore {
         key: &str,
         groups: &[String],
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
-        let reply = self.run_on(ConnectionRole::Monitoring, &SCRIPTS.sample, &[key], groups).await;
+        let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.sample, &[key], groups).await;
         let mut items = list(reply.map_err(CommandError::into_error)?)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {

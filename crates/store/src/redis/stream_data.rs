@@ -106,7 +106,7 @@ impl RedisStore {
         key: &str,
         arguments: &[String],
     ) -> Result<Value, StoreError> {
-        let reply = self.run_on(ConnectionRole::Monitoring, script, &[key], arguments).await;
+        let reply = self.run_on(ConnectionRole::Bulk, script, &[key], arguments).await;
         reply.map_err(CommandError::into_error)
     }
 }

@@ -49,7 +49,7 @@ impl StreamReads for RedisStore {
                 let key = shard_key(stream_prefix, shard);
                 let with_backlog = if check_backlog.contains(shard) { "1" } else { "0" };
                 let arguments = [consumer_group, with_backlog];
-                let reply = self.run_on(ConnectionRole::Monitoring, &SCRIPTS.view, &[&key], &arguments).await;
+                let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.view, &[&key], &arguments).await;
                 Ok((shard, parse_shard_view(reply.map_err(CommandError::into_error)?)?))
             })
             .buffer_unordered(MAX_IN_FLIGHT)
@@ -229,7 +229,7 @@ impl RedisStore {
     ) -> Result<Vec<Reply>, StoreError> {
         let started = Instant::now();
         let deadline = started + self.command_timeout;
-        let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
+        let replies = self.client.multi_key_pipeline(ConnectionRole::Bulk, commands, deadline).await;
         metrics::record_latency(name, started.elapsed());
         replies.map_err(CommandError::into_error)
     }

@@ -117,7 +117,7 @@ async fn probe(context: &Context, key: &str) -> Result<(), RedisClientError> {
     writes.push(acks::command(context, key, Disposition::Ack, &[no_message]));
     let always = || context.options.command_timeout;
     let (reads, writes) = join(
-        context.send(ConnectionRole::Monitoring, key, &reads, &always),
+        context.send(ConnectionRole::Bulk, key, &reads, &always),
         context.send(ConnectionRole::Default, key, &writes, &always),
     )
     .await;

@@ -118,7 +118,7 @@ pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Resu
     // push the prefetched messages behind it to the delivery limit.
     let claims = claim_commands(context, session.key(), rows.iter().map(|row| (row.id, row.count.max(1))));
     let mut claimed = HashMap::new();
-    for reply in pipeline(session, ConnectionRole::Monitoring, &claims).await {
+    for reply in pipeline(session, ConnectionRole::Bulk, &claims).await {
         let entries = entries::parse_entries(reply?).map_err(CommandError::Unknown)?;
         claimed.extend(entries.into_iter().map(|entry| (entry.position, entry)));
     }
@@ -143,7 +143,7 @@ async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<()
     let query = |id: &MessageId| ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let queries: Vec<Cmd> = missing.iter().map(query).collect();
     let mut deleted = Vec::new();
-    for (id, found) in missing.iter().zip(pipeline(session, ConnectionRole::Monitoring, &queries).await) {
+    for (id, found) in missing.iter().zip(pipeline(session, ConnectionRole::Bulk, &queries).await) {
         let found = match found {
             // The entry stays pending, which blocks neither reading nor a drain.
             Err(CommandError::Rejected(error)) if error.is_command_unavailable() => return Ok(()),

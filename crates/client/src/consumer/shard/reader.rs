@@ -203,7 +203,7 @@ impl<'a> Reader<'a> {
         let commands = [read_command(context, stream, count, ">"), query];
         let send_within = || session.lease.remaining().saturating_sub(LEASE_MARGIN);
         let mut replies =
-            context.send(ConnectionRole::Monitoring, stream, &commands, &send_within).await.into_iter();
+            context.send(ConnectionRole::Bulk, stream, &commands, &send_within).await.into_iter();
         let mut reply = || replies.next().unwrap_or_else(|| Err(CommandError::missing_reply()));
         let streams = entries::parse_streams(reply()?).map_err(CommandError::Unknown)?;
         let entries = streams.into_iter().flat_map(|(_, entries)| entries);

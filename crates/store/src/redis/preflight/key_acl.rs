@@ -202,7 +202,7 @@ impl RedisStore {
             return Ok(Vec::new());
         }
         let deadline = Instant::now() + self.command_timeout;
-        let replies = self.client.multi_key_pipeline(ConnectionRole::Monitoring, commands, deadline).await;
+        let replies = self.client.multi_key_pipeline(ConnectionRole::Bulk, commands, deadline).await;
         replies.map_err(CommandError::into_error)
     }
 
