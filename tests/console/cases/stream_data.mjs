@@ -44,6 +44,6 @@ export default async function ({ page, url, until, ask }) {
   await click("Delete stream");
   await page.getByLabel("Type the stream name").fill("orders");
   await page.getByLabel("Also delete all messages").check();
-  await confirm("23 unread", "Delete");
+  await confirm("23 undelivered", "Delete");
   await page.getByText("No streams.").waitFor();
 }

@@ -169,7 +169,7 @@ async fn colliding_names_give_no_access_to_other_streams() {
 async fn dead_letter_keys_give_no_access_to_other_streams() {
     let fixture = Fixture::new(&[("a", "g")]).await;
     for (key, is_allowed) in [("a:dead", true), ("secret:0", false), ("a:b:g:dlq", false)] {
-        fixture.redis.exec(&["XADD", key, "*", "rsc-stream", "a:0", "n", "1"]);
+        fixture.redis.exec(&["XADD", key, "*", "rsc-stream", "a:0", "rsc-group", "g", "n", "1"]);
         let listed =
             fixture.monitor("shop", &format!("streams/a/groups/g/dead-letters?deadLetterKey={key}")).await;
         let body = json!({"requestedBy": "t", "reason": "r", "all": true, "deadLetterKey": key});
