@@ -1,4 +1,4 @@
-//! Hands messages to the application and applies its verdicts. Handlers are built on this.
+//! The pull API: delivers messages, then acknowledges, retries or dead-letters them.
 
 use std::fmt;
 use std::ops::Deref;

@@ -7,7 +7,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 /// How long a reader waits for free space before it checks whether it may exceed the budget.
-const OVERDRAFT_DELAY: Duration = Duration::from_millis(50);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// A read is sized so that messages of this many bytes would just fit into the budget.
 const LARGE_MESSAGE: usize = 512 << 10;
 const MIN_READ_SIZE: usize = 8;
@@ -61,12 +61,13 @@ impl Budget {
     /// Waits until the budget is not exhausted, then reserves `bytes`.
     ///
     /// The reservation may exceed the limit, so that a message larger than the budget is still read.
-    /// A blocked shard can also hold more than its share, because shares shrink as shards are added.
-    /// The wait therefore ends if nothing is freed while `is_idle` says that no work is available.
+    ///
+    /// Stops waiting if no bytes are freed and `is_idle` returns `true`. Otherwise a blocked shard
+    /// that holds more than its share could starve the others.
     pub(crate) async fn reserve(&self, bytes: usize, is_idle: impl Fn() -> bool) -> Reservation<'_> {
         let _first_in_line = self.queue.lock().await;
         while self.used() >= self.limit {
-            if timeout(OVERDRAFT_DELAY, self.freed.notified()).await.is_err() && is_idle() {
+            if timeout(IDLE_CHECK_INTERVAL, self.freed.notified()).await.is_err() && is_idle() {
                 break;
             }
         }
