@@ -3,7 +3,7 @@
 
 use std::ops::RangeInclusive;
 
-use rsc_core::{ControlChange, Group, ShardSet};
+use rsc_core::{CommandError, ControlChange, ControlError, ShardSet};
 use rsc_protocol::controls::{
     CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekRequest,
     SettingsRequest,
@@ -69,7 +69,11 @@ pub(crate) async fn plan(
         Presence::Unhealthy(error) => return Err(error),
         Presence::Absent(_) => return Err(CoordinatorError::not_found(key)),
     };
-    let mut change = to_change(settings, &group, request, now)?;
+    let mut seekable = group.read_set().to_set();
+    if matches!(request, R::Seek(_)) && group.ordering.is_some() {
+        seekable.extend(seek::kept_shards(services, &group).await?.iter());
+    }
+    let mut change = to_change(settings, &group.key, seekable, request, now)?;
     let mut controls = change.preview(&group, &settings.timing, now)?;
     let mut impact = None;
     if let ControlChange::StartSeek(started) = &mut change {
@@ -86,7 +90,8 @@ pub(crate) async fn plan(
 
 fn to_change(
     settings: &CoordinatorSettings,
-    group: &Group,
+    group: &GroupKey,
+    seekable: ShardSet,
     request: ControlRequest,
     now: Timestamp,
 ) -> Result<ControlChange> {
@@ -113,7 +118,12 @@ fn to_change(
         ControlRequest::Resume(request) => ControlChange::Resume(selection(request.shards)?),
         ControlRequest::Seek(SeekRequest { to, shards, requested_by, reason, .. }) => {
             check_reason(&requested_by, &reason.unwrap_or_default(), "the cursors are moved")?;
-            let shards = selection(shards)?.unwrap_or_else(|| group.read_set().to_set());
+            let shards = selection(shards)?.unwrap_or_else(|| seekable.clone());
+            let unknown = shards.minus(&seekable);
+            if !unknown.is_empty() {
+                let cause = ControlError::UnknownShards(unknown);
+                return Err(CommandError::Control { group: group.clone(), cause }.into());
+            }
             ControlChange::StartSeek(seek::unresolved(to, &shards))
         }
         ControlRequest::CancelSeek(_) => ControlChange::CancelSeek,

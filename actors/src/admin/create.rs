@@ -7,17 +7,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use rsc_core::{Command, Group, ShardSet, check_timing};
+use rsc_core::resharding::next_epoch;
+use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{Controls, Position};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings};
 
 use super::controls::check_limits;
-use super::reserve::{self, Reservation};
+use super::reserve::{self, Reservation, Template};
 use super::task::run_detached;
 use super::validate::check_request;
 use crate::dispatch::submit;
@@ -29,7 +31,7 @@ use crate::services::Services;
 use crate::storage::index::{IndexEntry, resolve};
 use crate::storage::provision::provision;
 use crate::storage::stream_lock::MutexKeepAlive;
-use crate::storage::{index, seek, stream_lock};
+use crate::storage::{fences, index, seek, stream_lock};
 
 /// Bounds the work of one request: each group is reserved and provisioned separately.
 const MAX_GROUPS_PER_REQUEST: usize = 100;
@@ -59,6 +61,7 @@ pub(crate) struct CreatePlan {
     prefix: String,
     groups: Vec<GroupKey>,
     shard_count: Option<u32>,
+    ordered: Option<bool>,
     timing: Controls,
     start_position: Option<Position>,
     /// The stream must not exist yet.
@@ -97,6 +100,7 @@ impl CreatePlan {
             prefix: prefix.to_owned(),
             groups,
             shard_count,
+            ordered: request.ordered,
             timing: own_timing(services, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
             start_position: request.start_position,
             new_stream: true,
@@ -113,6 +117,7 @@ impl CreatePlan {
             prefix: group.stream_prefix().to_owned(),
             groups: vec![group.clone()],
             shard_count,
+            ordered: request.ordered,
             timing: own_timing(services, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
             start_position: request.start_position,
             new_stream: false,
@@ -184,9 +189,12 @@ async fn create_locked(
     let others = existing_groups(services, plan).await?;
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(services.settings.default_shard_count);
+    let ordering = initial_ordering(services, plan, &others, shard_count).await?;
     let mut controls = plan.timing.clone();
     if let (Some(position), Some(group)) = (plan.start_position, plan.groups.first()) {
-        let start = controls.seek.insert(seek::unresolved(position, &ShardSet::from(0..shard_count)));
+        let replaying = ordering.iter().flat_map(|ordering| ordering.replaying.iter());
+        let shards: ShardSet = (0..shard_count).chain(replaying).collect();
+        let start = controls.seek.insert(seek::unresolved(position, &shards));
         let streams = seek::resolve(services, group, start).await?;
         for group in &plan.groups {
             check_no_read_position(services, group, &streams).await?;
@@ -201,11 +209,12 @@ async fn create_locked(
         stream_lock::renew(services, &plan.prefix, stream_token).await?;
         services.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
     }
+    let template = Template { shard_count, controls, ordering };
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
         // The shard count is valid only while the stream mutex is still held.
         let result = match stream_lock::renew(services, &plan.prefix, stream_token).await {
-            Ok(()) => reserve::reserve(services, group, shard_count, &controls, &others).await,
+            Ok(()) => reserve::reserve(services, group, &template, &others).await,
             Err(error) => Err(error),
         };
         match result {
@@ -242,6 +251,39 @@ async fn create_locked(
         Some(error) if plan.groups.len() > 1 => Err(error.with_in_doubt(InDoubt::creation(&plan.groups))),
         Some(error) => Err(error),
     }
+}
+
+/// Returns the state of a new group whose stream is ordered (protocol: "Ordered streams").
+async fn initial_ordering(
+    services: &Services,
+    plan: &CreatePlan,
+    others: &[Group],
+    shard_count: u32,
+) -> Result<Option<KeyOrder>> {
+    let prefix = &plan.prefix;
+    let existing = others.iter().filter_map(|group| group.ordering.as_ref()).max_by_key(|it| it.layout.epoch);
+    let is_ordered = if others.is_empty() { plan.ordered.unwrap_or(true) } else { existing.is_some() };
+    if plan.ordered.is_some_and(|ordered| ordered != is_ordered) {
+        return Err(CoordinatorError::invalid(format!("ordered is {is_ordered} for stream {prefix}"))
+            .with_hint("omit ordered to use the stream's mode"));
+    }
+    if !is_ordered {
+        return Ok(None);
+    }
+    let (layout, first_epoch) = match existing {
+        Some(existing) => (existing.layout, existing.first_epoch),
+        None => {
+            let fences = fences::read_first(services, prefix).await?;
+            let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
+            let epoch = next_epoch(&[], &fences, services.store.ping().await.map_err(failed)?);
+            // Fences that outlived the stream's groups still order its messages.
+            let has_history = fences.values().any(|fence| fence.layout.is_some());
+            let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };
+            (layout, if has_history { 0 } else { epoch })
+        }
+    };
+    let replaying = fences::kept_shards(services, prefix, shard_count).await?;
+    Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
 }
 
 /// Rejects a start position that would move the cursor of an existing Redis consumer group.

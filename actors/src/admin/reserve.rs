@@ -45,16 +45,22 @@ struct UnconfirmedAttempts {
     one_succeeded: bool,
 }
 
+/// The initial values of the groups that one request creates.
+pub(crate) struct Template {
+    pub(crate) shard_count: u32,
+    pub(crate) controls: Controls,
+    pub(crate) ordering: Option<rsc_core::KeyOrder>,
+}
+
 /// Reserves the metadata key of a group that does not exist yet. `others` are the stream's groups.
 pub(crate) async fn reserve(
     services: &Arc<Services>,
     group: &GroupKey,
-    shard_count: u32,
-    controls: &Controls,
+    template: &Template,
     others: &[Group],
 ) -> Result<Reservation> {
     let mut unconfirmed = UnconfirmedAttempts::default();
-    let result = try_reserve(services, group, shard_count, controls, others, &mut unconfirmed).await;
+    let result = try_reserve(services, group, template, others, &mut unconfirmed).await;
     if result.is_err() && !unconfirmed.tokens.is_empty() {
         for token in unconfirmed.tokens {
             unlock_group(services, group, token).await;
@@ -83,8 +89,7 @@ fn defer_to_actor(services: &Arc<Services>, group: &GroupKey) {
 async fn try_reserve(
     services: &Arc<Services>,
     group: &GroupKey,
-    shard_count: u32,
-    controls: &Controls,
+    template: &Template,
     others: &[Group],
     unconfirmed: &mut UnconfirmedAttempts,
 ) -> Result<Reservation> {
@@ -120,9 +125,16 @@ async fn try_reserve(
                 |remaining| Tombstone { reading_until: now.plus(millis(remaining)), ..Tombstone::default() },
             );
         let former = tombstone.as_ref().or(lost_group.as_ref());
-        let creation =
-            lifecycle::create_in_stream(group, shard_count, now, &metadata_token, former, timing, others)
-                .with_controls(controls.clone());
+        let creation = lifecycle::create_in_stream(
+            group,
+            template.shard_count,
+            now,
+            &metadata_token,
+            former,
+            timing,
+            others,
+        )
+        .with(template.controls.clone(), template.ordering.clone());
         match services.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
             WriteOutcome::Applied(version) => {
                 return add_to_index(

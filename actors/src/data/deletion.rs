@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::{ShardSet, StoreVersion, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
-use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMessages};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
 use rsc_store::{MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
@@ -211,9 +211,14 @@ pub(super) async fn finish(services: &Arc<Services>, prefix: &str, token: MutexT
             }
         }
         if *delete_data {
-            let mut keys = dead_letter_keys(prefix, deletion.groups.keys());
-            keys.extend(deletion.shards.iter().map(|shard| shard_key(prefix, *shard)));
-            let deletions = keys.into_iter().map(|key| delete_key(services, prefix, &token, key));
+            let dead_letters =
+                dead_letter_keys(prefix, deletion.groups.keys()).into_iter().map(|key| (key, None));
+            let shards = deletion
+                .shards
+                .clone()
+                .into_iter()
+                .map(|at| (shard_key(prefix, at), Some(fence_key(prefix, at))));
+            let deletions = dead_letters.chain(shards).map(|keys| delete_key(services, prefix, &token, keys));
             stream::iter(deletions).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
         }
         tracing::info!(prefix, delete_data, requested_by, reason, "stream deleted");
@@ -222,13 +227,19 @@ pub(super) async fn finish(services: &Arc<Services>, prefix: &str, token: MutexT
     services.store.set_stream_settings(prefix, None).await.map_err(failed("finish a deletion", prefix))
 }
 
-/// Deletes a key while the stream mutex is certainly held, as in [`stream_lock::shard_deadlines`].
-async fn delete_key(services: &Services, prefix: &str, token: &MutexToken, key: String) -> Result<()> {
+/// Deletes a key and its fence while the stream mutex is certainly held, as in [`stream_lock::shard_deadlines`].
+async fn delete_key(
+    services: &Services,
+    prefix: &str,
+    token: &MutexToken,
+    (key, fence): (String, Option<String>),
+) -> Result<()> {
     let failed = failed("delete a key with UNLINK", &key);
     let (now, _) = services.store.time_and_length(&key).await.map_err(&failed)?;
     stream_lock::renew(services, prefix, token).await?;
     let not_after = now.plus(millis(services.settings.mutex_ttl));
-    let in_time = services.store.delete_stream_key(&key, not_after).await.map_err(&failed)?;
+    let in_time =
+        services.store.delete_stream_key(&key, fence.as_deref(), not_after).await.map_err(&failed)?;
     report_progress();
     in_time.then_some(()).ok_or_else(CoordinatorError::store_timeout)
 }

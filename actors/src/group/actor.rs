@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, WrapFuture};
-use rsc_core::{Command, Loaded, ShardSet};
+use rsc_core::{Command, KeyOrder, Loaded, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -22,7 +22,7 @@ use crate::handle::registry::GroupHandle;
 use crate::message::{ActorEnded, Envelope, Request, WatchStream};
 use crate::services::Services;
 use crate::storage::provision::provision;
-use crate::storage::seek;
+use crate::storage::{fences, seek};
 
 /// The group is reported as unhealthy after more consecutive lock timeouts than this.
 const MAX_LOCK_TIMEOUTS: u32 = 2;
@@ -31,7 +31,7 @@ const MAX_PEER_POLL_DELAY: Duration = Duration::from_millis(50);
 /// Multiplies the peer poll delay while no rebalance is in progress.
 const STABLE_PEER_POLL_FACTOR: u32 = 5;
 const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
-const SEEK_RETRY_DELAY: Duration = Duration::from_secs(1);
+const TASK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct GroupActor {
     services: Arc<Services>,
@@ -47,6 +47,8 @@ pub(crate) struct GroupActor {
     provisioning: Provisioning,
     /// A task is running a phase of the group's seek.
     is_seeking: bool,
+    /// The task that measures the watermark, and the state that it started from.
+    measuring: Option<(KeyOrder, SpawnHandle)>,
     stream_check: StreamCheck,
     consecutive_lock_timeouts: u32,
     _shutdown_guard: TaskTrackerToken,
@@ -98,6 +100,7 @@ impl GroupActor {
                 peer_poll: None,
                 provisioning: Provisioning::Idle,
                 is_seeking: false,
+                measuring: None,
                 stream_check: StreamCheck::NotRequested,
                 consecutive_lock_timeouts: 0,
                 _shutdown_guard: shutdown_guard,
@@ -183,6 +186,7 @@ impl GroupActor {
         self.phase = Phase::Idle(state);
         self.poll_peer(ctx);
         self.advance_seek(ctx);
+        self.measure_watermark(ctx);
         self.advance(ctx);
     }
 
@@ -281,9 +285,12 @@ impl GroupActor {
     fn watch_stream(&mut self, state: &ActorState) {
         let Some(Loaded { group, .. }) = state.cache.last_seen() else { return };
         let check = StreamCheck::Requested { during_correction: group.metadata_correction.is_some() };
-        let changed = std::mem::replace(&mut self.stream_check, check) != check;
+        let previous = std::mem::replace(&mut self.stream_check, check);
+        let changed = previous != check;
+        // Lost writes can leave the fences ahead of the metadata.
+        let checks_fences = group.ordering.is_some() && previous != StreamCheck::NotRequested;
         if group.active_resharding_id.is_some()
-            || (changed && self.services.registry.has_sibling(&self.group))
+            || (changed && (checks_fences || self.services.registry.has_sibling(&self.group)))
         {
             let prefix = self.group.stream_prefix().to_owned();
             let _ = self.services.resharder.send(WatchStream { prefix, immediately: changed });
@@ -313,12 +320,59 @@ impl GroupActor {
             }
             // The tick reloads the metadata, which a peer may have changed.
             inbox.request_tick();
-            tokio::time::sleep(SEEK_RETRY_DELAY).await;
+            tokio::time::sleep(TASK_RETRY_DELAY).await;
         };
         ctx.spawn(phase.into_actor(self).map(|(), actor, ctx| {
             actor.is_seeking = false;
             actor.advance_seek(ctx);
         }));
+    }
+
+    /// Raises the watermark as the group finishes older layouts. Peers may do the same.
+    fn measure_watermark(&mut self, ctx: &mut Context<Self>) {
+        let Phase::Idle(state) = &self.phase else { return };
+        let Some(Loaded { group, .. }) = state.cache.last_seen() else { return };
+        let is_ready = !group.provisioning_pending && group.metadata_correction.is_none();
+        // The end of a seek invalidates every earlier measurement.
+        let ordering = group
+            .ordering
+            .as_ref()
+            .filter(|it| is_ready && it.needs_measuring() && group.controls.seek.is_none());
+        if self.measuring.as_ref().map(|(started_from, _)| started_from) == ordering {
+            return;
+        }
+        if let Some((_, task)) = self.measuring.take() {
+            ctx.cancel_future(task);
+        }
+        let Some(ordering) = ordering.cloned() else { return };
+        let (services, key, inbox) =
+            (Arc::clone(&self.services), self.group.clone(), Arc::clone(&self.handle.inbox));
+        let (started_from, read_set) = (ordering.clone(), group.read_set().to_set());
+        let task = async move {
+            match fences::await_progress(&services, &key, &ordering, &read_set).await {
+                Ok(None) => return false,
+                Ok(Some(raise)) => {
+                    if let Ok(reply) = inbox.push(Request::Command(Command::RaiseWatermark(raise))) {
+                        let _ = reply.await;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(group = %key, %error, "failed to measure the watermark; retrying")
+                }
+            }
+            // A successful commit changes the state, which cancels this task.
+            tokio::time::sleep(TASK_RETRY_DELAY).await;
+            true
+        };
+        let task = ctx.spawn(task.into_actor(self).map(|has_failed, actor, ctx| {
+            actor.measuring = None;
+            // A group without members makes no progress. Its next transaction restarts the task.
+            let Phase::Idle(state) = &actor.phase else { return };
+            if has_failed || state.cache.last_seen().is_some_and(|it| it.group.state != GroupState::Empty) {
+                actor.measure_watermark(ctx);
+            }
+        }));
+        self.measuring = Some((started_from, task));
     }
 
     /// Completes an interrupted creation. Provisioning is idempotent, so peers may do the same.

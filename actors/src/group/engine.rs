@@ -144,6 +144,9 @@ pub(crate) fn log_transitions(decision: &Decision) {
                 metrics::migration_step(step);
                 tracing::info!(%group, version, resharding_id, step, ?state, shard_count, "migration step");
             }
+            T::WatermarkRaised { watermark, overridden } => {
+                tracing::info!(%group, version, watermark, overridden, "watermark raised");
+            }
             T::Warning { member_id, kind, message } => {
                 tracing::warn!(%group, version, member_id, ?kind, detail = message, "member is misbehaving");
             }

@@ -31,14 +31,14 @@ pub(crate) async fn of_deletion(services: &Services, key: &GroupKey, shard_count
 
 /// Warns about messages in keys beyond the shard count of new `groups`, which share a stream.
 pub(crate) async fn of_creation(services: &Services, groups: &[Group]) -> Vec<String> {
-    let Some(Group { key, shard_count, .. }) = groups.first() else { return Vec::new() };
+    let Some(first @ Group { key, shard_count, .. }) = groups.first() else { return Vec::new() };
     let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
     let samples = sample_from(services, key.stream_prefix(), *shard_count..*shard_count, &names).await;
     or_failure(samples.map(|samples| {
         let needed = samples.keys().last().map_or(0, |last| last.saturating_add(1));
         let scale = format!("rsc scale {} {needed} --reason TEXT", shell_quote(key.stream_prefix()));
         let warn = |name: &String| {
-            let left = unread(&samples, name, |_, _| true)?;
+            let left = unread(&samples, name, |shard, _| !first.read_set().contains(shard))?;
             Some(format!(
                 "group {name:?} will not read {left}, beyond its shard count; to read them, run {scale}"
             ))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use rsc_core::resharding::{next_epoch, plan_layouts};
 use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resharding::{
@@ -14,8 +15,8 @@ use rsc_store::MutexToken;
 use super::drain::group_names;
 use super::dry_run;
 use super::preconditions::{
-    check_groups, check_no_correction, check_no_seek, check_resumable, check_target, migration_conflict,
-    migration_not_found, rollback_not_allowed, running_migration,
+    check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
+    is_ordered, migration_conflict, migration_not_found, rollback_not_allowed, running_migration,
 };
 use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile, redis_time};
 use super::status::describe_next_step;
@@ -27,7 +28,7 @@ use crate::message::WatchStream;
 use crate::metrics;
 use crate::query::blocked;
 use crate::services::Services;
-use crate::storage::{index, stream_lock};
+use crate::storage::{fences, index, stream_lock};
 
 /// The result of a scale request.
 #[derive(Debug)]
@@ -55,6 +56,7 @@ pub(crate) async fn scale(
         let groups = index::load_stream_groups(services, &prefix).await?;
         check_groups(&prefix, &groups, only_group.as_ref())?;
         check_no_seek(&groups)?;
+        check_ordered(&groups, target, &request)?;
         if groups.iter().any(|group| target > group.shard_count) {
             blocked::ensure_free_memory(services).await?;
         }
@@ -97,16 +99,18 @@ async fn scale_locked(
         }
         None => {
             check_no_correction(&groups)?;
-            if groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
+            // The fences of an ordered stream can reveal a lost resize.
+            if is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
                 groups = reconcile(services, drains, prefix, token).await?.groups;
                 if let Some(running) = running_migration(&groups) {
                     return Err(migration_conflict(prefix, running));
                 }
             }
-            if groups.iter().all(|group| group.shard_count == target) {
+            let ordered = check_ordered(&groups, target, request)?;
+            if groups.iter().all(|group| group.shard_count == target) && ordered == is_ordered(&groups) {
                 return Ok(noop(prefix, target, &groups));
             }
-            prepare(services, prefix, &groups, target, request).await?
+            prepare(services, prefix, &groups, (target, ordered), request).await?
         }
     };
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
@@ -136,17 +140,20 @@ async fn prepare(
     services: &Arc<Services>,
     prefix: &str,
     groups: &[Group],
-    target: u32,
+    (target, ordered): (u32, bool),
     request: &ScaleRequest,
 ) -> Result<String> {
     let id = new_migration_id();
     let newest =
         groups.iter().flat_map(|group| group.migrations.values()).map(|migration| migration.created_at).max();
     let now = redis_time(services, prefix).await?;
+    // A stream that was ordered before still has its fences.
+    let fences = if ordered { fences::read_first(services, prefix).await? } else { Default::default() };
     let spec = MigrationSpec {
         resharding_id: id.clone(),
         from_shard_count: groups.first().map_or(0, |group| group.shard_count),
         to_shard_count: target,
+        layouts: plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now)),
         // The newest migration wins, so keep timestamps increasing even if the clock goes back.
         created_at: newest.map_or(now, |newest| now.max(newest.plus(1))),
         requested_by: request.requested_by.clone(),

@@ -45,6 +45,22 @@ pub(super) fn check_no_seek(groups: &[Group]) -> Result<()> {
     Err(CommandError::Control { group: group.key.clone(), cause: ControlError::SeekRunning }.into())
 }
 
+pub(super) fn is_ordered(groups: &[Group]) -> bool {
+    groups.iter().any(|group| group.ordering.is_some())
+}
+
+/// Returns whether the stream is to be ordered. Rejects a request that also changes the count.
+///
+/// Producers need one routing TTL to start using fences, so that resize would not keep key order.
+pub(super) fn check_ordered(groups: &[Group], target: u32, request: &ScaleRequest) -> Result<bool> {
+    let ordered = request.ordered.unwrap_or(is_ordered(groups));
+    if ordered != is_ordered(groups) && groups.iter().any(|group| group.shard_count != target) {
+        return Err(CoordinatorError::invalid("ordered and the shard count cannot change in one request")
+            .with_hint("change ordered with the current shard count first"));
+    }
+    Ok(ordered)
+}
+
 /// Returns the newest migration that is active in any of `groups`.
 pub(super) fn running_migration(groups: &[Group]) -> Option<&Migration> {
     let running = groups.iter().filter_map(Group::active_migration);
@@ -58,7 +74,8 @@ pub(super) fn check_resumable(
     target: u32,
     request: &ScaleRequest,
 ) -> Result<()> {
-    if running.to_shard_count != target || running.state.is_rollback() {
+    let changes_mode = request.ordered.is_some_and(|ordered| ordered != running.layouts.forward.is_some());
+    if running.to_shard_count != target || changes_mode || running.state.is_rollback() {
         return Err(migration_conflict(prefix, running));
     }
     if request.retire.is_some_and(|retire| retire != running.retire) {

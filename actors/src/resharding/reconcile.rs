@@ -19,7 +19,7 @@ use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::provision::provision;
 use crate::storage::stream_lock::MutexKeepAlive;
-use crate::storage::{index, stream_lock};
+use crate::storage::{fences, index, stream_lock};
 
 /// Limits how long a pass holds the stream mutex. The next pass continues the work.
 const MAX_ITERATIONS: usize = 64;
@@ -55,7 +55,7 @@ async fn run_steps(
     prefix: &str,
     token: &MutexToken,
 ) -> Result<PassResult> {
-    let mut checks = BTreeMap::new();
+    let (mut checks, mut fences) = (BTreeMap::new(), BTreeMap::new());
     let new_migration_id = new_migration_id();
     let mut iterations = 0;
     loop {
@@ -66,6 +66,7 @@ async fn run_steps(
             now,
             settings: &services.settings.timing,
             checks: &checks,
+            fences: &fences,
             fresh_id: &new_migration_id,
         };
         let next = plan_next(&view);
@@ -84,8 +85,13 @@ async fn run_steps(
                     let deadlines = stream_lock::shard_deadlines(services, prefix, token, &shards).await?;
                     checks.extend(delete(services, prefix, deadlines, &groups).await?);
                 }
+                Action::RaiseFences { layout, shards } => {
+                    fences.extend(fences::read(services, prefix, &shards, Some(layout), None).await?);
+                    report_progress();
+                }
                 Action::Provision { group, shards } => {
                     checks.clear();
+                    fences.clear();
                     ensure_streams(services, &group, &shards).await?;
                     report_progress();
                 }

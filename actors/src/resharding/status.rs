@@ -65,7 +65,11 @@ async fn explain(
     };
 
     let now = redis_time(services, prefix).await?;
+    // Assume that no fence has to be raised. The plan still shows an unfenced layout.
+    let shards = groups.iter().flat_map(|group| group.known_shards().iter().collect::<Vec<_>>());
+    let fences = shards.chain([0]).map(|shard| (shard, rsc_core::ShardFence::default())).collect();
     let view = StreamView {
+        fences: &fences,
         groups: &groups,
         now,
         settings: &services.settings.timing,
@@ -220,6 +224,7 @@ pub(crate) fn describe_next_step(next: &Plan) -> String {
                 MigrationStep::Prepare { .. } => "prepare the migration",
                 MigrationStep::Provisioned => "mark the streams as provisioned",
                 MigrationStep::Activate => "route producers to the new shard count",
+                MigrationStep::Fenced(_) => "make every shard reject the previous shard count",
                 MigrationStep::BeginDrain => "start draining the removed shards",
                 MigrationStep::Retire(_) => "stop assigning the removed shards that are empty",
                 MigrationStep::Reopen(_) => "reassign removed shards that have new messages",
@@ -233,6 +238,7 @@ pub(crate) fn describe_next_step(next: &Plan) -> String {
         Some(Action::Provision { group, .. }) => {
             format!("next step: create the missing streams of group {group}")
         }
+        Some(Action::RaiseFences { .. }) => "next step: raise the shards' fences".to_owned(),
         Some(Action::CheckDrained(_)) => "next step: check whether the removed shards are empty".to_owned(),
         Some(Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
     }

@@ -1,5 +1,6 @@
 //! Multi-step store operations shared by the actors and admin operations.
 
+pub(crate) mod fences;
 pub(crate) mod index;
 pub(crate) mod provision;
 pub(crate) mod seek;

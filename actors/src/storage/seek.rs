@@ -8,13 +8,14 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
-use rsc_core::{CURSOR_MOVE_WINDOW_MS, ControlChange, ShardSet};
+use rsc_core::{CURSOR_MOVE_WINDOW_MS, ControlChange, Group, ShardSet};
 use rsc_protocol::controls::{Position, Seek, SeekImpact};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{CountRange, CursorMove, ReadResult, ShardView, StoreError, StreamView};
 
+use super::fences;
 use crate::error::{CoordinatorError, Result};
 use crate::runtime::time::millis;
 use crate::runtime::timeout::report_progress;
@@ -52,6 +53,13 @@ fn cursor_of(group: &GroupKey, shard: u32, streams: &Streams) -> Result<EntryId>
         CoordinatorError::new(ErrorCode::NotFound, format!("Redis has no consumer group {name} on {key}"))
             .with_hint("repair the shard, or seek only the other shards")
     })
+}
+
+/// Returns the removed shards of an ordered stream that still exist and have the group.
+pub(crate) async fn kept_shards(services: &Services, group: &Group) -> Result<ShardSet> {
+    let kept = fences::kept_shards(services, group.key.stream_prefix(), group.shard_count).await?;
+    let streams = read_streams(services, &group.key, &kept).await?;
+    Ok(kept.iter().filter(|shard| cursor_of(&group.key, *shard, &streams).is_ok()).collect())
 }
 
 /// Returns a seek of `shards` whose cursors are not resolved yet.

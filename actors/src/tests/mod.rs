@@ -185,6 +185,7 @@ pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey)
 
 pub(crate) fn scale_request(count: i64) -> ScaleRequest {
     ScaleRequest {
+        ordered: None,
         target_shard_count: count,
         requested_by: "test".into(),
         reason: "a test".into(),

@@ -32,6 +32,7 @@ impl Member {
             metadata_token: None,
             sequence: None,
             wait_ms: None,
+            watermark: None,
         };
         let path = format!("/coord/v1/streams/{stream}/groups/{stream}/members/{name}/heartbeat");
         Member { path, state, sequence: 0 }

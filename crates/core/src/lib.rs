@@ -29,6 +29,8 @@
 //! - A **correction** resynchronises the members after Redis has lost writes.
 //! - A **migration** changes the shard count. Until removed shards are drained, they stay in the
 //!   **read set**: the shards that are assigned to members.
+//! - In an ordered stream, each shard count is published as a **layout** with an epoch. A shard's
+//!   **fence** rejects older layouts, and a group's **watermark** delays messages of newer ones.
 //!
 //! The central safety rule is that a shard is never granted while another member owns it or while
 //! it is on hold.
@@ -105,6 +107,7 @@ pub use model::group::{
 pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
 pub use model::member_map::{MemberMap, Members, Targets};
 pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};
+pub use model::ordering::{KeyOrder, Layouts, ShardFence, WatermarkRaise};
 pub use model::routing::{MAX_INDEX_AGE, RoutingState};
 pub use model::tombstone::Tombstone;
 pub use model::warning::{Anomaly, MAX_WARNINGS_PER_KIND, Warning, WarningKind};

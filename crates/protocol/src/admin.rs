@@ -17,6 +17,9 @@ pub struct CreateStreamRequest {
     /// Number of shards, at least 1. Defaults to the configured count.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
+    /// Whether the stream keeps key order across resizes. Defaults to `true` for a new stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ordered: Option<bool>,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log.
@@ -66,6 +69,9 @@ pub struct CreateGroupRequest {
     /// Number of shards, at least 1. Must match the stream's count if the stream exists.
     #[serde(default)]
     pub initial_shard_count: Option<i64>,
+    /// Whether the stream keeps key order across resizes. Defaults to `true` for a new stream.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ordered: Option<bool>,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log.

@@ -10,11 +10,13 @@ pub const TRACEPARENT: &str = "rsc-traceparent";
 pub const TRACESTATE: &str = "rsc-tracestate";
 /// The only consumer group that processes the message. Other groups acknowledge and skip it.
 pub const ONLY_GROUP: &str = "rsc-only-group";
+/// The epoch of the layout that routed the message (protocol: "Ordered streams").
+pub const EPOCH: &str = "rsc-epoch";
 
 /// Returns whether `name` is an envelope field rather than part of the application's message.
 #[must_use]
 pub fn is_reserved(name: &[u8]) -> bool {
-    [KEY, TRACEPARENT, TRACESTATE, ONLY_GROUP].iter().any(|reserved| reserved.as_bytes() == name)
+    [KEY, TRACEPARENT, TRACESTATE, ONLY_GROUP, EPOCH].iter().any(|reserved| reserved.as_bytes() == name)
 }
 
 /// The fields that precede the original envelope and fields in a dead letter.

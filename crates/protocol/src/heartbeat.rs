@@ -58,6 +58,10 @@ pub struct HeartbeatRequest {
     /// (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_ms: Option<u64>,
+    /// The last watermark received, or 0. Sending it declares that the member waits for the
+    /// watermark (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watermark: Option<u64>,
 }
 
 fn null_is_empty<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
@@ -383,6 +387,10 @@ pub struct HeartbeatResponse {
     /// The maximum `waitMs`; 0 if long polling is unsupported (extension).
     #[serde(default)]
     pub max_wait_ms: u64,
+    /// The highest `rsc-epoch` that the member may process. Absent if there is no limit, or if the
+    /// status does not renew the lease (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub watermark: Option<u64>,
     /// Human-readable explanation of the status; empty for `OK` (extension).
     #[serde(default)]
     pub reason: String,

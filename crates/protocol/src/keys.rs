@@ -125,6 +125,12 @@ pub fn shard_key(stream_prefix: &str, shard_index: u32) -> String {
     format!("{stream_prefix}:{shard_index}")
 }
 
+/// Returns the key of a shard's fence, which is in the shard's cluster slot.
+#[must_use]
+pub fn fence_key(stream_prefix: &str, shard: u32) -> String {
+    format!("{stream_prefix}:fence:{{{stream_prefix}:{shard}}}")
+}
+
 /// The default dead-letter stream of a group, such as `orders:billing:dlq`.
 #[must_use]
 pub fn dead_letter_key(group: &GroupKey) -> String {

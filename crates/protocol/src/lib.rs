@@ -21,6 +21,7 @@ pub mod monitoring;
 pub mod names;
 #[cfg(feature = "openapi")]
 mod openapi;
+pub mod ordering;
 pub mod resharding;
 pub mod routing;
 mod shard_set;
@@ -70,6 +71,8 @@ pub const PROTOCOL_VERSION: i64 = 1;
 pub const SCHEMA_VERSION: u64 = 1;
 /// The schema version of a group that has `controls`, which older coordinators would ignore.
 pub const CONTROLS_SCHEMA_VERSION: u64 = 2;
+/// The schema version of a group whose stream is ordered, or is becoming so.
+pub const ORDERED_SCHEMA_VERSION: u64 = 3;
 /// The highest supported storage format, written when deltas exist on top of the snapshot
 /// (protocol: "Redis layout").
 ///

@@ -88,6 +88,10 @@ pub struct ScaleRequest {
     /// The handling of removed shards. Defaults to `KEEP`.
     #[serde(default)]
     pub retire: Option<Retire>,
+    /// Whether the stream keeps key order across resizes. Defaults to the current mode. Changing it
+    /// requires the current shard count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ordered: Option<bool>,
     /// Return the plan without changing anything.
     #[serde(default)]
     pub dry_run: bool,

@@ -6,6 +6,7 @@ use crate::MetadataVersion;
 use crate::hash::redis_slot;
 use crate::keys::{shard_key, stream_key_pattern};
 use crate::names::GroupKey;
+use crate::ordering::ShardLayout;
 
 /// The name of the shard hash, for clients that check it.
 pub const SHARD_HASH: &str = "murmur3_32";
@@ -38,6 +39,12 @@ pub struct ProducerRouting {
     /// The shard hash to use (extension).
     #[serde(default)]
     pub hash: String,
+    /// The layout to publish with, if the stream is ordered (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layout: Option<ShardLayout>,
+    /// Whether every shard rejects layouts older than `layout` (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
 }
 
 /// One shard as producers see it.
@@ -79,6 +86,8 @@ impl ProducerRouting {
             routing_cache_ttl_ms,
             metadata_token: metadata_token.to_owned(),
             hash: SHARD_HASH.to_owned(),
+            layout: None,
+            fenced: false,
         }
     }
 }

@@ -29,7 +29,7 @@ pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
     let body = Compatibility {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol_versions: vec![rsc_protocol::PROTOCOL_VERSION],
-        schema_version: rsc_protocol::CONTROLS_SCHEMA_VERSION,
+        schema_version: rsc_protocol::ORDERED_SCHEMA_VERSION,
         layout_version: rsc_protocol::LAYOUT_VERSION,
         hash: rsc_protocol::routing::SHARD_HASH.to_owned(),
         waiting_heartbeats: true,

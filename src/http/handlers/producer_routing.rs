@@ -40,11 +40,12 @@ fn respond(request: &HttpRequest, routing: &ProducerRouting) -> HttpResponse {
     if is_current { response.finish() } else { response.json(routing) }
 }
 
-/// Builds an ETag from the four values that, together with the path, determine the body.
+/// Builds an ETag from the values that, together with the path, determine the body.
 fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     let token = utf8_percent_encode(&routing.metadata_token, NON_ALPHANUMERIC);
+    let layout = routing.layout.map(|it| format!("-{}-{}", it.epoch, routing.fenced)).unwrap_or_default();
     EntityTag::new_strong(format!(
-        "{}-{}-{}-{token}",
+        "{}-{}-{}-{token}{layout}",
         routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms
     ))
 }

@@ -31,6 +31,12 @@ impl Entry {
         Entry { position: MessageId::parse(&id), id, envelope, fields, size: data + ENTRY_OVERHEAD }
     }
 
+    /// Returns the epoch of the layout that routed the message, or 0 if it has none.
+    pub(crate) fn epoch(&self) -> u64 {
+        let stamp = self.reserved(envelope::EPOCH).and_then(|stamp| str::from_utf8(stamp).ok());
+        stamp.and_then(|stamp| stamp.parse().ok()).unwrap_or(0)
+    }
+
     /// Returns the value of an envelope field.
     pub(crate) fn reserved(&self, name: &str) -> Option<&[u8]> {
         find_field(&self.envelope, name)

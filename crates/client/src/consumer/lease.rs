@@ -21,6 +21,8 @@ pub(crate) struct MemberLease {
     expires_at_micros: AtomicU64,
     duration_ms: AtomicU64,
     rebalance_timeout_ms: AtomicU64,
+    /// The highest `rsc-epoch` that may be processed.
+    watermark: watch::Sender<u64>,
 }
 
 impl MemberLease {
@@ -31,6 +33,7 @@ impl MemberLease {
             expires_at_micros: 0.into(),
             duration_ms: DEFAULT_DURATION_MS.into(),
             rebalance_timeout_ms: u64::MAX.into(),
+            watermark: watch::Sender::new(u64::MAX),
         }
     }
 
@@ -61,6 +64,20 @@ impl MemberLease {
     pub(crate) fn set_expiry(&self, expiry: Option<Duration>) {
         let micros = u64::try_from(expiry.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.expires_at_micros.store(micros, Ordering::Release);
+    }
+
+    /// Sets the watermark. `None` means that no message waits.
+    pub(crate) fn set_watermark(&self, watermark: Option<u64>) {
+        let watermark = watermark.unwrap_or(u64::MAX);
+        self.watermark.send_if_modified(|stored| std::mem::replace(stored, watermark) != watermark);
+    }
+
+    pub(crate) fn watermark(&self) -> u64 {
+        *self.watermark.borrow()
+    }
+
+    pub(crate) async fn watermark_reached(&self, epoch: u64) {
+        let _ = self.watermark.subscribe().wait_for(|watermark| *watermark >= epoch).await;
     }
 
     pub(crate) fn remaining(&self) -> Duration {

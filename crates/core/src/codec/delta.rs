@@ -290,6 +290,7 @@ pub fn catch_up<'w>(
         grants_from: current.grants_from,
         longest_lease: current.longest_lease,
         controls: current.controls.clone(),
+        ordering: current.ordering.clone(),
         clock_resets: current.clock_resets,
         provisioning_pending: current.provisioning_pending,
         max_routing_cache_ttl_ms: current.max_routing_cache_ttl_ms,

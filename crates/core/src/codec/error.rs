@@ -1,6 +1,8 @@
 //! Errors from decoding stored metadata.
 
-use rsc_protocol::{CONTROLS_SCHEMA_VERSION, LAYOUT_VERSION, SCHEMA_VERSION, StoreRevision};
+use rsc_protocol::{
+    CONTROLS_SCHEMA_VERSION, LAYOUT_VERSION, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, StoreRevision,
+};
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -16,7 +18,7 @@ pub enum LoadError {
     #[error("the key contains the metadata of an unrelated group ({stream_prefix}, {consumer_group})")]
     Foreign { stream_prefix: String, consumer_group: String },
     #[error(
-        "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, or {CONTROLS_SCHEMA_VERSION} for a group with controls"
+        "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, {CONTROLS_SCHEMA_VERSION} for a group with controls, and {ORDERED_SCHEMA_VERSION} for an ordered stream"
     )]
     Schema { found: String },
     #[error("layoutVersion {found} is not supported; this coordinator reads up to {LAYOUT_VERSION}")]

@@ -1,13 +1,14 @@
 //! Validates and decodes a group's Redis hash.
 
+use std::ops::RangeInclusive;
+
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{
-    CONTROLS_SCHEMA_VERSION, GroupKey, LAYOUT_VERSION, LiveRevision, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION,
+    GroupKey, LAYOUT_VERSION, LiveRevision, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION,
     StoreRevision, Timestamp,
 };
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::delta;
@@ -54,19 +55,22 @@ pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     })
 }
 
+const SUPPORTED_SCHEMAS: RangeInclusive<u64> = SCHEMA_VERSION..=ORDERED_SCHEMA_VERSION;
+
 /// Decodes the hash stored for `group` (protocol: "Redis layout").
 ///
 /// # Errors
 /// Returns the first failed check. The caller must not overwrite the hash in that case.
 pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result<Loaded, LoadError> {
     let schema = text(fields, "schemaVersion")?;
-    let check_schema = |supported: &[u64]| match schema {
-        Some(found) if supported.iter().all(|version| found.trim() != version.to_string()) => {
-            Err(LoadError::Schema { found: found.to_owned() })
+    let unsupported = |found: &dyn ToString| LoadError::Schema { found: found.to_string() };
+    let check_schema = |mut supported: RangeInclusive<u64>| match schema {
+        Some(found) if supported.all(|version| found.trim() != version.to_string()) => {
+            Err(unsupported(&found))
         }
         _ => Ok(()),
     };
-    check_schema(&[SCHEMA_VERSION, CONTROLS_SCHEMA_VERSION])?;
+    check_schema(SUPPORTED_SCHEMAS)?;
     let layout = number(fields, "layoutVersion")?.unwrap_or_default();
     if layout > LAYOUT_VERSION {
         return Err(LoadError::Layout { found: layout });
@@ -74,11 +78,11 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     let snapshot = text(fields, "aggregate")?.ok_or(LoadError::MissingField("aggregate"))?;
     // Check the schema first, because a newer one may not parse.
     let header: Header = parse_field("aggregate", snapshot.as_bytes())?;
-    let expected = header.controls.map_or(SCHEMA_VERSION, |_| CONTROLS_SCHEMA_VERSION);
-    if header.schema_version != expected {
-        return Err(LoadError::Schema { found: header.schema_version.to_string() });
+    let declared = header.schema_version;
+    if !SUPPORTED_SCHEMAS.contains(&declared) {
+        return Err(unsupported(&declared));
     }
-    check_schema(&[expected])?;
+    check_schema(declared..=declared)?;
     check_group_key(group, &header)?;
     let store_version = read_version(fields)?;
     let stored: StoredGroup<'_> = parse_field("aggregate", snapshot.as_bytes())?;
@@ -87,6 +91,9 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         return Err(out_of_range("liveRevision", store_version.live_revision.0));
     }
     let mut group = stored.into_group(group.clone(), settings)?;
+    if group.schema_version() != declared {
+        return Err(unsupported(&declared));
+    }
     let mut delta = None;
     if layout > SNAPSHOT_LAYOUT_VERSION {
         delta = Some(delta::apply_delta(&mut group, None, fields, settings)?);
@@ -129,7 +136,6 @@ struct Header {
     stream_prefix: String,
     consumer_group: String,
     schema_version: u64,
-    controls: Option<IgnoredAny>,
 }
 
 fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {

@@ -4,9 +4,10 @@ use rsc_protocol::resharding::{MigrationState, Retire};
 use rsc_protocol::{ShardSet, Timestamp};
 use serde_json::{Map, Value};
 
-use super::error::LoadError;
+use super::error::{LoadError, out_of_range};
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec};
+use crate::model::ordering::Layouts;
 
 /// The field in which a placeholder preserves the entry it replaces.
 const RECORDED_AS: &str = "recordedAs";
@@ -94,6 +95,9 @@ pub(crate) fn decode_migrations(
 }
 
 fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadError> {
+    if let Some(layout) = migration.layouts.iter().find(|layout| !layout.is_valid()) {
+        return Err(out_of_range("layouts", layout.epoch));
+    }
     let count = migration.from_shard_count.max(migration.to_shard_count);
     let removed = migration.removed();
     let found = if count > bound { Some(count) } else { removed.last().filter(|shard| *shard >= bound) };
@@ -143,6 +147,7 @@ fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
         resharding_id: id.to_owned(),
         from_shard_count: group.shard_count,
         to_shard_count: group.shard_count,
+        layouts: Layouts { forward: group.layout(), rollback: None },
         created_at: group.created_at,
         requested_by: String::new(),
         reason: "recorded by another implementation".to_owned(),

@@ -1,6 +1,6 @@
 //! The `routing` field, which lets a routing request skip the snapshot (ADR 0036).
 
-use rsc_protocol::{CONTROLS_SCHEMA_VERSION, LAYOUT_VERSION};
+use rsc_protocol::{LAYOUT_VERSION, ORDERED_SCHEMA_VERSION};
 
 use super::types::RawFields;
 use crate::model::group::Group;
@@ -25,7 +25,7 @@ pub(crate) fn encode_routing(group: &Group) -> Option<String> {
 pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<RoutingState> {
     current_routing(fields, snapshot_len).filter(|state| {
         number(fields, "schemaVersion") == Some(state.schema_version)
-            && state.schema_version <= CONTROLS_SCHEMA_VERSION
+            && state.schema_version <= ORDERED_SCHEMA_VERSION
             && number(fields, "layoutVersion").is_some_and(|layout| layout <= LAYOUT_VERSION)
     })
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::controls::{Controls, MAX_GROUP_LEASE_MS};
 use rsc_protocol::heartbeat::MAX_COUNTER;
+use rsc_protocol::ordering::MAX_SHARD_COUNT;
 use rsc_protocol::{Epoch, FencingToken, GroupKey, MetadataVersion, ShardSet, StoreRevision, Timestamp};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
@@ -24,6 +25,7 @@ use crate::model::group::{
 };
 use crate::model::member::Grant;
 use crate::model::member_map::{Members, Targets};
+use crate::model::ordering::KeyOrder;
 use crate::model::warning::Warning;
 use crate::serde_util::{null_is_default, unknown_is_none};
 
@@ -56,6 +58,8 @@ pub(crate) struct StoredGroup<'g> {
     longest_lease: Option<LongestLease>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Controls::is_empty")]
     controls: Controls,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ordering: Option<KeyOrder>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     clock_resets: Option<u32>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
@@ -109,9 +113,6 @@ fn correction<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Correction>,
     serde_json::from_value(Value::Object(fields)).map(Some).map_err(serde::de::Error::custom)
 }
 
-/// Upper bound on stored shard counts: above any configurable value, but small enough to allocate.
-const MAX_SHARD_COUNT: u32 = 1 << 20;
-
 /// Rejects targets that contain an out-of-range shard index.
 pub(crate) fn check_targets<'t>(targets: impl Iterator<Item = &'t ShardSet>) -> Result<(), LoadError> {
     match targets.filter_map(ShardSet::last).max().filter(|shard| *shard >= MAX_SHARD_COUNT) {
@@ -140,6 +141,9 @@ impl StoredGroup<'_> {
             && !(1..=MAX_GROUP_LEASE_MS).contains(&lease_ms)
         {
             return Err(out_of_range("memberLeaseTtlMs", lease_ms));
+        }
+        if let Some(ordering) = self.ordering.as_ref().filter(|ordering| !ordering.is_valid()) {
+            return Err(out_of_range("ordering", ordering.layout.epoch));
         }
         let counters = [
             ("storeRevision", self.store_revision.0),
@@ -175,6 +179,7 @@ impl StoredGroup<'_> {
             grants_from: self.grants_from,
             longest_lease: self.longest_lease,
             controls: self.controls,
+            ordering: self.ordering,
             clock_resets: self.clock_resets.unwrap_or(0),
             provisioning_pending: self.provisioning_pending,
             max_routing_cache_ttl_ms: self.max_routing_cache_ttl_ms.unwrap_or(ASSUMED_ROUTING_CACHE_TTL_MS),
@@ -297,6 +302,7 @@ fn group_level_fields<'g>(
         grants_from: group.grants_from,
         longest_lease: group.longest_lease,
         controls: group.controls.clone(),
+        ordering: group.ordering.clone(),
         clock_resets: (group.clock_resets > 0).then_some(group.clock_resets),
         provisioning_pending: group.provisioning_pending,
         max_routing_cache_ttl_ms: Some(group.max_routing_cache_ttl_ms),

@@ -12,6 +12,7 @@ use crate::config::Settings;
 use crate::model::controls::ControlChange;
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
+use crate::model::ordering::WatermarkRaise;
 use crate::model::warning::{Anomaly, Warning};
 
 /// An input to the state machine.
@@ -44,6 +45,8 @@ pub enum Command {
     },
     /// Changes the group's timing, pauses or seek.
     Control(Box<ControlChange>),
+    /// Lets the group process the messages of later layouts.
+    RaiseWatermark(WatermarkRaise),
     /// Applies one migration step.
     Migrate {
         /// The migration.

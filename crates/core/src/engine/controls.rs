@@ -5,8 +5,8 @@ use rsc_protocol::{ShardSet, Timestamp};
 
 use super::error::{CommandError, ControlError};
 use super::event::Transition;
-use super::longest_lease;
 use super::txn::GroupTxn;
+use super::{longest_lease, ordering};
 use crate::config::Settings;
 use crate::model::controls::{ControlChange, pause_ends, retain_paused_shards};
 use crate::model::group::Group;
@@ -71,7 +71,10 @@ impl ControlChange {
                 (Some(_), _) => return Err(ControlError::SeekRunning),
                 (None, Some(id)) => return Err(ControlError::MigrationRunning(id.clone())),
                 (None, None) => {
-                    check_shards(group, &seek.shards())?;
+                    // An ordered group also replays removed shards. The caller checks that they exist.
+                    if group.ordering.is_none() {
+                        check_shards(group, &seek.shards())?;
+                    }
                     controls.seek = Some(seek.clone());
                 }
             },
@@ -134,6 +137,11 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<()
     }
     let settings = txn.defaults.with_controls(&controls);
     replace(txn, controls, change.describe(&settings));
+    match change {
+        ControlChange::StartSeek(seek) => ordering::start_seek(txn, &seek.shards()),
+        ControlChange::FinishSeek(_) => ordering::finish_seek(txn),
+        _ => {}
+    }
     if matches!(change, ControlChange::Timing { .. }) {
         // Leases and rebalance deadlines that members already know stay as they are.
         longest_lease::raise(txn, settings.member_lease_ttl_ms);
@@ -147,7 +155,7 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<()
 /// Ends pauses whose time is up, and those of removed shards, which a scale-out must not inherit.
 pub(crate) fn end_pauses(txn: &mut GroupTxn<'_>) {
     let (group, now) = (&txn.group, txn.now);
-    let is_removed = |shard| group.active_resharding_id.is_none() && shard >= group.shard_count;
+    let is_removed = |shard| group.active_resharding_id.is_none() && !group.read_set().contains(shard);
     let mut last_shards = group.controls.pauses.iter().filter_map(|pause| pause.shards.as_ref()?.last());
     if pause_ends(&group.controls).any(|until| until <= now) || last_shards.any(is_removed) {
         let mut controls = group.controls.clone();

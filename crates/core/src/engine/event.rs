@@ -94,6 +94,13 @@ pub enum Transition {
         /// The resulting shard count.
         shard_count: u32,
     },
+    /// The group may process the messages of later layouts.
+    WatermarkRaised {
+        /// The new watermark.
+        watermark: u64,
+        /// Whether an operator gave up the order of older messages.
+        overridden: bool,
+    },
     /// A consumer is repeatedly misbehaving.
     Warning {
         /// The member.

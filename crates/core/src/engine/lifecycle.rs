@@ -23,6 +23,7 @@ use crate::model::controls::CURSOR_MOVE_WINDOW_MS;
 use crate::model::group::{Group, LongestLease, RoutingCap};
 use crate::model::member_map::Members;
 use crate::model::migration::Migration;
+use crate::model::ordering::KeyOrder;
 use crate::model::tombstone::Tombstone;
 
 /// Tombstone times further in the future than this are treated as corrupt and clamped.
@@ -38,14 +39,16 @@ pub struct Creation {
 }
 
 impl Creation {
-    /// Gives a newly created group its own timing, or a seek to its start position.
+    /// Gives a newly created group its own timing, a seek to its start position, or its stream's
+    /// layout.
     #[must_use]
-    pub fn with_controls(self, controls: Controls) -> Creation {
-        let mut group = Group { controls, ..self.group };
+    pub fn with(self, controls: Controls, ordering: Option<KeyOrder>) -> Creation {
+        let mut group = Group { controls, ordering, ..self.group };
         if let Some(longest) = &mut group.longest_lease {
             longest.ttl_ms = group.controls.member_lease_ttl_ms.unwrap_or(longest.ttl_ms);
         }
-        let write = Write { kind: full_write(&group), schema: group.schema_version(), ..self.write };
+        let (schema, routing) = (group.schema_version(), encode_routing(&group));
+        let write = Write { kind: full_write(&group), schema, routing, ..self.write };
         Creation { group, write }
     }
 }
@@ -116,6 +119,7 @@ pub fn create_in_stream(
         grants_from: (reading_until > now).then_some(reading_until),
         longest_lease: Some(LongestLease { ttl_ms: settings.member_lease_ttl_ms, since: now }),
         controls: Controls::default(),
+        ordering: None,
         clock_resets: 0,
         provisioning_pending: true,
         max_routing_cache_ttl_ms: longest_ttl_ms,

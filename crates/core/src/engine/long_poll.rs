@@ -49,7 +49,7 @@ impl ParkedHeartbeat {
         let owned: ShardSet = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
         let assigned: ShardSet =
             response.assignment.assigned_shards.iter().map(|shard| shard.shard_index).collect();
-        if owned != assigned {
+        if owned != assigned || has_outdated_watermark(request, group) {
             return None;
         }
         let to_set = |shards: &[ShardRef]| shards.iter().map(|it| it.shard_index).collect();
@@ -62,6 +62,11 @@ impl ParkedHeartbeat {
         let request = HeartbeatRequest { shard_progress: Vec::new(), ..request.clone() };
         Some(ParkedHeartbeat { request: Arc::new(request), is_due: false, heartbeat_at, view })
     }
+}
+
+/// Returns whether the member waits for the watermark and has not received the current one.
+fn has_outdated_watermark(request: &HeartbeatRequest, group: &Group) -> bool {
+    request.watermark.is_some_and(|known| known != group.watermark().unwrap_or(0))
 }
 
 /// The parked heartbeats of one group, at most one per member.
@@ -182,7 +187,10 @@ fn try_complete(
     if txn.group.is_correcting() {
         return respond(txn, Status::Retry, "redis lost writes: send a new heartbeat");
     }
-    if !parked.is_due && reconcile::view(txn, id) == parked.view {
+    if !parked.is_due
+        && reconcile::view(txn, id) == parked.view
+        && !has_outdated_watermark(request, &txn.group)
+    {
         return None;
     }
     Some(response::with_assignment(txn, request))

@@ -3,10 +3,12 @@
 //! Steps are idempotent. A step that is invalid in the current state is rejected without effect.
 
 use rsc_protocol::ShardSet;
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 
 use super::error::{CommandError, ControlError, StepError};
 use super::event::Transition;
+use super::ordering;
 use super::txn::GroupTxn;
 use crate::config::millis;
 use crate::model::group::Group;
@@ -29,6 +31,7 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
         }
         MigrationStep::Provisioned => provisioned(txn, id),
         MigrationStep::Activate => activate(txn, id),
+        MigrationStep::Fenced(epoch) => Ok(ordering::mark_fenced(txn, *epoch)),
         MigrationStep::BeginDrain => begin_drain(txn, id),
         MigrationStep::Retire(shards) => retire(txn, id, shards),
         MigrationStep::Reopen(shards) => reopen(txn, id, shards),
@@ -154,11 +157,16 @@ fn provisioned(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
-/// Sets the shard count. Shards above it stay in the read set until they are drained.
-fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), StepError> {
+/// Sets the shard count and the layout. Shards above the count stay in the read set until they are drained.
+fn set_count(
+    txn: &mut GroupTxn<'_>,
+    id: &str,
+    count: u32,
+    layout: Option<ShardLayout>,
+) -> Result<(), StepError> {
     let migration = find(txn, id)?;
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
-    let mut draining = txn.group.read_set().to_set();
+    let mut draining = txn.group.migration_read_set().to_set();
     draining.extend(migration.retired.iter().chain(0..max_count));
     let mut draining = draining.minus(&(0..count).into());
     if mutant!(RemovedShardsNotDrained) {
@@ -172,7 +180,13 @@ fn set_count(txn: &mut GroupTxn<'_>, id: &str, count: u32) -> Result<(), StepErr
         migration.draining_since = None;
         migration.retired = ShardSet::new();
     });
+    // An unordered group cannot replay removed shards, so the migration drains them.
+    if let Some(ordering) = txn.group.ordering.as_ref().filter(|_| layout.is_none()) {
+        let replaying = ordering.replaying.minus(&(0..count).into());
+        change(txn, id, |migration| migration.draining.get_or_insert_default().extend(replaying.iter()));
+    }
     txn.group.shard_count = count;
+    ordering::set_layout(txn, layout);
     txn.change_read_set();
     Ok(())
 }
@@ -184,7 +198,7 @@ fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
             Err(StepError::NotProvisioned)
         }
         MigrationState::Preparing => {
-            set_count(txn, id, migration.to_shard_count)?;
+            set_count(txn, id, migration.to_shard_count, migration.layouts.forward)?;
             change(txn, id, |migration| migration.state = MigrationState::Active);
             Ok(true)
         }
@@ -253,7 +267,7 @@ fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
 
 fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     let migration = find(txn, id)?;
-    let reads = txn.group.read_set().to_set();
+    let reads = txn.group.migration_read_set().to_set();
     let opened: ShardSet = shards.minus(&reads);
     if opened.is_empty() {
         return Ok(false);
@@ -378,7 +392,7 @@ fn roll_back(
     }
     // Retired shards must be read again before producers route to them.
     let max_count = migration.from_shard_count.max(migration.to_shard_count);
-    let mut draining = txn.group.read_set().to_set();
+    let mut draining = txn.group.migration_read_set().to_set();
     draining.extend(migration.retired.iter().chain(0..max_count));
     let draining = draining.minus(&(0..txn.group.shard_count).into());
     change(txn, id, |migration| {
@@ -400,7 +414,7 @@ fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         MigrationState::RollingBack | MigrationState::RolledBack => return Ok(false),
         _ => return Err(StepError::WrongState(migration.state)),
     }
-    set_count(txn, id, migration.from_shard_count)?;
+    set_count(txn, id, migration.from_shard_count, migration.layouts.rollback)?;
     let now = txn.now;
     change(txn, id, |migration| {
         migration.count_restored = true;

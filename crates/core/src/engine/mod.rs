@@ -23,6 +23,7 @@ pub(crate) mod long_poll;
 mod longest_lease;
 mod membership;
 mod migration;
+mod ordering;
 mod ownership;
 mod reconcile;
 pub(crate) mod response;
@@ -91,6 +92,11 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
         }
         Command::Control(change) => {
             if let Err(error) = controls::apply(txn, change) {
+                return Outcome::Ready(Reply::Rejected(error));
+            }
+        }
+        Command::RaiseWatermark(raise) => {
+            if let Err(error) = ordering::raise_watermark(txn, raise) {
                 return Outcome::Ready(Reply::Rejected(error));
             }
         }

@@ -25,6 +25,7 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     let assignment_epoch = txn.group.assignment_epoch;
     let mut response = base_response(txn, request, status);
     response.reason = reason(status).to_owned();
+    response.watermark = txn.group.watermark();
     let Some(member) = txn.member(id) else {
         return response;
     };
@@ -112,6 +113,7 @@ pub fn response_without_group(
         assignment_lease_ms: 0,
         metadata_token: String::new(),
         max_wait_ms: 0,
+        watermark: None,
         reason: reason.to_owned(),
     };
     if status == Status::Retry {

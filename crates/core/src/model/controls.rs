@@ -1,7 +1,7 @@
 //! Queries and changes of a group's [`Controls`] (protocol: "Group controls").
 
 use rsc_protocol::controls::{Controls, Pause, Seek};
-use rsc_protocol::{CONTROLS_SCHEMA_VERSION, SCHEMA_VERSION, ShardSet, Timestamp};
+use rsc_protocol::{CONTROLS_SCHEMA_VERSION, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, ShardSet, Timestamp};
 
 use super::group::Group;
 use crate::config::Settings;
@@ -75,7 +75,13 @@ impl Group {
 
     /// Returns the lowest schema version whose rules cover this group.
     pub(crate) fn schema_version(&self) -> u64 {
-        if self.controls.is_empty() { SCHEMA_VERSION } else { CONTROLS_SCHEMA_VERSION }
+        if self.ordering.is_some() || self.active_migration().is_some_and(|it| !it.layouts.is_empty()) {
+            ORDERED_SCHEMA_VERSION
+        } else if self.controls.is_empty() {
+            SCHEMA_VERSION
+        } else {
+            CONTROLS_SCHEMA_VERSION
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::member::Member;
 use super::member_map::{Members, Targets, with_targets};
 use super::migration::Migration;
+use super::ordering::KeyOrder;
 use super::warning::Warning;
 use crate::config::Settings;
 
@@ -53,6 +54,8 @@ pub struct Group {
     pub longest_lease: Option<LongestLease>,
     /// The group's own timing, its pauses and its running seek.
     pub controls: Controls,
+    /// The layout and the watermark, if the stream is ordered.
+    pub ordering: Option<KeyOrder>,
     /// How often the stored times were moved back to follow the Redis clock.
     pub clock_resets: u32,
     /// Whether shard streams are still being created. Members cannot join until then.
@@ -234,13 +237,12 @@ impl Group {
     /// Builds the producer routing, limiting `cache_ttl_ms` to the routing cap.
     #[must_use]
     pub fn routing(&self, cache_ttl_ms: u64) -> ProducerRouting {
-        ProducerRouting::new(
-            &self.key,
-            self.shard_count,
-            self.metadata_version,
-            &self.metadata_token,
-            cache_ttl_ms.min(self.routing_cap_ms()),
-        )
+        let (version, ttl_ms) = (self.metadata_version, cache_ttl_ms.min(self.routing_cap_ms()));
+        ProducerRouting {
+            layout: self.layout(),
+            fenced: self.is_fenced(),
+            ..ProducerRouting::new(&self.key, self.shard_count, version, &self.metadata_token, ttl_ms)
+        }
     }
 
     /// Returns the longest routing lease that may be issued now, in milliseconds.

@@ -2,12 +2,17 @@
 //!
 //! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
 
+use std::borrow::Cow;
+
 use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, RollbackNote};
 use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use super::group::Group;
+use super::ordering::Layouts;
 use crate::serde_util::null_is_default;
+
+const NO_SHARDS: &ShardSet = &ShardSet::new();
 
 /// One group's copy of a migration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +25,9 @@ pub struct Migration {
     pub from_shard_count: u32,
     /// The new shard count.
     pub to_shard_count: u32,
+    /// The layouts to publish, if the stream is ordered.
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Layouts::is_empty")]
+    pub layouts: Layouts,
     /// This group's progress.
     pub state: MigrationState,
     /// When the migration was requested. The newest migration of a stream wins.
@@ -40,7 +48,7 @@ pub struct Migration {
     /// Whether removed shards are kept or deleted.
     #[serde(default, deserialize_with = "null_is_default")]
     pub retire: Retire,
-    /// Whether the coordinator started this migration to repair differing shard counts.
+    /// Whether the coordinator started this migration to repair differing shard counts or a lost layout.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     pub repairs: bool,
     /// Whether the Redis consumer group exists on every shard. Required before activation.
@@ -84,6 +92,8 @@ pub struct MigrationSpec {
     pub from_shard_count: u32,
     /// The new shard count.
     pub to_shard_count: u32,
+    /// The layouts to publish, if the stream is ordered.
+    pub layouts: Layouts,
     /// When the migration was requested.
     pub created_at: Timestamp,
     /// The requesting user.
@@ -96,6 +106,13 @@ pub struct MigrationSpec {
     pub retire: Retire,
     /// See [`Migration::repairs`].
     pub repairs: bool,
+}
+
+impl MigrationSpec {
+    /// Returns whether the migration turns key order on or off.
+    pub(crate) fn switches_ordering(&self) -> bool {
+        !self.repairs && self.layouts.forward.is_some() != self.layouts.rollback.is_some()
+    }
 }
 
 /// An idempotent step of a migration in one group.
@@ -112,6 +129,8 @@ pub enum MigrationStep {
     Provisioned,
     /// Publishes the new count. New shards are assigned, and removed shards stay assigned.
     Activate,
+    /// Notes that the fence of every shard has reached this epoch.
+    Fenced(u64),
     /// Starts draining, once producers' routing leases have expired.
     BeginDrain,
     /// Removes drained shards from the read set.
@@ -143,6 +162,7 @@ impl MigrationStep {
             MigrationStep::Prepare { .. } => "prepare",
             MigrationStep::Provisioned => "provisioned",
             MigrationStep::Activate => "activate",
+            MigrationStep::Fenced(_) => "fenced",
             MigrationStep::BeginDrain => "begin-drain",
             MigrationStep::Retire(_) => "retire",
             MigrationStep::Reopen(_) => "reopen",
@@ -160,6 +180,7 @@ impl Migration {
             resharding_id: spec.resharding_id.clone(),
             from_shard_count: spec.from_shard_count,
             to_shard_count: spec.to_shard_count,
+            layouts: spec.layouts,
             state: MigrationState::Preparing,
             created_at: spec.created_at,
             updated_at: now,
@@ -188,6 +209,7 @@ impl Migration {
             resharding_id: self.resharding_id.clone(),
             from_shard_count: self.from_shard_count,
             to_shard_count: self.to_shard_count,
+            layouts: self.layouts,
             created_at: self.created_at,
             requested_by: self.requested_by.clone(),
             reason: self.reason.clone(),
@@ -209,8 +231,7 @@ impl Migration {
     /// Returns the removed shards that consumers still read.
     #[must_use]
     pub fn draining(&self) -> &ShardSet {
-        const NONE: &ShardSet = &ShardSet::new();
-        self.draining.as_ref().unwrap_or(NONE)
+        self.draining.as_ref().unwrap_or(NO_SHARDS)
     }
 
     /// Returns all removed shards, draining or retired.
@@ -264,18 +285,19 @@ impl Migration {
     }
 }
 
-/// The shards that consumers read: those producers route to, plus removed shards still draining.
-#[derive(Clone, Copy, Debug)]
+/// The shards that consumers read: those producers route to, plus removed shards that are being
+/// drained or replayed.
+#[derive(Clone, Debug)]
 pub struct ReadSet<'g> {
     count: u32,
-    draining: Option<&'g ShardSet>,
+    removed: Cow<'g, ShardSet>,
 }
 
 impl ReadSet<'_> {
     /// Whether consumers read `shard`.
     #[must_use]
     pub fn contains(&self, shard: u32) -> bool {
-        shard < self.count || self.draining.is_some_and(|beyond| beyond.contains(shard))
+        shard < self.count || self.removed.contains(shard)
     }
 
     /// How many shards consumers read.
@@ -287,7 +309,7 @@ impl ReadSet<'_> {
     /// One above the highest shard that consumers read; 0 when there is none.
     #[must_use]
     pub fn end(&self) -> usize {
-        let beyond = self.draining.and_then(ShardSet::last).map_or(0, |last| last.saturating_add(1));
+        let beyond = self.removed.last().map_or(0, |last| last.saturating_add(1));
         usize::try_from(self.count.max(beyond)).unwrap_or(usize::MAX)
     }
 
@@ -299,8 +321,7 @@ impl ReadSet<'_> {
 
     /// The shards in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> + '_ {
-        let beyond = self.draining.into_iter().flat_map(ShardSet::iter);
-        (0..self.count).chain(beyond.filter(|shard| *shard >= self.count))
+        (0..self.count).chain(self.removed.iter().filter(|shard| *shard >= self.count))
     }
 
     /// Collects the shards into a set.
@@ -314,8 +335,18 @@ impl Group {
     /// Returns the shards that consumers read.
     #[must_use]
     pub fn read_set(&self) -> ReadSet<'_> {
-        let beyond = self.active_migration().and_then(|migration| migration.draining.as_ref());
-        ReadSet { count: self.shard_count, draining: beyond }
+        let mut read_set = self.migration_read_set();
+        if let Some(ordering) = self.ordering.as_ref().filter(|ordering| !ordering.replaying.is_empty()) {
+            read_set.removed.to_mut().extend(ordering.replaying.iter());
+        }
+        read_set
+    }
+
+    /// Returns the read set without replayed shards, which migrations neither drain nor wait for.
+    #[must_use]
+    pub(crate) fn migration_read_set(&self) -> ReadSet<'_> {
+        let removed = self.active_migration().map_or(NO_SHARDS, Migration::draining);
+        ReadSet { count: self.shard_count, removed: Cow::Borrowed(removed) }
     }
 
     /// Returns the shards that consumers read, plus those removed by retained migrations.

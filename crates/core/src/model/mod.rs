@@ -6,6 +6,7 @@ pub(crate) mod group;
 pub(crate) mod member;
 pub(crate) mod member_map;
 pub(crate) mod migration;
+pub(crate) mod ordering;
 pub(crate) mod routing;
 pub(crate) mod tombstone;
 pub(crate) mod warning;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, MetadataVersion, StoreRevision, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,12 @@ pub struct RoutingState {
     pub metadata_version: MetadataVersion,
     pub metadata_token: String,
     pub shard_count: u32,
+    /// See [`Group::layout`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layout: Option<ShardLayout>,
+    /// See [`Group::is_fenced`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub fenced: bool,
     /// See [`Group::routing_cap_ms`].
     pub routing_cap_ms: u64,
     pub provisioning_pending: bool,
@@ -58,6 +65,8 @@ impl Group {
             metadata_version: self.metadata_version,
             metadata_token: self.metadata_token.clone(),
             shard_count: self.shard_count,
+            layout: self.layout(),
+            fenced: self.is_fenced(),
             routing_cap_ms: self.routing_cap_ms(),
             provisioning_pending: self.provisioning_pending,
             active_resharding_id: self.active_resharding_id.clone(),

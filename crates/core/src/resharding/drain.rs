@@ -21,7 +21,11 @@ pub(crate) fn routing_leases_end(view: &StreamView<'_>, latest: &LatestMigration
     let last = latest.copies(view.groups).filter_map(|(_, migration)| migration.activated_at).max();
     let lease = latest
         .copies(view.groups)
-        .map(|(group, migration)| migration.cache_lease_ms.max(group.max_routing_cache_ttl_ms))
+        .map(|(group, migration)| {
+            // Members must also learn that there is a watermark before the next resize.
+            let member_lease = latest.spec.switches_ordering().then(|| group.longest_lease_ms(view.settings));
+            migration.cache_lease_ms.max(group.max_routing_cache_ttl_ms).max(member_lease.unwrap_or(0))
+        })
         .max()
         .unwrap_or(0);
     last.unwrap_or(view.now).plus(millis(lease.saturating_add(view.settings.publish_margin_ms)))
@@ -108,7 +112,7 @@ fn provision_missing(view: &StreamView<'_>, to_check: &ShardSet) -> Vec<Action> 
 /// Runs before retiring, so that one group rejecting a retire cannot stop another from reading.
 fn reopen(view: &StreamView<'_>, latest: &LatestMigration, non_empty: &ShardSet) -> Vec<Action> {
     let steps = latest.copies(view.groups).filter_map(|(group, _)| {
-        let unread = non_empty.minus(&group.read_set().to_set());
+        let unread = non_empty.minus(&group.migration_read_set().to_set());
         (!unread.is_empty()).then(|| latest.step(group, MigrationStep::Reopen(unread)))
     });
     steps.collect()

@@ -1,11 +1,13 @@
 //! Finds the migration that all groups of a stream must follow.
 
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::resharding::{MigrationState, RollbackNote};
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::types::Action;
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
+use crate::model::ordering::Layouts;
 
 /// The newest migration in any group of a stream, with its progress merged across groups.
 pub(crate) struct LatestMigration {
@@ -47,6 +49,14 @@ impl LatestMigration {
         if self.is_rollback { self.spec.from_shard_count } else { self.spec.to_shard_count }
     }
 
+    /// Returns whether the migration is running and will publish or replace `layout`.
+    pub(crate) fn covers(&self, layout: ShardLayout) -> bool {
+        let Layouts { forward, rollback } = self.spec.layouts;
+        let replaces = self.spec.repairs && forward.is_some_and(|own| own.epoch > layout.epoch);
+        !self.is_finished
+            && (forward == Some(layout) || (self.is_rollback && rollback == Some(layout)) || replaces)
+    }
+
     pub(crate) fn step(&self, group: &Group, step: MigrationStep) -> Action {
         Action::Step { group: group.key.clone(), resharding_id: self.id().to_owned(), step }
     }
@@ -60,7 +70,7 @@ impl LatestMigration {
         let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count);
         groups
             .iter()
-            .flat_map(|group| group.read_set().to_set().iter().collect::<Vec<_>>())
+            .flat_map(|group| group.migration_read_set().to_set().iter().collect::<Vec<_>>())
             .chain(0..max_count)
             .collect()
     }
@@ -112,7 +122,7 @@ impl LatestMigration {
             MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated => true,
         };
         self.for_each(groups, reopens, |group| {
-            let unread = ShardSet::from(0..max).minus(&group.read_set().to_set());
+            let unread = ShardSet::from(0..max).minus(&group.migration_read_set().to_set());
             if unread.is_empty() {
                 return Vec::new();
             }

@@ -6,17 +6,19 @@
 //! all towards the newest migration.
 //!
 //! ```text
-//! prepare -> provision -> activate -> wait for routing leases -> drain -> retire -> finish
+//! prepare -> provision -> activate -> fence -> wait for routing leases -> drain -> retire -> finish
 //! ```
 
 mod drain;
 mod dry_run;
+mod fences;
 mod latest;
 mod planner;
 mod routing;
 mod types;
 
 pub use dry_run::{plan_group, share_of_keys_moved};
+pub use fences::{next_epoch, plan_layouts};
 pub use latest::creation_time;
 pub use planner::plan_next;
 pub use routing::stream_routing;

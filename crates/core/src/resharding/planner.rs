@@ -1,28 +1,43 @@
 //! Chooses the next migration actions by comparing the groups of a stream.
 
+use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::pluralize;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 
 use super::drain::{drain, finish_when_due, removed_shards, routing_leases_end};
+use super::fences::{NewestLayout, next_epoch};
 use super::latest::{LatestMigration, creation_time};
 use super::types::{Action, Plan, StreamView};
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
+use crate::model::ordering::Layouts;
 
 /// Plans the next actions for a stream.
 ///
 /// Perform them in order and stop at the first failure, then plan again. Clear
-/// [`StreamView::checks`] after an [`Action::Step`] or [`Action::Provision`].
+/// [`StreamView::checks`] after an [`Action::Step`] or [`Action::Provision`], and
+/// [`StreamView::fences`] after the latter.
 #[must_use]
 pub fn plan_next(view: &StreamView<'_>) -> Plan {
     let Some(first) = view.groups.first() else { return Plan::default() };
+    let latest = LatestMigration::find(view.groups);
+    let newest = NewestLayout::find(view, latest.as_ref());
+    // No further layout may be published until all fences have the newest one.
+    if let Some(raise) = newest.as_ref().and_then(|newest| newest.raise_fences(view)) {
+        return Plan::run(vec![raise]);
+    }
+    if newest.as_ref().is_some_and(|newest| newest.is_lost) {
+        return plan_repair(view, latest.as_ref(), newest.as_ref());
+    }
     let is_idle = view.groups.iter().all(|group| group.active_resharding_id.is_none());
-    let differ = view.groups.iter().any(|group| group.shard_count != first.shard_count);
-    // If the counts agree, differences between finished migrations do not matter.
+    let routing = |group: &Group| (group.shard_count, group.layout());
+    let differ = view.groups.iter().any(|group| routing(group) != routing(first));
+    // If the groups agree, differences between finished migrations do not matter.
     if is_idle && !differ {
         return Plan::default();
     }
-    let Some(latest) = LatestMigration::find(view.groups) else {
-        return if differ { plan_repair(view) } else { Plan::default() };
+    let Some(latest) = latest else {
+        return if differ { plan_repair(view, None, newest.as_ref()) } else { Plan::default() };
     };
     if mutant!(CountsNotCompared) && latest.is_finished {
         return Plan::default();
@@ -32,24 +47,49 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     if !wider.is_empty() {
         return Plan::run(wider);
     }
+    let fenced = newest.map(|newest| newest.mark_fenced(view)).unwrap_or_default();
+    if !fenced.is_empty() {
+        return Plan::run(fenced);
+    }
     if latest.is_rollback { plan_rollback(view, &latest) } else { plan_forward(view, &latest) }
 }
 
-/// Migrates all groups to the oldest group's count, when no migration explains their difference.
-fn plan_repair(view: &StreamView<'_>) -> Plan {
-    let oldest = view.groups.iter().min_by_key(|group| (group.created_at, &group.key));
-    let max = view.groups.iter().map(|group| group.shard_count).max();
-    let (Some(oldest), Some(max)) = (oldest, max) else { return Plan::default() };
+/// Starts a migration that drains every shard in use, after Redis has lost a layout or when no
+/// migration explains why the groups differ.
+///
+/// Its target is that of the latest migration, or else the oldest group's count.
+fn plan_repair(
+    view: &StreamView<'_>,
+    latest: Option<&LatestMigration>,
+    newest: Option<&NewestLayout>,
+) -> Plan {
+    let Some(oldest) = view.groups.iter().min_by_key(|group| (group.created_at, &group.key)) else {
+        return Plan::default();
+    };
+    let count = latest.map_or(oldest.shard_count, LatestMigration::final_count);
+    let counts = view.groups.iter().map(|group| group.shard_count);
+    let forward = newest.map(|newest| ShardLayout {
+        epoch: next_epoch(view.groups, view.fences, view.now),
+        shard_count: count,
+        previous_shard_count: newest.layout.shard_count,
+    });
+    let reason = match newest.filter(|newest| newest.is_lost) {
+        Some(lost) => format!("Redis lost a resize to {}", pluralize(lost.layout.shard_count, "shard")),
+        None => {
+            format!(
+                "the stream's groups had different shard counts; using that of the oldest, {}",
+                oldest.key
+            )
+        }
+    };
     let spec = MigrationSpec {
         resharding_id: view.fresh_id.to_owned(),
-        from_shard_count: max,
-        to_shard_count: oldest.shard_count,
+        from_shard_count: counts.fold(newest.map_or(0, |newest| newest.shard_limit), u32::max),
+        to_shard_count: count,
+        layouts: Layouts { forward, rollback: None },
         created_at: creation_time(view.groups, view.now),
         requested_by: "coordinator".to_owned(),
-        reason: format!(
-            "the stream's groups had different shard counts; using that of the oldest, {}",
-            oldest.key
-        ),
+        reason,
         deprecated_after: None,
         retire: Retire::Keep,
         repairs: true,
@@ -135,12 +175,12 @@ fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
         return Plan::run(restore);
     }
     let removed = removed_shards(view, latest);
+    let due = routing_leases_end(view, latest);
+    if due > view.now && (!removed.is_empty() || (published && latest.spec.switches_ordering())) {
+        return Plan::wait(format!("producers may use the rolled-back count until {due}"), Some(due));
+    }
     if removed.is_empty() {
         return finish_when_due(view, latest);
-    }
-    let due = routing_leases_end(view, latest);
-    if due > view.now {
-        return Plan::wait(format!("producers may use the rolled-back count until {due}"), Some(due));
     }
     drain(view, latest, &removed)
 }

@@ -17,9 +17,10 @@ pub fn stream_routing(groups: &[RoutingState], cache_ttl_ms: u64) -> Option<Prod
     let cache_ttl_ms = groups.iter().map(|group| group.routing_cap_ms).fold(cache_ttl_ms, u64::min);
     let provisioned = groups.iter().filter(|group| !group.provisioning_pending);
     // Without a migration the oldest group wins, as it does in a repair.
-    let RoutingState { stream_prefix, consumer_group, shard_count, metadata_version, metadata_token, .. } =
-        provisioned
-            .max_by_key(|group| (&group.last_change, Reverse((group.created_at, &group.consumer_group))))?;
-    let key = GroupKey::new(stream_prefix, consumer_group).ok()?;
-    Some(ProducerRouting::new(&key, *shard_count, *metadata_version, metadata_token, cache_ttl_ms))
+    let state = provisioned
+        .max_by_key(|group| (&group.last_change, Reverse((group.created_at, &group.consumer_group))))?;
+    let key = GroupKey::new(&state.stream_prefix, &state.consumer_group).ok()?;
+    let (version, token) = (state.metadata_version, &state.metadata_token);
+    let routing = ProducerRouting::new(&key, state.shard_count, version, token, cache_ttl_ms);
+    Some(ProducerRouting { layout: state.layout, fenced: state.fenced, ..routing })
 }

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{GroupKey, ShardSet, Timestamp};
 
 use crate::config::Settings;
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
+use crate::model::ordering::ShardFence;
 
 /// The result of checking whether a shard is drained.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +36,8 @@ pub struct StreamView<'v> {
     pub settings: &'v Settings,
     /// Drain checks made since the last step, by shard.
     pub checks: &'v BTreeMap<u32, DrainCheck>,
+    /// Fences read since shards were last provisioned, by shard.
+    pub fences: &'v BTreeMap<u32, ShardFence>,
     /// An unused migration id, in case a repair is needed.
     pub fresh_id: &'v str,
 }
@@ -56,6 +60,13 @@ pub enum Action {
         resharding_id: String,
         /// The step.
         step: MigrationStep,
+    },
+    /// Raise the fences of these shards and add the results to [`StreamView::fences`].
+    RaiseFences {
+        /// The layout.
+        layout: ShardLayout,
+        /// The shards.
+        shards: ShardSet,
     },
     /// Check these shards and add the results to [`StreamView::checks`].
     CheckDrained(ShardSet),

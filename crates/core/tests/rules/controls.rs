@@ -55,6 +55,7 @@ fn prepare(fixture: &mut Fixture, to_shard_count: u32) -> Option<ErrorCode> {
         deprecated_after: None,
         retire: Retire::Keep,
         repairs: false,
+        layouts: Default::default(),
     };
     migrate(fixture, MigrationStep::Prepare { spec: spec.into(), catch_up: false })
 }

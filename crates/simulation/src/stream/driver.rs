@@ -191,6 +191,7 @@ impl StreamWorld {
             now: Timestamp::from_millis(now),
             settings: &self.params.timing.core,
             checks: drain_checks,
+            fences: &BTreeMap::new(),
             fresh_id: &format!("repair-{}", self.rpc_count),
         })
     }
@@ -306,6 +307,7 @@ impl StreamWorld {
                 let command = Command::Migrate { resharding_id, step };
                 driver.calls.push_back(Call::Actor { group, command });
             }
+            Action::RaiseFences { .. } => {}
             Action::CheckDrained(shards) => {
                 let check_drained =
                     |shard| Call::Redis(Op::CheckDrained { shard, coordinated: coordinated.clone() });
@@ -401,6 +403,7 @@ fn format_action(action: &Action) -> String {
         Action::Step { group, resharding_id, step } => {
             format!("{} {resharding_id} {}", group.consumer_group(), step.name())
         }
+        Action::RaiseFences { layout, .. } => format!("raise fences to {layout:?}"),
         Action::CheckDrained(shards) => format!("check drained {:?}", shards.iter().collect::<Vec<_>>()),
         Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
     }

@@ -156,6 +156,7 @@ impl StreamWorld {
                     deprecated_after: deprecated_after.map(|after| Timestamp::from_millis(now + after)),
                     retire: *retire,
                     repairs: false,
+                    layouts: Default::default(),
                 };
                 let prepare = |group: &Group| Action::Step {
                     group: group.key.clone(),

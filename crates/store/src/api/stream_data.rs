@@ -48,9 +48,14 @@ pub trait StreamData: Send + Sync + 'static {
         Ok(Trim::default())
     }
 
-    /// Deletes `key` if it is a stream. Returns `false`, and keeps it, after `not_after` on its
-    /// server's clock.
-    async fn delete_stream_key(&self, _key: &str, _not_after: Timestamp) -> Result<bool, StoreError> {
+    /// Deletes `key` if it is a stream, and its `fence`. Returns `false`, and keeps them, after
+    /// `not_after` on their server's clock.
+    async fn delete_stream_key(
+        &self,
+        _key: &str,
+        _fence: Option<&str>,
+        _not_after: Timestamp,
+    ) -> Result<bool, StoreError> {
         Ok(true)
     }
 

@@ -13,6 +13,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 
 use crate::api::cursors::Cursors;
 use crate::api::drain::{DrainStatus, ShardDeletion};
+use crate::api::fences::Fences;
 use crate::api::stream_data::StreamData;
 use crate::api::stream_reads::StreamReads;
 use crate::api::types::{
@@ -22,11 +23,11 @@ use crate::api::types::{
 
 /// A complete storage backend for the coordinator.
 pub trait GroupStore:
-    MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + HealthCheck
+    MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + Fences + HealthCheck
 {
 }
 
-impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + HealthCheck>
+impl<T: MetadataStore + GroupIndex + StreamAdmin + StreamData + StreamReads + Cursors + Fences + HealthCheck>
     GroupStore for T
 {
 }

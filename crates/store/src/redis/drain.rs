@@ -6,7 +6,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::CommandError;
 
 use super::RedisStore;
@@ -56,12 +56,12 @@ async fn check_shard(
 ) -> Result<DrainStatus, StoreError> {
     let mut cursors = Vec::new();
     for _ in 1..MAX_SCRIPT_CALLS {
-        match run_check(store, &SCRIPTS.check_drained, key, coordinated, &cursors).await? {
+        match run_check(store, &SCRIPTS.check_drained, &[key], coordinated, &cursors).await? {
             DrainReply::Undecided(_, next) => cursors = next,
             decided => return Ok(into_status(decided)),
         }
     }
-    run_check(store, &SCRIPTS.check_drained, key, coordinated, &cursors).await.map(into_status)
+    run_check(store, &SCRIPTS.check_drained, &[key], coordinated, &cursors).await.map(into_status)
 }
 
 fn into_status(reply: DrainReply) -> DrainStatus {
@@ -95,9 +95,9 @@ pub(super) async fn delete(
     coordinated: &[String],
     not_after: Timestamp,
 ) -> Result<ShardDeletion, StoreError> {
-    let key = shard_key(stream_prefix, shard);
+    let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
     let not_after = vec![not_after.as_millis().to_string().into_bytes()];
-    Ok(match run_check(store, &SCRIPTS.delete_shard, &key, coordinated, &not_after).await? {
+    Ok(match run_check(store, &SCRIPTS.delete_shard, &[&key, &fence], coordinated, &not_after).await? {
         DrainReply::TooLate => ShardDeletion::TooLate,
         DrainReply::Absent => ShardDeletion::Absent,
         DrainReply::Drained { .. } => ShardDeletion::Deleted,
@@ -110,7 +110,7 @@ pub(super) async fn delete(
 async fn run_check(
     store: &RedisStore,
     script: &'static Script,
-    key: &str,
+    keys: &[&str],
     coordinated: &[String],
     cursors: &[Vec<u8>],
 ) -> Result<DrainReply, StoreError> {
@@ -118,7 +118,7 @@ async fn run_check(
     let mut arguments: Vec<&[u8]> = vec![count.as_bytes()];
     arguments.extend(coordinated.iter().map(String::as_bytes));
     arguments.extend(cursors.iter().map(Vec::as_slice));
-    parse_reply(store.run(script, &[key], &arguments).await.map_err(CommandError::into_error)?)
+    parse_reply(store.run(script, keys, &arguments).await.map_err(CommandError::into_error)?)
 }
 
 fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {

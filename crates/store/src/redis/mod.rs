@@ -12,6 +12,7 @@ mod audit;
 mod commit;
 mod cursors;
 mod drain;
+mod fences;
 mod preflight;
 mod provision;
 mod reply;

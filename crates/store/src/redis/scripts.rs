@@ -4,6 +4,8 @@
 
 use std::sync::LazyLock;
 
+use rsc_protocol::ordering::RAISE_FENCE_LUA;
+
 #[derive(Debug)]
 pub(super) struct Script {
     /// The label for metrics and spans.
@@ -34,6 +36,7 @@ pub(super) struct Scripts {
     pub(super) move_cursor: Script,
     pub(super) check_drained: Script,
     pub(super) delete_shard: Script,
+    pub(super) fence: Script,
     pub(super) shard_time: Script,
     pub(super) view: Script,
     pub(super) sample: Script,
@@ -46,7 +49,7 @@ pub(super) struct Scripts {
 }
 
 impl Scripts {
-    pub(super) fn all(&self) -> [&Script; 22] {
+    pub(super) fn all(&self) -> [&Script; 23] {
         [
             &self.lock_and_load,
             &self.commit,
@@ -61,6 +64,7 @@ impl Scripts {
             &self.move_cursor,
             &self.check_drained,
             &self.delete_shard,
+            &self.fence,
             &self.shard_time,
             &self.view,
             &self.sample,
@@ -95,6 +99,10 @@ pub(super) static SCRIPTS: LazyLock<Scripts> = LazyLock::new(|| Scripts {
     move_cursor: script!("move_cursor", ["move_cursor"]),
     check_drained: script!("check_drained", ["common", "drain", "check_drained"]),
     delete_shard: script!("delete_shard", ["common", "drain", "delete_shard"]),
+    fence: Script::new(
+        "fence",
+        [RAISE_FENCE_LUA, include_str!("lua/drain.lua"), include_str!("lua/fence.lua")].concat().leak(),
+    ),
     shard_time: script!("shard_time", ["common", "shard_time"]),
     view: script!("view", ["common", "drain", "view"]),
     sample: script!("sample", ["drain", "sample"]),

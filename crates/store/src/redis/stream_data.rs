@@ -67,9 +67,16 @@ impl StreamData for RedisStore {
         Ok(Trim { count: number(count)?, more: number(more)? != 0, holder })
     }
 
-    async fn delete_stream_key(&self, key: &str, not_after: Timestamp) -> Result<bool, StoreError> {
+    async fn delete_stream_key(
+        &self,
+        key: &str,
+        fence: Option<&str>,
+        not_after: Timestamp,
+    ) -> Result<bool, StoreError> {
         let arguments = [not_after.as_millis().to_string()];
-        Ok(number(self.run_on_data(&SCRIPTS.delete_stream_key, key, &arguments).await?)? != 0)
+        let keys: Vec<&str> = [key].into_iter().chain(fence).collect();
+        let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.delete_stream_key, &keys, &arguments).await;
+        Ok(number(reply.map_err(CommandError::into_error)?)? != 0)
     }
 
     async fn time_and_length(&self, key: &str) -> Result<(Timestamp, u64), StoreError> {

@@ -68,7 +68,7 @@ async fn limits_its_work_and_obeys_the_deadline() {
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
     let late = store.trim(KEY, 0, &[], Some(Timestamp::MIN)).await.unwrap();
     assert_eq!(late, Trim { count: 0, more: true, holder: None });
-    assert!(!store.delete_stream_key(KEY, Timestamp::MIN).await.unwrap());
+    assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
         let trimmed = store.trim(KEY, 0, &[], Some(Timestamp::MAX)).await.unwrap();
         assert_eq!((trimmed.count, trimmed.more), expected);

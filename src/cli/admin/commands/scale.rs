@@ -81,6 +81,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     let path = ["streams", arguments.stream.as_str(), "scale"];
     let request = |dry_run| -> CommandResult<serde_json::Value> {
         let request = ScaleRequest {
+            ordered: None,
             target_shard_count: arguments.count,
             requested_by: arguments.change.requested_by(client.user())?,
             reason: arguments.reason.clone(),

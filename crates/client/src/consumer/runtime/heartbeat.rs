@@ -239,6 +239,7 @@ impl<'a> HeartbeatLoop<'a> {
         let actions = self.state.handle(self.context.clock.now(), event);
         // Publish the lease first, so that the actions below run under it.
         self.member.lease.set_expiry(self.state.lease_until());
+        self.member.lease.set_watermark(self.state.watermark());
         // A receiver may have gone idle if it saw the old lease expire just before this renewal.
         self.member.ready.wake();
         self.log_assignment(&actions);

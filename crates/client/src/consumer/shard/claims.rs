@@ -58,10 +58,13 @@ impl PendingScan {
     }
 
     /// Advances by one page. Returns up to `max` rows to claim, and whether the scan is complete.
+    ///
+    /// The scan ends before the ID `before`, if given.
     pub(super) async fn advance(
         &mut self,
         session: &ShardSession,
         max: usize,
+        before: Option<MessageId>,
     ) -> Result<(Vec<PendingEntry>, bool), CommandError> {
         let min_idle_ms = i64::try_from(self.min_idle.as_millis()).unwrap_or(i64::MAX);
         let mut query = command("XPENDING", &session.context, session.key());
@@ -69,7 +72,10 @@ impl PendingScan {
         if !self.is_full() && session.context.options.failure_mode != FailureMode::Xnack {
             query.arg("IDLE").arg(min_idle_ms);
         }
-        query.arg(format!("({}", self.after)).arg("+").arg(PAGE_SIZE);
+        query
+            .arg(format!("({}", self.after))
+            .arg(before.map_or("+".to_owned(), |id| format!("({id}")))
+            .arg(PAGE_SIZE);
         let rows = entries::parse_pending(send(session, &query).await?).map_err(CommandError::Unknown)?;
         let (is_last_page, mut candidates) = (rows.len() < PAGE_SIZE, Vec::new());
         for row in rows {

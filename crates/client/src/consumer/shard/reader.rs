@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ::redis::Cmd;
 use rand::RngExt;
+use rsc_protocol::keys::fence_key;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::arrivals::{Arrivals, Subscription};
@@ -63,6 +64,9 @@ pub(crate) struct Reader<'a> {
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: MessageId,
     cursor: Cursor,
+    /// The first message that waits for the watermark, and its epoch. It and all later messages stay
+    /// in Redis, where they use no buffer space (protocol: "Ordered streams").
+    waiting: Option<(MessageId, u64)>,
 }
 
 /// The group's last delivered ID, after which new messages arrive.
@@ -90,6 +94,7 @@ impl<'a> Reader<'a> {
             redeliver_at: context.clock.now().saturating_add(context.options.redeliver_after),
             known_up_to: MessageId::default(),
             cursor: Cursor::Unknown,
+            waiting: None,
         }
     }
 
@@ -127,7 +132,7 @@ impl<'a> Reader<'a> {
         }
         session.set_reading(false);
         // If the shard is granted back, the drain may have released messages.
-        self.scan = Some(PendingScan::full());
+        (self.scan, self.waiting) = (Some(PendingScan::full()), None);
     }
 
     /// Claims one page of pending messages if a scan is due, then reads new messages.
@@ -160,6 +165,11 @@ impl<'a> Reader<'a> {
                 return Ok(());
             }
         }
+        if let Some((_, epoch)) = self.waiting {
+            drop(reservation);
+            self.wait_for_watermark(epoch).await;
+            return Ok(());
+        }
         let is_caught_up = self.read_new(count).await?;
         drop(reservation);
         if is_caught_up && self.scan.is_none() {
@@ -171,7 +181,7 @@ impl<'a> Reader<'a> {
     /// Claims up to `count` messages from the next page of `scan`.
     async fn claim(&mut self, mut scan: PendingScan, count: usize) -> Result<(), CommandError> {
         let context = &self.session.context;
-        let (rows, is_complete) = scan.advance(self.session, count).await?;
+        let (rows, is_complete) = scan.advance(self.session, count, self.waiting.map(|(id, _)| id)).await?;
         let slots = claims::claim(self.session, &rows).await?;
         self.scan = (!is_complete).then_some(scan);
         self.expects_messages = scan.is_full();
@@ -232,13 +242,66 @@ impl<'a> Reader<'a> {
         Ok(messages < count)
     }
 
-    /// Buffers messages. If they are larger than expected, leaves the excess for a later claim.
-    async fn push(&mut self, slots: Vec<Slot>) {
+    /// Buffers messages. Those that are above the watermark or larger than expected are left for a
+    /// later claim.
+    async fn push(&mut self, mut slots: Vec<Slot>) {
         self.expects_messages = true;
-        let excess = self.session.push(slots);
+        let waiting = self.split_at_watermark(&mut slots).await;
+        let mut excess = self.session.push(slots);
+        excess.extend(waiting);
         if !excess.is_empty() {
             self.scan = Some(PendingScan::full());
             claims::release(self.session, excess).await;
+        }
+    }
+
+    /// Removes and returns the first message that must wait for the watermark, and all after it.
+    async fn split_at_watermark(&mut self, slots: &mut Vec<Slot>) -> Vec<Slot> {
+        let watermark = self.session.lease.member.watermark();
+        if slots.iter().all(|slot| slot.entry.epoch() <= watermark) {
+            return Vec::new();
+        }
+        let fence = self.fence_epoch().await;
+        let Some(first) = slots.iter().position(|slot| (watermark + 1..=fence).contains(&slot.entry.epoch()))
+        else {
+            return Vec::new();
+        };
+        self.waiting = Some((slots[first].entry.position, slots[first].entry.epoch()));
+        slots.split_off(first)
+    }
+
+    /// Waits until the watermark reaches `epoch`, or a redelivery scan is due.
+    async fn wait_for_watermark(&mut self, epoch: u64) {
+        let session = self.session;
+        let until_scan = self.redeliver_at.saturating_sub(session.context.clock.now());
+        let max = if self.scan.is_some() { Duration::ZERO } else { until_scan.min(MAX_IDLE) };
+        let reached = tokio::time::timeout(max, session.lease.member.watermark_reached(epoch));
+        let Some(reached) = self.while_reading(reached).await else { return };
+        if reached.is_ok() || self.fence_epoch().await < epoch {
+            (self.scan, self.waiting) = (Some(PendingScan::full()), None);
+        }
+    }
+
+    /// Returns the epoch of the shard's fence, or `u64::MAX` if it cannot be read.
+    ///
+    /// A higher `rsc-epoch` was copied from another stream, and the watermark may never reach it.
+    async fn fence_epoch(&self) -> u64 {
+        let (session, context) = (self.session, &self.session.context);
+        let fence = fence_key(context.group.stream_prefix(), session.lease.index);
+        match claims::send(session, ::redis::cmd("HGET").arg(fence).arg("epoch")).await {
+            Ok(reply) => {
+                context.redis_activity.record_success();
+                session.record_empty_read();
+                rsc_redis::text(reply).ok().and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
+            }
+            Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
+                session.record_empty_read();
+                u64::MAX
+            }
+            Err(_) => {
+                context.redis_activity.record_failure();
+                u64::MAX
+            }
         }
     }
 

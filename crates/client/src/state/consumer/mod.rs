@@ -145,6 +145,7 @@ pub struct ConsumerState {
     epoch: HeartbeatEpoch,
     version: MetadataVersion,
     token: String,
+    watermark: Option<u64>,
     capacity: CapacityReport,
     lease: Lease,
     requests: RequestTracker,
@@ -175,6 +176,7 @@ impl ConsumerState {
             epoch: HeartbeatEpoch::JOIN,
             version: MetadataVersion(0),
             token: String::new(),
+            watermark: None,
             capacity,
             lease: Lease::default(),
             requests: RequestTracker::default(),
@@ -242,6 +244,12 @@ impl ConsumerState {
     #[must_use]
     pub fn lease_until(&self) -> Option<Duration> {
         self.lease.until()
+    }
+
+    /// Returns the highest `rsc-epoch` that may be processed, or `None` if there is no limit.
+    #[must_use]
+    pub fn watermark(&self) -> Option<u64> {
+        self.watermark
     }
 
     /// Returns the state of each shard.
@@ -337,6 +345,7 @@ impl ConsumerState {
         }
         self.version = response.metadata_version;
         self.token.clone_from(&response.metadata_token);
+        self.watermark = response.watermark;
         if response.member_epoch > HeartbeatEpoch::JOIN {
             self.epoch = response.member_epoch;
         }
@@ -358,6 +367,7 @@ impl ConsumerState {
         changes: &Changes,
     ) {
         let changed = self.long_poll.handoffs_changed(&response.assignment)
+            || request.watermark != response.watermark
             || !changes.started.is_empty()
             || !changes.drained.is_empty();
         let long_poll = !self.long_poll.max_wait(now, self.interval).is_zero();
@@ -455,6 +465,7 @@ impl ConsumerState {
                 sent_at: now,
                 epoch: request.member_epoch,
                 reported: self.shards.drained(),
+                watermark: self.watermark,
                 wait: Duration::from_millis(request.wait_ms.unwrap_or_default()),
             });
             actions.push(Action::Send(Box::new(request)));
@@ -488,6 +499,7 @@ impl ConsumerState {
             metadata_token: (!self.token.is_empty()).then(|| self.token.clone()),
             sequence: Some(self.sequence),
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
+            watermark: Some(self.watermark.unwrap_or(0)),
         }
     }
 }

@@ -16,6 +16,8 @@ pub(crate) struct InFlight {
     pub(crate) reported: BTreeSet<u32>,
     /// The requested long-poll duration.
     pub(crate) wait: Duration,
+    /// The watermark that the member had when it sent the request.
+    pub(crate) watermark: Option<u64>,
 }
 
 impl InFlight {

@@ -114,6 +114,7 @@ impl Stream {
             now: self.now,
             settings: &self.settings,
             checks,
+            fences: &BTreeMap::new(),
             fresh_id: &fresh_id,
         })
     }
@@ -274,6 +275,7 @@ impl Stream {
             deprecated_after: None,
             retire: Retire::Keep,
             repairs: false,
+            layouts: Default::default(),
         }
     }
 

@@ -1,6 +1,6 @@
 -- Deletes a shard's stream if it is drained. The deadline prevents a delayed call from deleting a
 -- recreated stream.
--- KEYS: 1 shard stream
+-- KEYS: 1 shard stream, 2 its fence, which is deleted with it
 -- ARGV: see parse_drain_args, without cursors; the last is the deadline in ms of server time
 local not_after = tonumber(table.remove(ARGV))
 if time_ms() > not_after then
@@ -8,4 +8,4 @@ if time_ms() > not_after then
 end
 local coordinated = parse_drain_args()
 local status = check_drained(KEYS[1], coordinated, {}, ATOMIC_BUDGET)
-return status[1] == 'drained' and unlink(KEYS[1]) or status
+return status[1] == 'drained' and (unlink(KEYS[1]) or unlink(KEYS[2])) or status

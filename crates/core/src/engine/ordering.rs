@@ -1,0 +1,68 @@
+//! Changes a group's layout and watermark (protocol: "Ordered streams").
+
+use rsc_protocol::ShardSet;
+use rsc_protocol::ordering::ShardLayout;
+
+use super::error::{CommandError, ControlError};
+use super::event::Transition;
+use super::txn::GroupTxn;
+use crate::model::ordering::{KeyOrder, WatermarkRaise};
+
+/// Publishes `layout`, or makes the group unordered.
+pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: Option<ShardLayout>) {
+    let before = txn.group.ordering.take();
+    txn.group.ordering = layout.map(|layout| {
+        let before = before.unwrap_or_else(|| KeyOrder::starting_at(layout));
+        // The epoch falls if the group adopts the older migration of a group that lost writes.
+        let (watermark, first_epoch) =
+            (before.watermark.min(layout.epoch), before.first_epoch.min(layout.epoch));
+        let replaying = before.replaying.minus(&(0..layout.shard_count).into());
+        KeyOrder { layout, fenced: false, watermark, first_epoch, seeks: before.seeks, replaying }
+    });
+}
+
+/// Notes that all fences have reached `epoch`. Returns whether that changed the group.
+pub(crate) fn mark_fenced(txn: &mut GroupTxn<'_>, epoch: u64) -> bool {
+    let ordering = txn.group.ordering.as_mut().filter(|ordering| ordering.layout.epoch <= epoch);
+    ordering.is_some_and(|ordering| !std::mem::replace(&mut ordering.fenced, true))
+}
+
+/// Adds the removed shards among those of a seek to the read set.
+pub(crate) fn start_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
+    let removed = shards.minus(&txn.group.read_set().to_set());
+    if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !removed.is_empty()) {
+        ordering.replaying.extend(removed.iter());
+        txn.change_read_set();
+    }
+}
+
+/// Lowers the watermark until the new position has been measured.
+pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>) {
+    if let Some(ordering) = &mut txn.group.ordering {
+        (ordering.watermark, ordering.seeks) = (ordering.first_epoch, ordering.seeks.wrapping_add(1));
+    }
+}
+
+/// Applies `raise`. It has no effect if the layout has changed or a seek has ended since.
+pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) -> Result<(), CommandError> {
+    if txn.group.is_correcting() {
+        return Err(CommandError::Control { group: txn.group.key.clone(), cause: ControlError::Correcting });
+    }
+    let is_current = |it: &&mut KeyOrder| (it.layout, it.seeks) == (raise.layout, raise.seeks);
+    let Some(ordering) = txn.group.ordering.as_mut().filter(is_current) else { return Ok(()) };
+    let watermark = raise.epoch.min(ordering.layout.epoch);
+    let is_raised = watermark > ordering.watermark;
+    ordering.watermark = ordering.watermark.max(watermark);
+    // A running seek may yet move the cursors of these shards back.
+    let replaying = ordering.replaying.minus(&raise.replayed);
+    if txn.group.controls.seek.is_none() && replaying != ordering.replaying {
+        ordering.replaying = replaying;
+        txn.change_read_set();
+        txn.bump_version();
+    }
+    if is_raised {
+        txn.bump_version();
+        txn.emit(Transition::WatermarkRaised { watermark, overridden: raise.is_override });
+    }
+    Ok(())
+}

@@ -1,0 +1,183 @@
+//! A group's state for key order across resizes (protocol: "Ordered streams").
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::ShardSet;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
+use serde::{Deserialize, Serialize};
+
+use super::group::Group;
+
+/// The state of a group whose stream is ordered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KeyOrder {
+    /// The layout that belongs to the group's shard count.
+    pub layout: ShardLayout,
+    /// Whether every shard's fence has been raised to `layout`.
+    pub fenced: bool,
+    /// The highest epoch whose messages the group may process.
+    pub watermark: u64,
+    /// The lowest value of `watermark`. Messages up to this epoch never wait.
+    pub first_epoch: u64,
+    /// The number of finished seeks. A measurement from before a seek must not raise the watermark.
+    #[serde(default)]
+    pub seeks: u64,
+    /// Removed shards that the group reads again, after a seek or because it is new.
+    #[serde(default, skip_serializing_if = "ShardSet::is_empty")]
+    pub replaying: ShardSet,
+}
+
+impl KeyOrder {
+    /// Returns the state of a stream that is ordered from `layout` on.
+    #[must_use]
+    pub fn starting_at(layout: ShardLayout) -> Self {
+        let (watermark, first_epoch) = (layout.epoch, layout.epoch);
+        KeyOrder { layout, fenced: true, watermark, first_epoch, seeks: 0, replaying: ShardSet::new() }
+    }
+
+    /// Returns whether messages of the current layout may have to wait for older ones.
+    #[must_use]
+    pub fn is_waiting(&self) -> bool {
+        self.watermark < self.layout.epoch
+    }
+
+    /// Returns whether the coordinator has to watch the group's progress in its shards.
+    #[must_use]
+    pub fn needs_measuring(&self) -> bool {
+        self.is_waiting() || !self.replaying.is_empty()
+    }
+
+    /// Returns the shards that hold back the watermark, or else those that are still being replayed.
+    #[must_use]
+    pub fn waiting_for(&self, fences: &BTreeMap<u32, ShardFence>) -> ShardSet {
+        let blocks = |shard: u32, fence: &ShardFence| match self.is_waiting() {
+            true => fence.finished_before().is_some_and(|epoch| epoch <= self.watermark),
+            false => self.replaying.contains(shard) && fence.oldest_epoch.is_some(),
+        };
+        fences.iter().filter(|(shard, fence)| blocks(**shard, fence)).map(|(shard, _)| *shard).collect()
+    }
+
+    /// Returns the progress that the fences of the group's whole read set show, if there is any.
+    #[must_use]
+    pub fn measure(&self, fences: &BTreeMap<u32, ShardFence>) -> Option<WatermarkRaise> {
+        let epoch = fences.values().filter_map(ShardFence::finished_before).fold(self.layout.epoch, u64::min);
+        let is_finished = |shard: &u32| fences.get(shard).is_some_and(|fence| fence.oldest_epoch.is_none());
+        let replayed: ShardSet = self.replaying.iter().filter(is_finished).collect();
+        (epoch > self.watermark || !replayed.is_empty())
+            .then(|| WatermarkRaise { replayed, ..self.raise_to(epoch) })
+    }
+
+    /// Returns a request that raises the watermark from this state to `epoch`.
+    #[must_use]
+    pub fn raise_to(&self, epoch: u64) -> WatermarkRaise {
+        let (layout, seeks) = (self.layout, self.seeks);
+        WatermarkRaise { epoch, replayed: ShardSet::new(), layout, seeks, is_override: false }
+    }
+
+    pub(crate) fn is_valid(&self) -> bool {
+        self.layout.is_valid()
+            && (self.first_epoch..=self.layout.epoch).contains(&self.watermark)
+            && self.replaying.last().is_none_or(|shard| shard < MAX_SHARD_COUNT)
+    }
+}
+
+/// The layouts that a migration publishes. `None` makes the stream unordered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layouts {
+    /// The layout after activation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forward: Option<ShardLayout>,
+    /// The layout after a rollback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<ShardLayout>,
+}
+
+impl Layouts {
+    /// Returns whether the stream is unordered both before and after the migration.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Layouts::default()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = ShardLayout> + use<> {
+        self.forward.into_iter().chain(self.rollback)
+    }
+}
+
+/// A shard's fence and one group's position in the shard, read atomically.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShardFence {
+    /// Whether the shard's key is a stream.
+    pub exists: bool,
+    /// The newest layout that the shard has seen, or `None` without a fence.
+    pub layout: Option<ShardLayout>,
+    /// The highest shard count of any layout that the shard has seen.
+    pub max_shard_count: u32,
+    /// The shard's last ID when the fence was raised, by epoch.
+    pub boundaries: BTreeMap<u64, EntryId>,
+    /// The epoch of the group's oldest unacknowledged message, or `None` if it has none.
+    pub oldest_epoch: Option<u64>,
+}
+
+impl ShardFence {
+    /// Returns the fence's epoch, or 0 without a fence.
+    #[must_use]
+    pub fn epoch(&self) -> u64 {
+        self.layout.map_or(0, |layout| layout.epoch)
+    }
+
+    /// Returns the epoch of a message, given its ID and its `rsc-epoch`.
+    ///
+    /// A stamp above the fence was copied from another stream, so the ID decides.
+    #[must_use]
+    pub fn epoch_of(&self, id: EntryId, stamp: Option<u64>) -> u64 {
+        let by_position =
+            || self.boundaries.iter().rev().find(|(_, last)| **last < id).map_or(0, |(epoch, _)| *epoch);
+        stamp.filter(|stamp| *stamp <= self.epoch()).unwrap_or_else(by_position)
+    }
+
+    /// Returns the epoch below which the shard has no unacknowledged message and can get no new one.
+    ///
+    /// Returns `None` if the shard does not exist, and so restricts nothing.
+    #[must_use]
+    pub fn finished_before(&self) -> Option<u64> {
+        self.exists.then(|| self.oldest_epoch.unwrap_or(self.epoch()))
+    }
+}
+
+/// A request to raise a group's watermark. It never lowers it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatermarkRaise {
+    /// The new watermark.
+    pub epoch: u64,
+    /// The replayed shards that have no unacknowledged message left.
+    pub replayed: ShardSet,
+    /// The group's layout before the shards were read.
+    pub layout: ShardLayout,
+    /// The group's [`KeyOrder::seeks`] before the shards were read.
+    pub seeks: u64,
+    /// Whether an operator is giving up the order of messages below `epoch`.
+    pub is_override: bool,
+}
+
+impl Group {
+    /// Returns the group's layout, or `None` if its stream is not ordered.
+    #[must_use]
+    pub fn layout(&self) -> Option<ShardLayout> {
+        self.ordering.as_ref().map(|ordering| ordering.layout)
+    }
+
+    /// Returns whether every shard rejects layouts older than the group's.
+    #[must_use]
+    pub fn is_fenced(&self) -> bool {
+        self.ordering.as_ref().is_some_and(|ordering| ordering.fenced)
+    }
+
+    /// Returns the group's watermark, or `None` if its stream is not ordered.
+    #[must_use]
+    pub fn watermark(&self) -> Option<u64> {
+        self.ordering.as_ref().map(|ordering| ordering.watermark)
+    }
+}

@@ -1,0 +1,89 @@
+//! Plans the fences of an ordered stream and chooses its epochs (protocol: "Ordered streams").
+
+use std::collections::BTreeMap;
+
+use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::{ShardSet, Timestamp};
+
+use super::latest::LatestMigration;
+use super::types::{Action, StreamView};
+use crate::model::group::Group;
+use crate::model::migration::MigrationStep;
+use crate::model::ordering::{Layouts, ShardFence};
+
+/// Returns an epoch above all that `groups` and `fences` know.
+///
+/// It is at least the time in milliseconds, so that it also differs from the epochs of layouts that
+/// Redis has lost and that only a producer still knows.
+#[must_use]
+pub fn next_epoch(groups: &[Group], fences: &BTreeMap<u32, ShardFence>, now: Timestamp) -> u64 {
+    let migrations = groups.iter().flat_map(|group| group.migrations.values());
+    let known = migrations.flat_map(|migration| migration.layouts.iter()).chain(stored(groups, fences));
+    // The epoch after a known one may belong to its rollback.
+    known.map(|layout| layout.epoch + 2).fold(u64::try_from(now.as_millis()).unwrap_or(0).max(1), u64::max)
+}
+
+/// Returns the layouts of a migration from the groups' shard count to `count`.
+///
+/// `epoch` comes from [`next_epoch`]. `ordered` is the stream's mode after the migration.
+#[must_use]
+pub fn plan_layouts(groups: &[Group], count: u32, ordered: bool, epoch: u64) -> Layouts {
+    let before = groups.first().map_or(0, |group| group.shard_count);
+    let was_ordered = groups.iter().any(|group| group.ordering.is_some());
+    let forward = ShardLayout { epoch, shard_count: count, previous_shard_count: before };
+    let rollback = ShardLayout { epoch: epoch + 1, shard_count: before, previous_shard_count: count };
+    Layouts { forward: ordered.then_some(forward), rollback: was_ordered.then_some(rollback) }
+}
+
+fn stored<'v>(
+    groups: &'v [Group],
+    fences: &'v BTreeMap<u32, ShardFence>,
+) -> impl Iterator<Item = ShardLayout> + 'v {
+    groups.iter().filter_map(Group::layout).chain(fences.values().filter_map(|fence| fence.layout))
+}
+
+/// The newest layout of an ordered stream, in any group or fence.
+pub(crate) struct NewestLayout {
+    pub(crate) layout: ShardLayout,
+    /// Whether the metadata neither has the layout nor is about to publish or replace it.
+    pub(crate) is_lost: bool,
+    /// One above the highest shard that may have messages of the layout or its predecessors.
+    pub(crate) shard_limit: u32,
+}
+
+impl NewestLayout {
+    /// Returns `None` if no group is ordered.
+    pub(crate) fn find(view: &StreamView<'_>, latest: Option<&LatestMigration>) -> Option<Self> {
+        let published = view.groups.iter().filter_map(Group::layout).map(|layout| layout.epoch).max()?;
+        let layout = stored(view.groups, view.fences).max_by_key(|layout| layout.epoch)?;
+        let is_lost = layout.epoch > published && !latest.is_some_and(|latest| latest.covers(layout));
+        // Several layouts may have been lost.
+        let lost_counts = view.fences.values().filter(|_| is_lost).map(|fence| fence.max_shard_count);
+        Some(NewestLayout { layout, is_lost, shard_limit: lost_counts.fold(layout.shard_count, u32::max) })
+    }
+
+    /// Returns the action that raises the fences that are lower or have not been read yet.
+    pub(crate) fn raise_fences(&self, view: &StreamView<'_>) -> Option<Action> {
+        // Even without shards, the first fence can reveal a lost layout.
+        let mut shards = ShardSet::from(0..self.shard_limit.max(1));
+        shards.extend(view.groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()));
+        let is_behind = |shard: &u32| {
+            view.fences.get(shard).is_none_or(|fence| fence.exists && fence.epoch() < self.layout.epoch)
+        };
+        let shards: ShardSet = shards.iter().filter(is_behind).collect();
+        (!shards.is_empty()).then_some(Action::RaiseFences { layout: self.layout, shards })
+    }
+
+    /// Returns the steps that store `fenced`. Requires that no fence is left to raise.
+    pub(crate) fn mark_fenced(&self, view: &StreamView<'_>) -> Vec<Action> {
+        let unfenced = view.groups.iter().filter(|group| group.ordering.is_some() && !group.is_fenced());
+        let step = |group: &Group| {
+            Some(Action::Step {
+                group: group.key.clone(),
+                resharding_id: group.active_resharding_id.clone()?,
+                step: MigrationStep::Fenced(self.layout.epoch),
+            })
+        };
+        unfenced.filter_map(step).collect()
+    }
+}

@@ -1,0 +1,17 @@
+-- Raises the fence of a shard to a layout, whose three numbers are decimal strings. Writes nothing
+-- if the shard does not exist.
+-- Returns { epoch, shard count, previous shard count } if the fence is newer, otherwise nil.
+local function raise_fence(shard, fence, epoch, count, previous)
+  local stored = redis.call('HMGET', fence, 'epoch', 'shardCount', 'previousShardCount', 'maxShardCount')
+  if stored[1] == epoch then
+    return nil
+  end
+  if (tonumber(stored[1]) or 0) > tonumber(epoch) then
+    return { stored[1], stored[2], stored[3] }
+  end
+  if redis.call('TYPE', shard).ok == 'stream' then
+    local max = math.max(tonumber(stored[4]) or 0, tonumber(count), tonumber(previous))
+    redis.call('HSET', fence, 'epoch', epoch, 'shardCount', count, 'previousShardCount', previous,
+      'maxShardCount', max)
+  end
+end

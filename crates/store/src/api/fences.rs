@@ -1,0 +1,30 @@
+//! The fences of an ordered stream's shards (protocol: "Ordered streams").
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use rsc_core::{ShardFence, ShardSet};
+use rsc_protocol::ordering::ShardLayout;
+
+use crate::api::types::StoreError;
+
+/// Access to fences. The default method is for stores without shard streams.
+#[async_trait]
+pub trait Fences: Send + Sync + 'static {
+    /// Returns the fence of each shard, after raising it to `raise_to` if it is lower.
+    ///
+    /// With a `group`, also finds that group's oldest unacknowledged message. Each shard is raised and
+    /// read atomically.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable or rejects the script, or if a fence is damaged.
+    async fn fences(
+        &self,
+        _stream_prefix: &str,
+        shards: &ShardSet,
+        _raise_to: Option<ShardLayout>,
+        _group: Option<&str>,
+    ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
+        Ok(shards.iter().map(|shard| (shard, ShardFence::default())).collect())
+    }
+}

@@ -1,0 +1,84 @@
+//! Runs `fence.lua` and parses its reply (protocol: "Ordered streams").
+
+use std::collections::BTreeMap;
+
+use async_trait::async_trait;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use redis::Value;
+use rsc_core::{ShardFence, ShardSet};
+use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
+use rsc_redis::{CommandError, ConnectionRole};
+
+use super::RedisStore;
+use super::reply::{bytes, list, number, unexpected};
+use super::scripts::SCRIPTS;
+use super::stream_reads::parse_id;
+use crate::api::fences::Fences;
+use crate::api::types::StoreError;
+
+/// Number of shards read concurrently.
+const MAX_IN_FLIGHT: usize = 32;
+
+#[async_trait]
+impl Fences for RedisStore {
+    async fn fences(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        raise_to: Option<ShardLayout>,
+        group: Option<&str>,
+    ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
+        let mut arguments = vec![group.unwrap_or_default().to_owned()];
+        if let Some(ShardLayout { epoch, shard_count, previous_shard_count }) = raise_to {
+            arguments.extend([epoch.to_string(), shard_count.to_string(), previous_shard_count.to_string()]);
+        }
+        let arguments = &arguments;
+        let reads = shards.iter().map(|shard| async move {
+            let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
+            let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.fence, &[&key, &fence], arguments).await;
+            Ok((shard, parse_reply(&fence, reply.map_err(CommandError::into_error)?)?))
+        });
+        stream::iter(reads).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+    }
+}
+
+fn parse_reply(key: &str, reply: Value) -> Result<ShardFence, StoreError> {
+    let [exists, fields, messages] =
+        list(reply)?.try_into().map_err(|_| unexpected("expected 3 elements in a fence reply"))?;
+    let fields: Vec<String> = list(fields)?.into_iter().map(lossy_text).collect::<Result<_, _>>()?;
+    let fields = fields.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
+    let mut fence =
+        parse_fields(&fields).ok_or_else(|| unexpected(&format!("{key} is not a valid fence")))?;
+    fence.exists = number(exists)? != 0;
+    for message in list(messages)? {
+        let [id, stamp] = list(message)?.try_into().map_err(|_| unexpected("expected an ID and an epoch"))?;
+        let epoch = fence.epoch_of(parse_id(id)?, lossy_text(stamp)?.parse().ok());
+        fence.oldest_epoch = Some(fence.oldest_epoch.map_or(epoch, |oldest| oldest.min(epoch)));
+    }
+    Ok(fence)
+}
+
+fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
+    if fields.is_empty() {
+        return Some(ShardFence::default());
+    }
+    let count = |name| fields.get(name)?.parse().ok().filter(|count| *count <= MAX_SHARD_COUNT);
+    let layout = ShardLayout {
+        epoch: fields.get("epoch")?.parse().ok()?,
+        shard_count: count("shardCount")?,
+        previous_shard_count: count("previousShardCount")?,
+    };
+    let boundary =
+        |(name, id): (&&str, &&str)| Some((name.strip_prefix("after:")?.parse().ok()?, id.parse().ok()?));
+    layout.is_valid().then_some(ShardFence {
+        layout: Some(layout),
+        max_shard_count: count("maxShardCount")?,
+        boundaries: fields.iter().filter_map(boundary).collect(),
+        ..ShardFence::default()
+    })
+}
+
+fn lossy_text(value: Value) -> Result<String, StoreError> {
+    Ok(String::from_utf8_lossy(&bytes(value)?).into_owned())
+}

@@ -1,0 +1,78 @@
+-- Raises and reads a shard's fence, and finds a group's oldest unacknowledged messages (protocol:
+-- "Ordered streams").
+-- KEYS: 1 shard stream, 2 its fence
+-- ARGV: 1 group or '', then optionally the epoch, shard count and previous shard count to raise to
+-- Returns { 1 if the shard exists, the fence's fields, { ID, stamp or '' } of up to two messages }.
+
+-- The search for the oldest pending message skips at most this many runs of dangling entries.
+local MAX_DANGLING_RUNS = 2000
+
+local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
+if redis.call('TYPE', shard).ok ~= 'stream' then
+  return { 0, redis.call('HGETALL', fence), {} }
+end
+
+local function first_message(start, stop)
+  return redis.call('XRANGE', shard, start, stop, 'COUNT', 1)[1]
+end
+
+-- Stores the shard's last ID for the fence's epoch, and drops the epochs that have no messages left.
+local function record_boundary()
+  local fields = to_table(redis.call('HGETALL', fence))
+  local name = 'after:' .. fields.epoch
+  if fields[name] then
+    return
+  end
+  local last = redis.call('XREVRANGE', shard, '+', '-', 'COUNT', 1)[1]
+  fields[name] = last and last[1] or '0-0'
+  redis.call('HSET', fence, name, fields[name])
+  local epochs = {}
+  for field in pairs(fields) do
+    epochs[#epochs + 1] = string.match(field, '^after:(%d+)$')
+  end
+  table.sort(epochs, function(one, other) return tonumber(one) < tonumber(other) end)
+  for i = 2, #epochs do
+    if first_message('-', fields['after:' .. epochs[i]]) then
+      break
+    end
+    redis.call('HDEL', fence, 'after:' .. epochs[i - 1])
+  end
+end
+
+-- Returns the oldest pending message that still exists, or an earlier one if the search is too long.
+local function oldest_pending()
+  local message
+  for _ = 0, MAX_DANGLING_RUNS do
+    local entry = redis.call('XPENDING', shard, group, message and message[1] or '-', '+', 1)[1]
+    message = entry and first_message(entry[1], '+')
+    if not message or message[1] == entry[1] then
+      break
+    end
+  end
+  return message
+end
+
+if ARGV[2] then
+  -- A no-op write. It fails on a replica, and lets the script write at maxmemory.
+  redis.call('XACK', shard, '', '0-0')
+  raise_fence(shard, fence, ARGV[2], ARGV[3], ARGV[4])
+  record_boundary()
+end
+
+local oldest = {}
+local function add(message)
+  oldest[#oldest + 1] = message and { message[1], to_table(message[2])['rsc-epoch'] or '' }
+end
+if group ~= '' then
+  -- A missing group would be recreated at ID 0.
+  local cursor = '0-0'
+  for _, info in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
+    local row = to_table(info)
+    if row.name == group then
+      cursor = row['last-delivered-id']
+      add(oldest_pending())
+    end
+  end
+  add(after(cursor) and first_message(after(cursor), '+'))
+end
+return { 1, redis.call('HGETALL', fence), oldest }
