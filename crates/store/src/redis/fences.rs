@@ -44,17 +44,15 @@ impl Fences for RedisStore {
 }
 
 fn parse_reply(key: &str, reply: Value) -> Result<ShardFence, StoreError> {
-    let [exists, fields, messages] =
+    let [exists, fields, oldest] =
         list(reply)?.try_into().map_err(|_| unexpected("expected 3 elements in a fence reply"))?;
     let fields: Vec<String> = list(fields)?.into_iter().map(lossy_text).collect::<Result<_, _>>()?;
     let fields = fields.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
     let mut fence =
         parse_fields(&fields).ok_or_else(|| unexpected(&format!("{key} is not a valid fence")))?;
     fence.exists = number(exists)? != 0;
-    for message in list(messages)? {
-        let [id, stamp] = list(message)?.try_into().map_err(|_| unexpected("expected an ID and an epoch"))?;
-        let epoch = fence.epoch_of(parse_id(id)?, lossy_text(stamp)?.parse().ok());
-        fence.oldest_epoch = Some(fence.oldest_epoch.map_or(epoch, |oldest| oldest.min(epoch)));
+    if let Ok([id, stamp]) = <[Value; 2]>::try_from(list(oldest)?) {
+        fence.oldest_epoch = Some(fence.epoch_of(parse_id(id)?, lossy_text(stamp)?.parse().ok()));
     }
     Ok(fence)
 }

@@ -166,6 +166,14 @@ async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<()
     send(session, command("XACK", &session.context, stream).arg(&deleted)).await.map(|_| ())
 }
 
+/// Returns whether Redis confirms that a message was deleted or is not pending.
+pub(super) async fn is_gone(session: &ShardSession, id: MessageId) -> bool {
+    let pending = command("XPENDING", &session.context, session.key()).arg(id).arg(id).arg(1).clone();
+    let message = ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
+    let replies = pipeline(session, ConnectionRole::Bulk, &[pending, message]).await;
+    replies.iter().any(|reply| matches!(reply, Ok(Value::Array(rows)) if rows.is_empty()))
+}
+
 /// Stores the number of attempts of each message in Redis.
 ///
 /// The count is set rather than incremented, so repeating the call cannot inflate it.

@@ -165,9 +165,9 @@ impl<'a> Reader<'a> {
                 return Ok(());
             }
         }
-        if let Some((_, epoch)) = self.waiting {
+        if let Some((id, epoch)) = self.waiting {
             drop(reservation);
-            self.wait_for_watermark(epoch).await;
+            self.wait_for_watermark(id, epoch).await;
             return Ok(());
         }
         let is_caught_up = self.read_new(count).await?;
@@ -271,13 +271,16 @@ impl<'a> Reader<'a> {
     }
 
     /// Waits until the watermark reaches `epoch`, or a redelivery scan is due.
-    async fn wait_for_watermark(&mut self, epoch: u64) {
+    ///
+    /// Stops waiting if message `id` was deleted or is no longer pending. The watermark then follows
+    /// another message of the shard, which may have a lower epoch.
+    async fn wait_for_watermark(&mut self, id: MessageId, epoch: u64) {
         let session = self.session;
         let until_scan = self.redeliver_at.saturating_sub(session.context.clock.now());
         let max = if self.scan.is_some() { Duration::ZERO } else { until_scan.min(MAX_IDLE) };
         let reached = tokio::time::timeout(max, session.lease.member.watermark_reached(epoch));
         let Some(reached) = self.while_reading(reached).await else { return };
-        if reached.is_ok() || self.fence_epoch().await < epoch {
+        if reached.is_ok() || self.fence_epoch().await < epoch || claims::is_gone(session, id).await {
             (self.scan, self.waiting) = (Some(PendingScan::full()), None);
         }
     }

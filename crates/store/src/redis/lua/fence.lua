@@ -1,8 +1,8 @@
--- Raises and reads a shard's fence, and finds a group's oldest unacknowledged messages (protocol:
+-- Raises and reads a shard's fence, and finds a group's oldest unacknowledged message (protocol:
 -- "Ordered streams").
 -- KEYS: 1 shard stream, 2 its fence
 -- ARGV: 1 group or '', then optionally the epoch, shard count and previous shard count to raise to
--- Returns { 1 if the shard exists, the fence's fields, { ID, stamp or '' } of up to two messages }.
+-- Returns { 1 if the shard exists, the fence's fields, the message's { ID, stamp or '' } or {} }.
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
 local MAX_DANGLING_RUNS = 2000
@@ -59,20 +59,18 @@ if ARGV[2] then
   record_boundary()
 end
 
-local oldest = {}
-local function add(message)
-  oldest[#oldest + 1] = message and { message[1], to_table(message[2])['rsc-epoch'] or '' }
-end
+local oldest
 if group ~= '' then
   -- A missing group would be recreated at ID 0.
   local cursor = '0-0'
   for _, info in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
     local row = to_table(info)
     if row.name == group then
-      cursor = row['last-delivered-id']
-      add(oldest_pending())
+      cursor, oldest = row['last-delivered-id'], oldest_pending()
     end
   end
-  add(after(cursor) and first_message(after(cursor), '+'))
+  -- Later messages must not count: one without a stamp can have a lower epoch than the message that
+  -- its consumer is waiting with, and would then hold back the watermark forever.
+  oldest = oldest or (after(cursor) and first_message(after(cursor), '+'))
 end
-return { 1, redis.call('HGETALL', fence), oldest }
+return { 1, redis.call('HGETALL', fence), oldest and { oldest[1], to_table(oldest[2])['rsc-epoch'] or '' } or {} }
