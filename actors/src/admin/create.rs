@@ -282,7 +282,7 @@ async fn initial_ordering(
             (layout, if has_history { 0 } else { epoch })
         }
     };
-    let replaying = fences::kept_shards(services, prefix, shard_count).await?;
+    let replaying = fences::kept_shards(services, prefix, others, shard_count).await?;
     Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use rsc_core::{KeyOrder, ShardFence, ShardSet, WatermarkRaise};
+use rsc_core::resharding::used_shard_limit;
+use rsc_core::{Group, KeyOrder, ShardFence, ShardSet, WatermarkRaise};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::ShardLayout;
 
@@ -39,9 +40,14 @@ pub(crate) async fn read_first(services: &Services, prefix: &str) -> Result<BTre
 }
 
 /// Returns the shards at or above `shard_count` that an ordered scale-in has removed and kept.
-pub(crate) async fn kept_shards(services: &Services, prefix: &str, shard_count: u32) -> Result<ShardSet> {
+pub(crate) async fn kept_shards(
+    services: &Services,
+    prefix: &str,
+    groups: &[Group],
+    shard_count: u32,
+) -> Result<ShardSet> {
     let first = read_first(services, prefix).await?;
-    let limit = first.values().map(|fence| fence.max_shard_count).fold(shard_count, u32::max);
+    let limit = used_shard_limit(groups, &first).max(shard_count);
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
     services.store.existing_streams(prefix, shard_count..limit).await.map_err(failed)
 }

@@ -57,7 +57,8 @@ fn cursor_of(group: &GroupKey, shard: u32, streams: &Streams) -> Result<EntryId>
 
 /// Returns the removed shards of an ordered stream that still exist and have the group.
 pub(crate) async fn kept_shards(services: &Services, group: &Group) -> Result<ShardSet> {
-    let kept = fences::kept_shards(services, group.key.stream_prefix(), group.shard_count).await?;
+    let (prefix, groups) = (group.key.stream_prefix(), std::slice::from_ref(group));
+    let kept = fences::kept_shards(services, prefix, groups, group.shard_count).await?;
     let streams = read_streams(services, &group.key, &kept).await?;
     Ok(kept.iter().filter(|shard| cursor_of(&group.key, *shard, &streams).is_ok()).collect())
 }

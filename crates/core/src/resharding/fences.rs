@@ -35,6 +35,18 @@ pub fn plan_layouts(groups: &[Group], count: u32, ordered: bool, epoch: u64) -> 
     Layouts { forward: ordered.then_some(forward), rollback: was_ordered.then_some(rollback) }
 }
 
+/// Returns one above the highest shard that a layout of the stream has used.
+///
+/// The fences alone are not enough: a scale to zero can delete shard 0 and its fence, while shards
+/// that were removed earlier still exist.
+#[must_use]
+pub fn used_shard_limit(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> u32 {
+    let migrations = groups.iter().flat_map(|group| group.migrations.values());
+    let layouts = migrations.flat_map(|migration| migration.layouts.iter());
+    let counts = layouts.map(|layout| layout.shard_count.max(layout.previous_shard_count));
+    counts.chain(fences.values().map(|fence| fence.max_shard_count)).max().unwrap_or(0)
+}
+
 fn stored<'v>(
     groups: &'v [Group],
     fences: &'v BTreeMap<u32, ShardFence>,
