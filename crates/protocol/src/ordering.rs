@@ -11,6 +11,9 @@ pub const MAX_SHARD_COUNT: u32 = 1 << 20;
 /// Lua source that defines `raise_fence`, for the scripts of producers and coordinators.
 pub const RAISE_FENCE_LUA: &str = include_str!("raise_fence.lua");
 
+/// The script that appends a batch of messages to a shard. `publish.lua` describes its interface.
+pub const PUBLISH_LUA: &str = concat!(include_str!("raise_fence.lua"), include_str!("publish.lua"));
+
 /// How an ordered stream maps keys to shards between two resizes.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Trim};
 use rsc_client::{ConnectionSettings, RedisMode, StartError};
 use rsc_protocol::hash::shard_of;
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
 
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
@@ -344,9 +344,17 @@ async fn follows_slot_migration() {
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let moving = tokio::task::block_in_place(|| cluster.start_slot_move(cluster.slot_of(&key), to));
     batches(2).await;
-    // The old node now replies with `ASK` for this key.
+    // The reply is `TRYAGAIN` while the shard and its fence are on different nodes, and then `ASK`.
     tokio::task::block_in_place(|| moving.move_key(&key));
-    batches(2).await;
+    let move_fence = async {
+        wait_until("a publish is rejected", async || {
+            let stats = |node| cluster.node(node).query::<String>(&["INFO", "errorstats"]);
+            tokio::task::block_in_place(|| (stats(from) + &stats(to)).contains("TRYAGAIN"))
+        })
+        .await;
+        tokio::task::block_in_place(|| moving.move_key(&fence_key("orders", 3)));
+    };
+    tokio::join!(batches(2), move_fence);
     tokio::task::block_in_place(|| moving.finish());
     batches(2).await;
     for (shard, published) in (0..).zip(published) {

@@ -7,11 +7,13 @@ use std::time::Duration;
 use rsc_protocol::GroupKey;
 use rsc_protocol::names::check_stream_prefix;
 use rsc_redis::{ConnectionSettings, RedisClientError};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::command::{Trim, XaddOptions};
+use super::refresh::Fetch;
 use super::shared::Shared;
-use super::{Handle, Producer, refresh};
+use super::{Handle, Producer, refresh, sender};
 use crate::clock::MAX_DURATION;
 use crate::credentials::Credentials;
 use crate::error::StartError;
@@ -32,7 +34,6 @@ pub struct ProducerBuilder {
     group: Option<String>,
     routing: ProducerSettings,
     command_timeout: Duration,
-    publish_timeout: Duration,
     xadd: XaddOptions,
 }
 
@@ -55,7 +56,6 @@ impl Default for ProducerBuilder {
             group: None,
             routing: ProducerSettings::default(),
             command_timeout: Duration::from_secs(2),
-            publish_timeout: Duration::from_secs(5),
             xadd: XaddOptions { trim: None, capacity: None, max_message_size: MAX_MESSAGE_SIZE },
         }
     }
@@ -136,11 +136,11 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long a message may wait for routing or for Redis to be available. Default: 5 s.
+    /// Sets how long a message may wait for routing, for Redis or in its queue. Default: 5 s.
     ///
     /// A publish call returns within this timeout plus the command timeout.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
-        self.publish_timeout = timeout.min(MAX_DURATION);
+        self.routing.publish_timeout = timeout.min(MAX_DURATION);
         self
     }
 
@@ -154,7 +154,7 @@ impl ProducerBuilder {
     ///
     /// Publishing to a full shard fails with [`StreamFull`](super::PublishError::StreamFull).
     /// `XACK` frees no capacity, so consumed messages must be deleted with `XACKDEL` or trimmed.
-    /// Requires the Redis permissions `EVAL`, `EXISTS` and `XLEN`.
+    /// Requires the Redis permissions `EVAL` and `XLEN`.
     pub fn capacity(mut self, messages: u64) -> Self {
         self.xadd.capacity = Some(messages);
         self
@@ -183,9 +183,10 @@ impl ProducerBuilder {
         let Some(redis) = &self.redis else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };
-        for (name, timeout) in
-            [("request_timeout", self.routing.request_timeout), ("publish_timeout", self.publish_timeout)]
-        {
+        for (name, timeout) in [
+            ("request_timeout", self.routing.request_timeout),
+            ("publish_timeout", self.routing.publish_timeout),
+        ] {
             if timeout.is_zero() {
                 return Err(StartError::invalid_setting(name, "must be greater than zero"));
             }
@@ -206,7 +207,7 @@ impl ProducerBuilder {
             return Err(StartError::invalid_setting("capacity", "must be greater than zero"));
         }
         let coordinator = CoordinatorClient::new(&self.coordinator, stream, group)?;
-        let redis = Redis::new(redis, self.command_timeout)?;
+        let (redis, io_runtime) = Redis::with_runtime(redis, self.command_timeout)?;
         let routing = ProducerSettings { seed: rand::random(), ..self.routing };
         match redis.connect().await {
             Ok(()) => {}
@@ -215,8 +216,12 @@ impl ProducerBuilder {
                 tracing::warn!(stream, %error, "Redis is unreachable; will retry on publish")
             }
         }
-        let shared = Arc::new(Shared::new(stream, group, routing, self.xadd, self.publish_timeout, redis));
-        refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout)?;
+        let (inbox, inputs) = mpsc::unbounded_channel();
+        let (fetch, fetches) = watch::channel(Fetch::default());
+        let shared = Arc::new(Shared::new(stream, group, routing, self.xadd, self.command_timeout, inbox));
+        let sender = io_runtime.handle().spawn(sender::run(Arc::clone(&shared), redis, inputs, fetch));
+        let sender = (sender, io_runtime);
+        refresh::start(Arc::clone(&shared), coordinator, routing.request_timeout, fetches, sender)?;
         // Created first so that an early return drops it and stops the refresh thread.
         let producer = Producer(Arc::new(Handle { shared: Arc::clone(&shared) }));
         match shared.first_response(Instant::now() + routing.request_timeout).await {

@@ -1,22 +1,17 @@
-//! Builds `XADD` commands and interprets their replies.
+//! Builds the commands that append and trim messages.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use ::redis::{Cmd, Value, cmd};
+use ::redis::{Arg, Cmd, Script, cmd};
 use rsc_protocol::envelope;
-use rsc_redis::{ServerError, text};
+use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};
 
 use super::error::PublishError;
 use super::message::Message;
 use crate::clock::wall_millis;
 
-/// Atomically checks the stream length and adds an entry. Returns the new ID, the length if the
-/// stream is full, or nil if it does not exist.
-const BOUNDED_XADD_SCRIPT: &str = "\
-if redis.call('EXISTS', KEYS[1]) == 0 then return false end
-local length = redis.call('XLEN', KEYS[1])
-if length >= tonumber(ARGV[1]) then return length end
-return redis.pcall('XADD', KEYS[1], 'NOMKSTREAM', '*', unpack(ARGV, 2))";
+static PUBLISH_SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(PUBLISH_LUA));
 
 /// Lua cannot unpack more than about 8,000 values.
 const MAX_SCRIPT_FIELDS: usize = 3_900;
@@ -62,21 +57,34 @@ impl Trim {
     }
 
     /// Trims exactly (`=`) instead of approximately, which is more expensive for Redis.
+    ///
+    /// Exact trimming by age runs a script after each batch. It requires the Redis permissions
+    /// `EVAL` and `XTRIM`, and on Redis 6.2 also `XRANGE` and `XLEN`. Without them, the producer logs
+    /// a warning and trims approximately.
     #[must_use]
     pub fn exactly(mut self) -> Self {
         self.is_exact = true;
         self
     }
 
-    fn write(self, command: &mut Cmd) {
-        let (keyword, threshold) = match self.strategy {
-            TrimStrategy::MaxLen(messages) => ("MAXLEN", messages),
+    /// Returns the arguments for `XADD`. They never contain an exact `MINID`; see `trim.lua`.
+    fn arguments(self) -> (&'static str, &'static str, u64) {
+        match self.strategy {
+            TrimStrategy::MaxLen(messages) => ("MAXLEN", if self.is_exact { "=" } else { "~" }, messages),
             TrimStrategy::MaxAge(age) => {
                 let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-                ("MINID", wall_millis().saturating_sub(age))
+                ("MINID", "~", wall_millis().saturating_sub(age))
             }
-        };
-        command.arg(keyword).arg(if self.is_exact { "=" } else { "~" }).arg(threshold);
+        }
+    }
+
+    /// Returns the command that completes an exact trim by age, if this is one.
+    pub(super) fn follow_up(self, stream_key: &str) -> Option<Cmd> {
+        (self.is_exact && matches!(self.strategy, TrimStrategy::MaxAge(_))).then(|| {
+            let mut command = cmd("EVAL");
+            command.arg(include_str!("trim.lua")).arg(1).arg(stream_key).arg(self.arguments().2);
+            command
+        })
     }
 }
 
@@ -88,14 +96,13 @@ pub(super) struct XaddOptions {
     pub(super) max_message_size: usize,
 }
 
-pub(super) enum XaddReply {
-    Added(String),
-    NoStream,
-    Failed(PublishError),
-}
-
 impl XaddOptions {
-    /// Validates a message before it is sent.
+    /// Returns whether a batch with this layout is sent with the publish script.
+    pub(super) fn needs_script(&self, layout: Option<ShardLayout>) -> bool {
+        layout.is_some() || self.capacity.is_some()
+    }
+
+    /// Validates a message before it is queued.
     pub(super) fn check(&self, message: &Message) -> Result<(), PublishError> {
         if message.fields.is_empty() {
             return Err(PublishError::NoFields);
@@ -103,64 +110,60 @@ impl XaddOptions {
         if let Some((name, _)) = message.fields.iter().find(|(name, _)| envelope::is_reserved(name)) {
             return Err(PublishError::ReservedField { name: String::from_utf8_lossy(name).into_owned() });
         }
-        let too_large = |size, max, unit| Err(PublishError::TooLarge { size, max, unit });
-        if message.size() > self.max_message_size {
-            return too_large(message.size(), self.max_message_size, "bytes");
-        }
-        if self.capacity.is_some() && message.fields.len() > MAX_SCRIPT_FIELDS {
-            return too_large(message.fields.len(), MAX_SCRIPT_FIELDS, "fields");
-        }
-        Ok(())
+        check_limit(message.size(), self.max_message_size, "bytes")
     }
 
-    pub(super) fn command(&self, stream_key: &str, message: &Message) -> Cmd {
-        let mut command = match self.capacity {
-            Some(capacity) => {
-                let mut script = cmd("EVAL");
-                script.arg(BOUNDED_XADD_SCRIPT).arg(1).arg(stream_key).arg(capacity);
-                script
-            }
-            None => {
-                let mut add = cmd("XADD");
-                add.arg(stream_key).arg("NOMKSTREAM");
-                if let Some(trim) = self.trim {
-                    trim.write(&mut add);
-                }
-                add.arg("*");
-                add
-            }
-        };
-        for (name, value) in message.stored_fields() {
-            command.arg(name).arg(value);
-        }
+    pub(super) fn xadd(&self, stream_key: &str, message: &Message) -> Cmd {
+        let mut command = cmd("XADD");
+        command.arg(stream_key).arg("NOMKSTREAM");
+        self.write_message(&mut command, message);
         command
     }
 
-    pub(super) fn parse_reply(&self, stream_key: &str, reply: Value) -> XaddReply {
-        match reply {
-            Value::Nil => XaddReply::NoStream,
-            Value::Int(length) => XaddReply::Failed(PublishError::StreamFull {
-                stream_key: stream_key.to_owned(),
-                length: u64::try_from(length).unwrap_or_default(),
-                capacity: self.capacity.unwrap_or_default(),
-            }),
-            reply => match text(reply) {
-                Ok(id) => XaddReply::Added(id),
-                // The command ran, but its result is unknown.
-                Err(error) => XaddReply::Failed(PublishError::Indeterminate {
-                    stream_key: stream_key.to_owned(),
-                    cause: error.into(),
-                }),
-            },
+    /// Starts a call of the publish script, without messages.
+    pub(super) fn script(&self, stream_key: &str, fence: Option<(&str, ShardLayout)>) -> Cmd {
+        let mut command = Cmd::new();
+        match fence {
+            Some((fence_key, layout)) => {
+                command.arg("EVALSHA").arg(PUBLISH_SCRIPT.get_hash()).arg(2).arg(stream_key).arg(fence_key);
+                command.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count)
+            }
+            // The producers of an unordered stream may lack the permission for `EVALSHA`.
+            None => command.arg("EVAL").arg(PUBLISH_LUA).arg(1).arg(stream_key).arg(&["", "", ""]),
+        };
+        command.arg(self.capacity.unwrap_or(0));
+        command
+    }
+
+    /// Adds a message to a call of the publish script.
+    pub(super) fn add_to_script(&self, script: &mut Cmd, message: &Message) -> Result<(), PublishError> {
+        check_limit(message.fields.len(), MAX_SCRIPT_FIELDS, "fields")?;
+        script.arg(self.trim.map_or(0, |_| 3) + 1 + 2 * message.stored_fields().count());
+        self.write_message(script, message);
+        Ok(())
+    }
+
+    /// Writes the arguments of `XADD` that follow `NOMKSTREAM`.
+    fn write_message(&self, command: &mut Cmd, message: &Message) {
+        command.arg(self.trim.map(Trim::arguments)).arg("*");
+        for (name, value) in message.stored_fields() {
+            command.arg(name).arg(value);
         }
     }
 }
 
-/// Converts a Redis error reply. The message was not written.
-pub(super) fn rejected(stream_key: &str, server_error: ServerError) -> PublishError {
-    let stream_key = stream_key.to_owned();
-    if server_error.is_out_of_memory() {
-        return PublishError::OutOfMemory { stream_key, cause: server_error.into() };
+fn check_limit(size: usize, max: usize, unit: &'static str) -> Result<(), PublishError> {
+    if size > max { Err(PublishError::TooLarge { size, max, unit }) } else { Ok(()) }
+}
+
+/// Converts an `EVALSHA` of the publish script to an `EVAL`, which also loads the script.
+pub(super) fn with_source(script: &Cmd) -> Cmd {
+    let mut command = cmd("EVAL");
+    command.arg(PUBLISH_LUA);
+    for argument in script.args_iter().skip(2) {
+        if let Arg::Simple(bytes) = argument {
+            command.arg(bytes);
+        }
     }
-    PublishError::Rejected { stream_key, cause: server_error.into() }
+    command
 }

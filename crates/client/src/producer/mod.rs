@@ -17,6 +17,12 @@
 //! # }
 //! ```
 //!
+//! # Order and batching
+//!
+//! Messages with the same key are written in the order in which their calls were first polled,
+//! across all clones of the producer. Each shard has one batch in flight, and the messages that
+//! arrive meanwhile form the next one, so concurrent calls share round trips.
+//!
 //! # Retries
 //!
 //! The producer retries only if the message was **certainly not written**. It refreshes routing
@@ -29,6 +35,7 @@
 //! The producer reports `rsc_client_producer_*` metrics through the `metrics` facade.
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the producer.
 
+mod batch;
 mod builder;
 mod command;
 mod error;
@@ -37,6 +44,7 @@ mod message;
 mod metrics;
 mod publish;
 mod refresh;
+mod sender;
 mod shared;
 
 use std::sync::Arc;
@@ -52,12 +60,12 @@ use shared::Shared;
 
 /// Publishes messages to the shards of one stream.
 ///
-/// Clones share one refresh thread and set of connections, which are released by
+/// Clones share one set of queues, threads and connections, which are released by
 /// [`close`](Self::close) or when the last clone is dropped.
 #[derive(Clone)]
 pub struct Producer(Arc<Handle>);
 
-/// Closes the producer on drop. `Shared` cannot, because the refresh thread also holds it.
+/// Closes the producer on drop. `Shared` cannot, because the background threads also hold it.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -95,17 +103,16 @@ impl Producer {
         for (name, value) in fields {
             message = message.field(name, value);
         }
-        let mut outcomes = publish::publish(&self.0.shared, &[message]).await;
+        let mut outcomes = publish::publish(&self.0.shared, vec![message]).await;
         outcomes.pop().unwrap_or(Err(PublishError::Closed))
     }
 
-    /// Publishes messages with one pipeline per shard, and returns their results in order.
+    /// Publishes several messages, and returns their results in order.
     ///
-    /// Messages with the same key are never reordered, but a batch is not atomic: one message can
-    /// fail while a later one succeeds. Each pipeline must complete within the command timeout, so
-    /// keep batches to a few hundred messages.
+    /// Messages with the same key are never reordered, but the call is not atomic: one message can
+    /// fail while a later one succeeds. All of them must be sent within the publish timeout.
     pub async fn publish_batch(&self, messages: Vec<Message>) -> Vec<Result<Published, PublishError>> {
-        publish::publish(&self.0.shared, &messages).await
+        publish::publish(&self.0.shared, messages).await
     }
 
     /// Returns the state of the producer's routing.
@@ -121,7 +128,7 @@ impl Producer {
         self.0.shared.fatal_error().await
     }
 
-    /// Rejects new messages on all clones, and waits for in-flight messages to finish.
+    /// Rejects new messages on all clones, and waits for the outcome of earlier ones.
     pub async fn close(&self) {
         self.0.shared.close();
         self.0.shared.closed().await;

@@ -1,35 +1,53 @@
-//! Refreshes routing on a dedicated thread, so that a blocked application runtime cannot stop it.
+//! Requests routing on a dedicated thread, so that neither a blocked application runtime nor a slow
+//! credentials provider stops publishing.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use rsc_protocol::routing::{ProducerRouting, SHARD_HASH};
+use rsc_redis::IoRuntime;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
-use super::shared::{Fetch, RefreshAction, Shared};
+use super::shared::{Input, Shared};
 use crate::error::{RequestError, StartError};
 use crate::state::ProducerEvent;
 use crate::transport::coordinator::{CoordinatorClient, RoutingResponse};
 
-/// Timers stop while the machine is suspended but the routing TTL does not, so wake up regularly.
-const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// Avoids spinning when a timer fires slightly early.
-const MIN_SLEEP: Duration = Duration::from_millis(1);
+/// A request for routing.
+#[derive(Clone, Default)]
+pub(super) struct Fetch {
+    pub(super) request: u64,
+    pub(super) etag: Option<String>,
+}
 
-/// Spawns the thread, which runs until [`Shared::close`].
+/// Spawns the thread. When the `sender` task ends, the thread stops that task's runtime and exits.
 pub(super) fn start(
     shared: Arc<Shared>,
     coordinator: CoordinatorClient,
     request_timeout: Duration,
+    mut fetches: watch::Receiver<Fetch>,
+    (sender, io_runtime): (JoinHandle<()>, IoRuntime),
 ) -> Result<(), StartError> {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(StartError::Thread)?;
     let work = move || {
-        runtime.block_on(run(&shared, &coordinator, request_timeout));
+        runtime.block_on(async {
+            let serve = async {
+                while fetches.changed().await.is_ok() {
+                    let fetch = fetches.borrow_and_update().clone();
+                    let (event, error) = fetch_routing(&coordinator, fetch, request_timeout).await;
+                    let _ = shared.inbox.send(Input::Response(event, error));
+                }
+            };
+            tokio::select! {
+                () = serve => {}
+                _ = sender => {}
+            }
+        });
         // Do not wait for a hung DNS lookup.
         runtime.shutdown_background();
-        drop(coordinator);
+        drop((coordinator, io_runtime));
         shared.thread_ended();
     };
     std::thread::Builder::new()
@@ -37,29 +55,6 @@ pub(super) fn start(
         .spawn(work)
         .map(|_| ())
         .map_err(StartError::Thread)
-}
-
-async fn run(shared: &Shared, coordinator: &CoordinatorClient, request_timeout: Duration) {
-    let mut in_flight: Option<BoxFuture<'_, _>> = None;
-    while let RefreshAction::Continue(fetch, wakes_in) = shared.next_action() {
-        if let Some(fetch) = fetch {
-            in_flight = Some(fetch_routing(coordinator, fetch, request_timeout).boxed());
-        }
-        let response = async {
-            match &mut in_flight {
-                Some(in_flight) => in_flight.await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            (event, failure) = response => {
-                in_flight = None;
-                shared.on_response(event, failure);
-            }
-            () = shared.woken() => {}
-            () = tokio::time::sleep(wakes_in.clamp(MIN_SLEEP, MAX_SLEEP)) => {}
-        }
-    }
 }
 
 async fn fetch_routing(
@@ -87,7 +82,9 @@ fn validate(routing: &ProducerRouting) -> Result<(), RequestError> {
     }
     let mut indices: Vec<u32> = routing.shards.iter().map(|shard| shard.shard_index).collect();
     indices.sort_unstable();
-    if indices.into_iter().eq(0..routing.shard_count) {
+    let layout_matches =
+        routing.layout.is_none_or(|layout| layout.is_valid() && layout.shard_count == routing.shard_count);
+    if layout_matches && indices.into_iter().eq(0..routing.shard_count) {
         Ok(())
     } else {
         Err(RequestError::InconsistentRouting)
@@ -96,7 +93,7 @@ fn validate(routing: &ProducerRouting) -> Result<(), RequestError> {
 
 #[cfg(test)]
 mod tests {
-
+    use rsc_protocol::ordering::ShardLayout;
     use rsc_protocol::{GroupKey, MetadataVersion};
 
     use super::*;
@@ -110,6 +107,16 @@ mod tests {
         validate(&ProducerRouting::new(&group, 0, MetadataVersion(1), "a", 30_000)).unwrap();
         assert!(validate(&ProducerRouting { hash: "crc32".to_owned(), ..valid.clone() }).is_err());
         assert!(validate(&ProducerRouting { shard_count: 5, ..valid.clone() }).is_err());
+        for (epoch, shard_count, previous_shard_count, is_valid) in
+            [(1, 4, 0, true), (0, 4, 2, false), (1, 3, 2, false), (1, 4, u32::MAX, false)]
+        {
+            let layout = Some(ShardLayout { epoch, shard_count, previous_shard_count });
+            assert_eq!(
+                validate(&ProducerRouting { layout, ..valid.clone() }).is_ok(),
+                is_valid,
+                "{layout:?}"
+            );
+        }
         let mut twice = valid;
         twice.shards[3].shard_index = 2;
         assert!(validate(&twice).is_err());

@@ -11,4 +11,7 @@ mod jitter;
 mod producer;
 
 pub use consumer::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
-pub use producer::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
+pub use producer::{
+    Batch, BatchOutcome, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError,
+    Submission,
+};

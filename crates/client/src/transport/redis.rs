@@ -17,8 +17,6 @@ pub(crate) struct Redis {
     client: RedisClient,
     command_timeout: Duration,
     connect_timeout: Duration,
-    /// Drives the connections, unless the caller owns the runtime.
-    _io_runtime: Option<IoRuntime>,
 }
 
 /// Support for optional commands.
@@ -31,14 +29,8 @@ pub(crate) struct Capabilities {
 }
 
 impl Redis {
-    /// Creates a client without connecting.
-    pub(crate) fn new(settings: &ConnectionSettings, command_timeout: Duration) -> Result<Self, StartError> {
-        let (redis, io_runtime) = Self::with_runtime(settings, command_timeout)?;
-        Ok(Redis { _io_runtime: Some(io_runtime), ..redis })
-    }
-
-    /// Like [`Self::new`], but the caller owns the runtime that drives the connections. Tasks on
-    /// that runtime can then refer to the client without keeping the runtime alive.
+    /// Creates a client without connecting. The caller owns the runtime that drives the connections,
+    /// so tasks on that runtime can refer to the client without keeping the runtime alive.
     pub(crate) fn with_runtime(
         settings: &ConnectionSettings,
         command_timeout: Duration,
@@ -48,7 +40,7 @@ impl Redis {
         }
         let connect_timeout = settings.connect_timeout;
         let Deployment { client, io_runtime, .. } = Deployment::new(settings)?;
-        Ok((Redis { client, command_timeout, connect_timeout, _io_runtime: None }, io_runtime))
+        Ok((Redis { client, command_timeout, connect_timeout }, io_runtime))
     }
 
     fn deadline(&self) -> Instant {

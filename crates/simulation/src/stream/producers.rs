@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState};
+use rsc_client::state::{
+    Batch, BatchOutcome, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, Submission,
+};
 use rsc_protocol::routing::ProducerRouting;
 
 use super::plan::StreamModelMutant;
@@ -39,6 +41,7 @@ impl StreamWorld {
             retry_backoff: millis(self.params.timing.heartbeat / 4),
             max_backoff: millis(self.params.timing.heartbeat),
             assumed_ttl: millis(self.params.routing_ttl),
+            publish_timeout: millis(4 * self.params.timing.lease),
             seed: 0,
         };
         let producer_count = if self.params.has_static_producer { 3 } else { 2 };
@@ -94,11 +97,12 @@ impl StreamWorld {
                 };
                 self.notify_producer(producer, event);
             }
-            Event::SendAdd { producer, publish_id, shard, before } => {
+            Event::SendAdd { producer, publish_ids, shard, before } => {
                 let now = self.producers[producer].clock(self.now);
                 let is_late = i64::try_from(now.as_micros()).unwrap_or(i64::MAX) >= before;
                 if is_late && !self.plan.has_mutant(StreamModelMutant::PublishedAfterLease) {
-                    self.notify_producer(producer, ProducerEvent::RouteExpired { publish_id });
+                    let (unsent, outcome) = (publish_ids, BatchOutcome::Retry);
+                    self.notify_producer(producer, ProducerEvent::Replied { shard, unsent, outcome });
                 } else {
                     let flight = if self.faults_enabled && self.rng.chance(0.5) {
                         self.params.max_publish_delay
@@ -106,17 +110,12 @@ impl StreamWorld {
                         5
                     };
                     let arrives = self.now + self.rng.between(0, flight);
-                    self.schedule(arrives, Event::Add { producer, publish_id, shard });
+                    self.schedule(arrives, Event::Add { producer, publish_ids, shard });
                 }
             }
-            Event::Add { producer, publish_id, shard } => self.add(producer, publish_id, shard),
-            Event::Added { producer, publish_id, is_added } => {
-                let event = if is_added {
-                    ProducerEvent::Added { publish_id }
-                } else {
-                    ProducerEvent::NoStream { publish_id }
-                };
-                self.notify_producer(producer, event);
+            Event::Add { producer, publish_ids, shard } => self.add(producer, publish_ids, shard),
+            Event::Added { producer, shard, unsent, outcome } => {
+                self.notify_producer(producer, ProducerEvent::Replied { shard, unsent, outcome });
             }
             _ => {}
         }
@@ -140,12 +139,15 @@ impl StreamWorld {
         match process.static_shard_count {
             None => {
                 let key = format!("key-{}", self.rng.below(64)).into_bytes();
-                self.notify_producer(producer, ProducerEvent::Publish { publish_id, key });
+                self.notify_producer(
+                    producer,
+                    ProducerEvent::Publish(vec![Submission { publish_id, key, size: 1 }]),
+                );
             }
             Some(0) => {}
             Some(count) => {
                 let shard = u32::try_from(self.rng.between(0, i64::from(count))).unwrap_or(0);
-                self.schedule(self.now, Event::Add { producer, publish_id, shard });
+                self.schedule(self.now, Event::Add { producer, publish_ids: vec![publish_id], shard });
             }
         }
     }
@@ -164,12 +166,12 @@ impl StreamWorld {
                         self.schedule(arrives, Event::Route { coordinator, producer, request, tag, sent_at });
                     }
                 }
-                ProducerAction::Add { publish_id, shard, valid_until: before, .. } => {
+                ProducerAction::Send(Batch { publish_ids, shard, valid_until: before, .. }) => {
                     let before = i64::try_from(before.as_micros()).unwrap_or(i64::MAX);
                     // A message may have to wait for a connection.
                     let waits = self.faults_enabled && self.rng.chance(0.2);
                     let delay = self.rng.between(0, if waits { self.params.timing.lease } else { 3 });
-                    self.schedule(self.now + delay, Event::SendAdd { producer, publish_id, shard, before });
+                    self.schedule(self.now + delay, Event::SendAdd { producer, publish_ids, shard, before });
                     self.publish_near_lease_end(producer, before);
                 }
                 ProducerAction::Fail { .. } => self.counts.not_published += 1,
@@ -251,17 +253,21 @@ impl StreamWorld {
     }
 
     /// Executes `XADD NOMKSTREAM`.
-    fn add(&mut self, producer: usize, publish_id: u64, shard: u32) {
-        let id = self.streams.add(shard);
-        if let Some(id) = id {
+    fn add(&mut self, producer: usize, mut unsent: Vec<u64>, shard: u32) {
+        unsent.retain(|_| {
+            let Some(id) = self.streams.add(shard) else { return true };
             self.ledger.added(id, shard, producer, self.now);
             self.log(|_| format!("producer {producer} adds message {id} to shard {shard}"));
             self.check_no_late_publish(producer, shard);
+            false
+        });
+        let mut outcome = if unsent.is_empty() { BatchOutcome::Done } else { BatchOutcome::NoStream };
+        let mut arrives = self.now + self.rng.between(0, 5);
+        if self.is_lost() {
+            (unsent, outcome) = (Vec::new(), BatchOutcome::Failed);
+            arrives += self.params.max_publish_delay;
         }
-        if !self.is_lost() {
-            let arrives = self.now + self.rng.between(0, 5);
-            self.schedule(arrives, Event::Added { producer, publish_id, is_added: id.is_some() });
-        }
+        self.schedule(arrives, Event::Added { producer, shard, unsent, outcome });
     }
 
     /// Sometimes makes the static producer write to a shard that was just found drained.
@@ -275,7 +281,7 @@ impl StreamWorld {
             && self.rng.chance(0.2)
         {
             let at = self.now + self.rng.between(0, 4 * self.params.latency);
-            self.schedule(at, Event::Add { producer, publish_id: 0, shard });
+            self.schedule(at, Event::Add { producer, publish_ids: vec![0], shard });
         }
     }
 

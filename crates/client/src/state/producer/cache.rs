@@ -53,6 +53,10 @@ impl Refresh {
         self.last_request
     }
 
+    pub(crate) fn last_request(&self) -> u64 {
+        self.last_request
+    }
+
     /// Completes the in-flight request and returns its send time. Returns `None` if stale.
     pub(crate) fn on_response(&mut self, request: u64) -> Option<Duration> {
         self.in_flight.take_if(|(number, _)| *number == request).map(|(_, sent_at)| sent_at)

@@ -3,19 +3,23 @@
 //! Two rules keep producers from writing to a removed shard:
 //! - The routing TTL starts when the request is *sent*. One refresh is in flight, and responses to
 //!   earlier ones are ignored.
-//! - Each routed message has a deadline for being sent. Without valid routing, publishing fails.
+//! - Each batch has a deadline for being sent. Without valid routing, publishing fails.
+//!
+//! This module chooses the route, from routing responses and from fences. `queues` keeps each
+//! key's messages in order while the route changes.
 
 mod backoff;
 mod cache;
+mod queues;
 
-use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
-use rsc_protocol::hash::shard_of;
-use rsc_protocol::routing::{ProducerRouting, RoutedShard};
+use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::routing::ProducerRouting;
 
 use self::backoff::Backoff;
 use self::cache::{CachedRouting, Refresh};
+use self::queues::{Lease, Queues, Route};
 
 /// Timing settings of a producer.
 #[derive(Clone, Copy, Debug)]
@@ -29,6 +33,8 @@ pub struct ProducerSettings {
     /// The TTL to assume if the coordinator omits `routingCacheTtlMs`. Must not exceed the TTL that
     /// the coordinator allows for during resharding.
     pub assumed_ttl: Duration,
+    /// How long a message may wait to be sent.
+    pub publish_timeout: Duration,
     /// The jitter seed, which should be unique to the producer.
     pub seed: u64,
 }
@@ -40,6 +46,7 @@ impl Default for ProducerSettings {
             retry_backoff: Duration::from_millis(500),
             max_backoff: Duration::from_secs(5),
             assumed_ttl: Duration::from_secs(30),
+            publish_timeout: Duration::from_secs(5),
             seed: 0,
         }
     }
@@ -50,13 +57,9 @@ impl Default for ProducerSettings {
 pub enum ProducerEvent {
     /// Time has passed. Due at [`ProducerState::next_wakeup`].
     Tick,
-    /// Requests a route for a message.
-    Publish {
-        /// A unique ID chosen by the caller.
-        publish_id: u64,
-        /// The partition key.
-        key: Vec<u8>,
-    },
+    /// Queues messages. Each one ends in a [`ProducerAction::Fail`], or in a batch whose reply does
+    /// not list it as unsent.
+    Publish(Vec<Submission>),
     /// The coordinator returned routing (HTTP 200).
     Routing {
         /// The request number from [`ProducerAction::Fetch`].
@@ -78,26 +81,57 @@ pub enum ProducerEvent {
         /// The `Retry-After` header.
         retry_after: Option<Duration>,
     },
-    /// Redis stored the message.
-    Added {
-        /// Identifies the message.
-        publish_id: u64,
+    /// A batch has ended. Every [`ProducerAction::Send`] needs exactly one, even after a timeout.
+    Replied {
+        /// The batch's shard.
+        shard: u32,
+        /// The messages to send again, in batch order. They were certainly not written, and neither
+        /// was any later message of the batch. The caller reports the outcome of all others.
+        unsent: Vec<u64>,
+        /// How the batch ended.
+        outcome: BatchOutcome,
     },
+    /// The producer is closing. Queued messages are still sent, but wait for no routing or retry.
+    Close,
+}
+
+/// A message to publish. The caller keeps its fields.
+#[derive(Clone, Debug)]
+pub struct Submission {
+    /// Identifies the message. It must be higher than that of every earlier message.
+    pub publish_id: u64,
+    /// The partition key.
+    pub key: Vec<u8>,
+    /// The message's size in bytes.
+    pub size: usize,
+}
+
+/// Messages to append to one shard, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Batch {
+    /// The shard index.
+    pub shard: u32,
+    /// The layout for the publish script, or `None` to use `XADD NOMKSTREAM`.
+    pub layout: Option<ShardLayout>,
+    /// The messages. Without any, the script only raises the shard's fence.
+    pub publish_ids: Vec<u64>,
+    /// The send deadline. After it, report [`BatchOutcome::Retry`] instead of sending.
+    pub valid_until: Duration,
+}
+
+/// How a [`Batch`] ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BatchOutcome {
+    /// Redis executed the batch.
+    Done,
+    /// The shard's fence has this newer, valid layout.
+    Fenced(ShardLayout),
     /// `XADD NOMKSTREAM` found no stream.
-    NoStream {
-        /// Identifies the message.
-        publish_id: u64,
-    },
-    /// The route expired before the message was sent.
-    RouteExpired {
-        /// Identifies the message.
-        publish_id: u64,
-    },
-    /// The publish failed for another reason, has an unknown outcome, or was cancelled.
-    NotAdded {
-        /// Identifies the message.
-        publish_id: u64,
-    },
+    NoStream,
+    /// A later attempt may succeed. This includes a raise with an unknown outcome.
+    Retry,
+    /// The batch failed for a lasting reason, or its messages have an unknown outcome.
+    Failed,
 }
 
 /// An output of [`ProducerState`]. The caller must execute actions in order.
@@ -110,18 +144,9 @@ pub enum ProducerAction {
         /// The value for `If-None-Match`.
         etag: Option<String>,
     },
-    /// Send the message with `XADD NOMKSTREAM`.
-    Add {
-        /// Identifies the message.
-        publish_id: u64,
-        /// The shard index.
-        shard: u32,
-        /// The shard's stream key.
-        stream_key: String,
-        /// The send deadline. After it, report [`ProducerEvent::RouteExpired`] instead of sending.
-        valid_until: Duration,
-    },
-    /// Fail the publish. No further actions follow for this message.
+    /// Send a batch, and report [`ProducerEvent::Replied`].
+    Send(Batch),
+    /// Fail a message, which was not written. No further actions follow for it.
     Fail {
         /// Identifies the message.
         publish_id: u64,
@@ -130,52 +155,36 @@ pub enum ProducerAction {
     },
 }
 
-/// The reason a message could not be routed.
+/// The reason a message could not be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RouteError {
     /// There is no valid cached routing and the refresh failed.
     RoutingUnavailable,
     /// The stream has been scaled to zero shards.
     NoShards,
-    /// The coordinator routes to a stream that does not exist.
-    StreamMissing,
+    /// The stream of this shard does not exist.
+    StreamMissing(u32),
+    /// This shard failed, or was not available within the publish timeout.
+    ShardUnavailable(u32),
 }
 
-/// A message waiting for routing.
-#[derive(Clone, Debug)]
-struct Waiting {
-    publish_id: u64,
-    key: Vec<u8>,
-    /// Set if the message's first route was stale.
-    stale: Option<Stale>,
-}
-
-/// A route that expired or led to a missing stream.
+/// A layout from a fence, which is newer than the cached routing.
 #[derive(Clone, Copy, Debug)]
-struct Stale {
-    /// The retry needs routing requested at or after this time.
-    detected_at: Duration,
-    /// The error to report if the refresh fails.
-    reason: RouteError,
+struct Adopted {
+    layout: ShardLayout,
+    /// The last routing request sent before the adoption.
+    after_request: u64,
 }
 
-/// A routed message whose outcome has not been reported yet.
-#[derive(Clone, Debug)]
-struct Dispatched {
-    key: Vec<u8>,
-    is_retry: bool,
-}
-
-/// The routing state of one producer.
+/// The routing and the queued messages of one producer.
 #[derive(Clone, Debug)]
 pub struct ProducerState {
     settings: ProducerSettings,
     cached: Option<CachedRouting>,
+    adopted: Option<Adopted>,
     refresh: Refresh,
     backoff: Backoff,
-    waiting: VecDeque<Waiting>,
-    /// Keyed by publish ID.
-    dispatched: HashMap<u64, Dispatched>,
+    queues: Queues,
 }
 
 impl ProducerState {
@@ -185,6 +194,7 @@ impl ProducerState {
         ProducerState {
             settings,
             cached: None,
+            adopted: None,
             refresh: Refresh::default(),
             backoff: Backoff::new(
                 settings.seed,
@@ -192,8 +202,7 @@ impl ProducerState {
                 settings.max_backoff,
                 settings.request_timeout,
             ),
-            waiting: VecDeque::new(),
-            dispatched: HashMap::new(),
+            queues: Queues::default(),
         }
     }
 
@@ -203,15 +212,12 @@ impl ProducerState {
         let mut actions = Vec::new();
         match event {
             ProducerEvent::Tick => {}
-            ProducerEvent::Publish { publish_id, key } => {
-                if let Err(key) = self.route(now, publish_id, key, false, &mut actions) {
-                    self.waiting.push_back(Waiting { publish_id, key, stale: None });
-                    self.refresh.expedite(now);
-                }
+            ProducerEvent::Publish(messages) => {
+                self.queues.push(messages, now.saturating_add(self.settings.publish_timeout));
             }
             ProducerEvent::Routing { request, routing, etag } => {
                 if let Some(sent_at) = self.refresh.on_response(request) {
-                    self.update_cache(sent_at, *routing, etag);
+                    self.update_cache(request, sent_at, *routing, etag);
                     self.on_refreshed(now, sent_at, &mut actions);
                 }
             }
@@ -220,6 +226,7 @@ impl ProducerState {
                     if let Some(cached) = &mut self.cached {
                         cached.extend(sent_at);
                     }
+                    self.review_adoption(request);
                     self.on_refreshed(now, sent_at, &mut actions);
                 }
             }
@@ -228,20 +235,24 @@ impl ProducerState {
                     self.on_refresh_failed(now, retry_after, &mut actions);
                 }
             }
-            ProducerEvent::Added { publish_id } | ProducerEvent::NotAdded { publish_id } => {
-                if self.dispatched.remove(&publish_id).is_none() {
-                    self.waiting.retain(|waiting| waiting.publish_id != publish_id);
+            ProducerEvent::Replied { shard, unsent, outcome } => {
+                if let BatchOutcome::Fenced(layout) = outcome {
+                    self.adopt(layout);
                 }
+                self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff, &mut actions);
             }
-            ProducerEvent::NoStream { publish_id } => {
-                self.reroute(now, publish_id, RouteError::StreamMissing, &mut actions);
-            }
-            ProducerEvent::RouteExpired { publish_id } => {
-                self.reroute(now, publish_id, RouteError::RoutingUnavailable, &mut actions);
-            }
+            ProducerEvent::Close => self.queues.is_closed = true,
         }
         if self.refresh.take_timed_out(self.settings.request_timeout, now) {
             self.on_refresh_failed(now, None, &mut actions);
+        }
+        let lease = self.current_lease(now);
+        self.queues.dispatch(now, lease, &mut actions);
+        if (lease.is_none() && !self.queues.is_empty())
+            || self.queues.has_missing_stream()
+            || self.adopted.is_some_and(|adopted| adopted.after_request == self.refresh.last_request())
+        {
+            self.refresh.expedite(now);
         }
         if self.refresh.is_due(now) {
             let request = self.refresh.send(now, self.settings.retry_backoff / 5);
@@ -254,13 +265,14 @@ impl ProducerState {
     /// Returns when the next [`ProducerEvent::Tick`] is due.
     #[must_use]
     pub fn next_wakeup(&self) -> Duration {
-        self.refresh.next_wakeup(self.settings.request_timeout)
+        let refresh = self.refresh.next_wakeup(self.settings.request_timeout);
+        self.queues.next_wakeup().map_or(refresh, |queues| queues.min(refresh))
     }
 
-    /// Returns the cached routing if it is valid at `now`.
+    /// Returns the shard count for new messages, if the routing is valid at `now`.
     #[must_use]
-    pub fn routing(&self, now: Duration) -> Option<&ProducerRouting> {
-        self.cached.as_ref().filter(|cached| now < cached.until).map(|cached| &cached.routing)
+    pub fn shard_count(&self, now: Duration) -> Option<u32> {
+        self.current_lease(now).map(|lease| lease.route.shard_count)
     }
 
     /// Returns the start and end of the cached routing's validity, even if it has expired.
@@ -269,30 +281,49 @@ impl ProducerState {
         self.cached.as_ref().map(|cached| (cached.sent_at, cached.until))
     }
 
-    /// Emits `Add` or `Fail` for a message. Returns the key if there is no valid routing.
-    fn route(
-        &mut self,
-        now: Duration,
-        publish_id: u64,
-        key: Vec<u8>,
-        is_retry: bool,
-        actions: &mut Vec<ProducerAction>,
-    ) -> Result<(), Vec<u8>> {
-        let Some(cached) = self.cached.as_ref().filter(|cached| now < cached.until) else { return Err(key) };
-        let Some((shard, stream_key)) = find_shard(&cached.routing, &key) else {
-            actions.push(ProducerAction::Fail { publish_id, reason: RouteError::NoShards });
-            return Ok(());
-        };
-        let stream_key = stream_key.to_owned();
-        actions.push(ProducerAction::Add { publish_id, shard, stream_key, valid_until: cached.until });
-        self.dispatched.insert(publish_id, Dispatched { key, is_retry });
-        Ok(())
+    fn current_lease(&self, now: Duration) -> Option<Lease> {
+        let CachedRouting { routing, until, .. } =
+            self.cached.as_ref().filter(|cached| now < cached.until)?;
+        let layout = self.layout();
+        let shard_count = layout.map_or(routing.shard_count, |layout| layout.shard_count);
+        let fenced = routing.fenced && self.adopted.is_none();
+        Some(Lease { route: Route { shard_count, layout }, fenced, until: *until })
+    }
+
+    fn layout(&self) -> Option<ShardLayout> {
+        self.adopted.map(|adopted| adopted.layout).or_else(|| self.cached.as_ref()?.routing.layout)
+    }
+
+    /// Adopts a fence's layout, unless routing has meanwhile caught up or turned ordering off
+    /// (producer rule 2).
+    fn adopt(&mut self, layout: ShardLayout) {
+        if self.layout().is_some_and(|current| current.epoch < layout.epoch) {
+            self.adopted = Some(Adopted { layout, after_request: self.refresh.last_request() });
+        }
+    }
+
+    /// Returns to the cached routing, unless `request` preceded the adoption of a newer layout.
+    ///
+    /// A later request wins even with an older layout, because Redis may have lost the adopted one.
+    /// If it has not, the fence rejects the next batch again.
+    fn review_adoption(&mut self, request: u64) {
+        let routed = self.cached.as_ref().and_then(|cached| cached.routing.layout);
+        self.adopted.take_if(|adopted| {
+            request > adopted.after_request
+                || routed.is_none_or(|routed| routed.epoch >= adopted.layout.epoch)
+        });
     }
 
     /// Caches a response, unless it has a lower version and the same metadata token.
     ///
     /// Such a stale response can come from an HTTP cache, or from a coordinator without tokens.
-    fn update_cache(&mut self, sent_at: Duration, routing: ProducerRouting, etag: Option<String>) {
+    fn update_cache(
+        &mut self,
+        request: u64,
+        sent_at: Duration,
+        routing: ProducerRouting,
+        etag: Option<String>,
+    ) {
         let is_old = self.cached.as_ref().is_some_and(|cached| {
             routing.metadata_version < cached.routing.metadata_version
                 && routing.metadata_token == cached.routing.metadata_token
@@ -303,23 +334,20 @@ impl ProducerState {
         let advertised_ttl = Duration::from_millis(routing.routing_cache_ttl_ms);
         let ttl = if advertised_ttl.is_zero() { self.settings.assumed_ttl } else { advertised_ttl };
         self.cached = Some(CachedRouting { routing, etag, ttl, sent_at, until: sent_at.saturating_add(ttl) });
+        self.review_adoption(request);
     }
 
-    /// Routes the waiting messages and schedules the next refresh.
+    /// Resumes the messages that waited for routing, and schedules the next refresh.
     fn on_refreshed(&mut self, now: Duration, sent_at: Duration, actions: &mut Vec<ProducerAction>) {
         self.backoff.succeeded();
         let next = self.cached.as_ref().map_or(now, |cached| {
             cached.refresh_at().saturating_sub(self.backoff.up_to(cached.refresh_jitter()))
         });
         self.refresh.schedule(next.max(now + self.settings.retry_backoff));
-        for Waiting { publish_id, key, stale } in std::mem::take(&mut self.waiting) {
-            if stale.is_some_and(|stale| sent_at < stale.detected_at) {
-                self.refresh.expedite(now);
-                self.waiting.push_back(Waiting { publish_id, key, stale });
-            } else if self.route(now, publish_id, key, stale.is_some(), actions).is_err() {
-                // The routing had already expired when it arrived.
-                actions.push(ProducerAction::Fail { publish_id, reason: RouteError::RoutingUnavailable });
-            }
+        self.queues.on_refreshed(sent_at);
+        // The routing may have expired before it arrived.
+        if self.current_lease(now).is_none() {
+            self.queues.fail_all(actions);
         }
     }
 
@@ -332,36 +360,9 @@ impl ProducerState {
     ) {
         let until = self.cached.as_ref().map(|cached| cached.until);
         self.refresh.postpone(self.backoff.after_failure(now, retry_after, until));
-        for Waiting { publish_id, stale, .. } in std::mem::take(&mut self.waiting) {
-            let reason = stale.map_or(RouteError::RoutingUnavailable, |stale| stale.reason);
-            actions.push(ProducerAction::Fail { publish_id, reason });
+        self.queues.on_refresh_failed(actions);
+        if self.current_lease(now).is_none() {
+            self.queues.fail_all(actions);
         }
     }
-
-    /// Retries a message once with fresh routing.
-    fn reroute(
-        &mut self,
-        now: Duration,
-        publish_id: u64,
-        reason: RouteError,
-        actions: &mut Vec<ProducerAction>,
-    ) {
-        let Some(dispatched) = self.dispatched.remove(&publish_id) else { return };
-        if dispatched.is_retry {
-            actions.push(ProducerAction::Fail { publish_id, reason });
-            return;
-        }
-        let stale = Some(Stale { detected_at: now, reason });
-        self.waiting.push_back(Waiting { publish_id, key: dispatched.key, stale });
-        self.refresh.expedite(now);
-    }
-}
-
-/// Returns the shard index and stream key for `key`, or `None` if there are no shards.
-fn find_shard<'r>(routing: &'r ProducerRouting, key: &[u8]) -> Option<(u32, &'r str)> {
-    let shard = shard_of(key, routing.shard_count)?;
-    let matches = |routed: &&RoutedShard| routed.shard_index == shard;
-    let expected = usize::try_from(shard).ok().and_then(|at| routing.shards.get(at)).filter(matches);
-    let routed = expected.or_else(|| routing.shards.iter().find(matches))?;
-    Some((shard, &routed.stream_key))
 }

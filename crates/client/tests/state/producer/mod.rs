@@ -2,9 +2,13 @@
 //!
 //! Times are in seconds. The routing TTL is 30 s.
 
+mod ordering;
+
 use std::time::Duration;
 
-use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError};
+use rsc_client::state::{
+    BatchOutcome, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError, Submission,
+};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, MetadataVersion};
 
@@ -17,7 +21,16 @@ fn routing(request: u64, shards: u32, version: u64, token: &str) -> ProducerEven
 }
 
 fn publish(publish_id: u64) -> ProducerEvent {
-    ProducerEvent::Publish { publish_id, key: b"customer-7".to_vec() }
+    ProducerEvent::Publish(vec![Submission { publish_id, key: b"customer-7".to_vec(), size: 1 }])
+}
+
+fn replied(shard: u32, unsent: &[u64], outcome: BatchOutcome) -> ProducerEvent {
+    ProducerEvent::Replied { shard, unsent: unsent.to_vec(), outcome }
+}
+
+/// Reports that shard 2, which has the key of [`publish`], does not exist.
+fn no_stream(publish_id: u64) -> ProducerEvent {
+    replied(2, &[publish_id], BatchOutcome::NoStream)
 }
 
 fn fetched(actions: &[ProducerAction]) -> Option<u64> {
@@ -27,17 +40,15 @@ fn fetched(actions: &[ProducerAction]) -> Option<u64> {
     })
 }
 
-/// Returns the publish ID, shard and send deadline of each `Add` action.
+/// Returns the publish ID, shard and send deadline of each message in a batch.
 fn added(actions: &[ProducerAction]) -> Vec<(u64, u32, Duration)> {
-    actions
-        .iter()
-        .filter_map(|action| match action {
-            ProducerAction::Add { publish_id, shard, valid_until: before, .. } => {
-                Some((*publish_id, *shard, *before))
-            }
-            _ => None,
-        })
-        .collect()
+    let mut added = Vec::new();
+    for action in actions {
+        if let ProducerAction::Send(batch) = action {
+            added.extend(batch.publish_ids.iter().map(|id| (*id, batch.shard, batch.valid_until)));
+        }
+    }
+    added
 }
 
 fn failed(actions: &[ProducerAction]) -> Vec<(u64, RouteError)> {
@@ -53,7 +64,8 @@ fn failed(actions: &[ProducerAction]) -> Vec<(u64, RouteError)> {
 /// Returns a producer with routing requested at second 0 and received at second 1: four shards,
 /// version 5, token `a`.
 fn with_routing() -> ProducerState {
-    let mut producer = ProducerState::new(ProducerSettings::default());
+    let mut producer =
+        ProducerState::new(ProducerSettings { publish_timeout: at(60.0), ..ProducerSettings::default() });
     let request =
         fetched(&producer.handle(at(0.0), ProducerEvent::Tick)).expect("requests routing immediately");
     assert_eq!(producer.handle(at(1.0), routing(request, 4, 5, "a")), []);
@@ -66,16 +78,14 @@ fn routes_by_key() {
     let actions = producer.handle(at(2.0), publish(1));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 4).expect("there are shards");
     assert_eq!(added(&actions), [(1, shard, at(30.0))]);
-    let ProducerAction::Add { stream_key, .. } = &actions[0] else { unreachable!("unexpected variant") };
-    assert_eq!(*stream_key, format!("orders:{shard}"));
-    assert_eq!(producer.handle(at(2.1), ProducerEvent::Added { publish_id: 1 }), []);
+    assert_eq!(producer.handle(at(2.1), replied(shard, &[], BatchOutcome::Done)), []);
 }
 
 #[test]
 fn ttl_starts_at_send_time() {
     let mut producer = with_routing();
-    assert_eq!(producer.routing(at(29.9)).map(|routing| routing.shard_count), Some(4));
-    assert_eq!(producer.routing(at(30.0)), None);
+    assert_eq!(producer.shard_count(at(29.9)), Some(4));
+    assert_eq!(producer.shard_count(at(30.0)), None);
     let actions = producer.handle(at(30.0), publish(1));
     assert_eq!(added(&actions), [], "nothing is published after the lease");
 }
@@ -97,7 +107,7 @@ fn refreshes_by_half_ttl_with_one_request_in_flight() {
     assert_eq!(etag.as_deref(), Some("5-a"));
     assert_eq!(fetched(&producer.handle(at(15.5), ProducerEvent::Tick)), None, "one in flight");
     assert_eq!(producer.handle(at(16.0), ProducerEvent::Unchanged { request: *request }), []);
-    assert!(producer.routing(at(44.9)).is_some() && producer.routing(at(45.0)).is_none());
+    assert!(producer.shard_count(at(44.9)).is_some() && producer.shard_count(at(45.0)).is_none());
 }
 
 #[test]
@@ -113,9 +123,9 @@ fn ignores_response_after_timeout() {
     );
     let second = fetched(&producer.handle(at(17.75), ProducerEvent::Tick)).expect("tries again");
     assert_eq!(producer.handle(at(18.0), routing(first, 9, 9, "a")), []);
-    assert_eq!(producer.routing(at(18.0)).map(|routing| routing.shard_count), Some(4));
+    assert_eq!(producer.shard_count(at(18.0)), Some(4));
     assert_eq!(producer.handle(at(18.1), routing(second, 6, 6, "b")), []);
-    assert_eq!(producer.routing(at(18.1)).map(|routing| routing.shard_count), Some(6));
+    assert_eq!(producer.shard_count(at(18.1)), Some(6));
 }
 
 #[test]
@@ -153,10 +163,10 @@ fn accepts_lower_version_only_with_different_token() {
         let mut producer = with_routing();
         let request = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
         assert_eq!(producer.handle(at(16.0), routing(request, 2, 3, token)), []);
-        let count = producer.routing(at(16.0)).map(|routing| routing.shard_count);
+        let count = producer.shard_count(at(16.0));
         assert_eq!(count, Some(if taken { 2 } else { 4 }), "{token}");
         // A stale response does not extend the TTL.
-        assert_eq!(producer.routing(at(31.0)).is_some(), taken, "{token}");
+        assert_eq!(producer.shard_count(at(31.0)).is_some(), taken, "{token}");
     }
 }
 
@@ -164,14 +174,14 @@ fn accepts_lower_version_only_with_different_token() {
 fn retries_missing_stream_once_with_fresh_routing() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(2.0), publish(1))).len(), 1);
-    let actions = producer.handle(at(2.1), ProducerEvent::NoStream { publish_id: 1 });
+    let actions = producer.handle(at(2.1), no_stream(1));
     let request = fetched(&actions).expect("the route is stale");
     assert_eq!(added(&actions), [], "must not reuse the stale routing");
     let actions = producer.handle(at(2.2), routing(request, 2, 6, "b"));
     let shard = rsc_protocol::hash::shard_of(b"customer-7", 2).expect("there are shards");
     assert_eq!(added(&actions), [(1, shard, at(32.1))]);
-    let actions = producer.handle(at(2.3), ProducerEvent::NoStream { publish_id: 1 });
-    assert_eq!(failed(&actions), [(1, RouteError::StreamMissing)]);
+    let actions = producer.handle(at(2.3), replied(shard, &[1], BatchOutcome::NoStream));
+    assert_eq!(failed(&actions), [(1, RouteError::StreamMissing(shard))]);
 }
 
 #[test]
@@ -179,7 +189,7 @@ fn retry_ignores_refresh_sent_before_failure() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(11.2), publish(1))).len(), 1);
     let early = fetched(&producer.handle(at(15.0), ProducerEvent::Tick)).expect("due");
-    assert_eq!(fetched(&producer.handle(at(15.1), ProducerEvent::NoStream { publish_id: 1 })), None);
+    assert_eq!(fetched(&producer.handle(at(15.1), no_stream(1))), None);
     let actions = producer.handle(at(15.2), ProducerEvent::Unchanged { request: early });
     assert_eq!(added(&actions), []);
     let late = fetched(&actions).expect("requests routing again immediately");
@@ -190,7 +200,7 @@ fn retry_ignores_refresh_sent_before_failure() {
 fn expired_route_waits_for_refresh() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(29.9), publish(1))), [(1, 2, at(30.0))]);
-    let actions = producer.handle(at(30.1), ProducerEvent::RouteExpired { publish_id: 1 });
+    let actions = producer.handle(at(30.1), replied(2, &[1], BatchOutcome::Retry));
     // The refresh in flight times out, which fails the message.
     assert_eq!(added(&actions), []);
     let mut results = failed(&actions);
@@ -223,25 +233,16 @@ fn assumes_default_ttl_if_omitted() {
     };
     routing.routing_cache_ttl_ms = 0;
     assert_eq!(producer.handle(at(1.0), ProducerEvent::Routing { request, routing, etag: None }), []);
-    assert!(producer.routing(at(9.9)).is_some() && producer.routing(at(10.0)).is_none());
-}
-
-#[test]
-fn does_not_route_cancelled_publish() {
-    let mut producer = ProducerState::new(ProducerSettings::default());
-    let request = fetched(&producer.handle(at(0.0), publish(1))).expect("requests routing immediately");
-    assert_eq!(producer.handle(at(0.1), ProducerEvent::NotAdded { publish_id: 1 }), []);
-    assert_eq!(producer.handle(at(0.5), routing(request, 4, 5, "a")), []);
+    assert!(producer.shard_count(at(9.9)).is_some() && producer.shard_count(at(10.0)).is_none());
 }
 
 #[test]
 fn reports_missing_stream_when_refresh_fails() {
     let mut producer = with_routing();
     assert_eq!(added(&producer.handle(at(2.0), publish(1))).len(), 1);
-    let request =
-        fetched(&producer.handle(at(2.1), ProducerEvent::NoStream { publish_id: 1 })).expect("stale");
+    let request = fetched(&producer.handle(at(2.1), no_stream(1))).expect("stale");
     let actions = producer.handle(at(2.2), ProducerEvent::Failed { request, retry_after: None });
-    assert_eq!(failed(&actions), [(1, RouteError::StreamMissing)]);
+    assert_eq!(failed(&actions), [(1, RouteError::StreamMissing(2))]);
 }
 
 #[test]
@@ -252,10 +253,11 @@ fn rate_limits_refreshes_for_missing_stream() {
         let now = at(f64::from(tick) / 1_000.0);
         let publish_id = u64::from(tick);
         let mut actions = producer.handle(now, publish(publish_id));
-        actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id }));
         if let Some(request) = open.take() {
             actions.extend(producer.handle(now, ProducerEvent::Unchanged { request }));
         }
+        let unsent: Vec<u64> = added(&actions).iter().map(|(id, ..)| *id).collect();
+        actions.extend(producer.handle(now, replied(2, &unsent, BatchOutcome::NoStream)));
         open = fetched(&actions);
         requests += u32::from(open.is_some());
     }
@@ -271,7 +273,7 @@ fn first_retry_after(seed: u64, from: f64, back: f64, retry_after: Option<Durati
     // A missing stream makes all producers refresh at the same time.
     let mut now = at(from);
     let mut actions = producer.handle(now, publish(1));
-    actions.extend(producer.handle(now, ProducerEvent::NoStream { publish_id: 1 }));
+    actions.extend(producer.handle(now, no_stream(1)));
     for _ in 0..1_000 {
         if let Some(request) = fetched(&actions) {
             if now >= at(back) {

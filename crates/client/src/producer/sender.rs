@@ -1,0 +1,204 @@
+//! The task that drives [`ProducerState`](crate::state::ProducerState) and executes its actions.
+//!
+//! It runs on the thread that drives the Redis connections, so a cancelled call or a blocked
+//! application runtime cannot delay the messages of other calls.
+
+use std::collections::{BTreeMap, HashMap};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use rsc_protocol::keys::shard_key;
+use rsc_redis::{Cause, ErrorDetail};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
+
+use super::batch::{Reply, Request, Stop};
+use super::error::PublishError;
+use super::publish::{Call, Outcome};
+use super::refresh::Fetch;
+use super::shared::{Input, Shared};
+use crate::state::{Batch, BatchOutcome, ProducerAction, ProducerEvent, RouteError, Submission};
+use crate::transport::redis::Redis;
+
+/// Timers stop while the machine is suspended but the routing TTL does not, so wake up regularly.
+const MAX_SLEEP: Duration = Duration::from_secs(1);
+/// Avoids spinning when a timer fires slightly early.
+const MIN_SLEEP: Duration = Duration::from_millis(1);
+/// The number of inputs handled between two checks for replies.
+const MAX_INPUTS: usize = 4_096;
+
+/// Runs until the producer is closed and every call has its outcomes.
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    redis: Redis,
+    mut inbox: mpsc::UnboundedReceiver<Input>,
+    fetch: watch::Sender<Fetch>,
+) {
+    let mut sender = Sender {
+        shared: &shared,
+        fetch: &fetch,
+        calls: BTreeMap::new(),
+        next_publish_id: 0,
+        errors: HashMap::new(),
+        requests: Vec::new(),
+        wakes_in: Duration::ZERO,
+    };
+    let (mut inputs, mut in_flight) = (Vec::new(), FuturesUnordered::new());
+    let mut timer = pin!(sleep(Duration::ZERO));
+    let mut is_open = true;
+    while is_open || !sender.calls.is_empty() {
+        let mut has_fired = false;
+        tokio::select! {
+            Some(reply) = in_flight.next() => sender.on_reply(reply),
+            count = inbox.recv_many(&mut inputs, MAX_INPUTS), if is_open => {
+                let mut submissions = Vec::with_capacity(count);
+                for input in inputs.drain(..) {
+                    match input {
+                        Input::Publish(call) => sender.admit(call, &mut submissions),
+                        Input::Response(event, error) => {
+                            shared.set_refresh_error(error);
+                            sender.apply(event);
+                            shared.notify_changed();
+                        }
+                        Input::Close => inbox.close(),
+                    }
+                }
+                is_open = count > 0;
+                sender.apply(if is_open { ProducerEvent::Publish(submissions) } else { ProducerEvent::Close });
+            }
+            () = &mut timer => {
+                has_fired = true;
+                sender.apply(ProducerEvent::Tick);
+            }
+        }
+        in_flight.extend(sender.requests.drain(..).map(|request| request.send(&shared, &redis)));
+        let wakeup = Instant::now() + sender.wakes_in.clamp(MIN_SLEEP, MAX_SLEEP);
+        if has_fired || wakeup < timer.deadline() {
+            timer.as_mut().reset(wakeup);
+        }
+    }
+}
+
+/// A call with messages that have no outcome yet.
+struct OpenCall {
+    call: Call,
+    outcomes: Vec<Outcome>,
+    remaining: usize,
+}
+
+struct Sender<'a> {
+    shared: &'a Shared,
+    fetch: &'a watch::Sender<Fetch>,
+    /// Keyed by the publish ID of the first message. The others have consecutive IDs.
+    calls: BTreeMap<u64, OpenCall>,
+    next_publish_id: u64,
+    /// The error of each shard that is waiting for a retry, or whose fence could not be raised.
+    errors: HashMap<u32, PublishError>,
+    /// The batches to start.
+    requests: Vec<Request>,
+    wakes_in: Duration,
+}
+
+impl Sender<'_> {
+    /// Registers a call and adds its valid messages to `submissions`.
+    fn admit(&mut self, call: Call, submissions: &mut Vec<Submission>) {
+        let (first_id, before) = (self.next_publish_id, submissions.len());
+        self.next_publish_id += call.messages.len() as u64;
+        let outcomes = (first_id..).zip(&call.messages).map(|(publish_id, message)| {
+            self.shared.xadd.check(message)?;
+            submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
+            // A placeholder until `finish` is called.
+            Err(PublishError::Closed)
+        });
+        let outcomes = outcomes.collect();
+        match submissions.len() - before {
+            0 => drop(call.reply.send(outcomes)),
+            remaining => drop(self.calls.insert(first_id, OpenCall { call, outcomes, remaining })),
+        }
+    }
+
+    /// Records a message's outcome, and completes its call if it was the last one.
+    fn finish(&mut self, publish_id: u64, outcome: Outcome) {
+        let Some((&first_id, open)) = self.calls.range_mut(..=publish_id).next_back() else { return };
+        open.outcomes[(publish_id - first_id) as usize] = outcome;
+        open.remaining -= 1;
+        if open.remaining == 0
+            && let Some(OpenCall { call, outcomes, .. }) = self.calls.remove(&first_id)
+        {
+            // Fails if the call was cancelled.
+            let _ = call.reply.send(outcomes);
+        }
+    }
+
+    fn apply(&mut self, event: ProducerEvent) {
+        let (actions, wakes_in) = self.shared.handle(event);
+        self.wakes_in = wakes_in;
+        for action in actions {
+            match action {
+                ProducerAction::Fetch { request, etag } => drop(self.fetch.send(Fetch { request, etag })),
+                ProducerAction::Send(batch) => self.prepare(&batch),
+                ProducerAction::Fail { publish_id, reason } => {
+                    self.finish(publish_id, Err(self.error(reason)))
+                }
+            }
+        }
+    }
+
+    /// Builds the commands for a batch, without the messages of cancelled calls.
+    fn prepare(&mut self, batch: &Batch) {
+        let mut request = Request::new(self.shared, batch);
+        for &publish_id in &batch.publish_ids {
+            let Some((first_id, open)) = self.calls.range(..=publish_id).next_back() else { continue };
+            let added = if open.call.reply.is_closed() {
+                Err(PublishError::Closed)
+            } else {
+                request.add(self.shared, publish_id, &open.call.messages[(publish_id - first_id) as usize])
+            };
+            if let Err(error) = added {
+                self.finish(publish_id, Err(error));
+            }
+        }
+        self.requests.push(request);
+    }
+
+    fn on_reply(&mut self, Reply { shard, mut publish_ids, outcomes, stop, timed_out }: Reply) {
+        let is_raise = publish_ids.is_empty();
+        let mut unsent = publish_ids.split_off(outcomes.len());
+        for (publish_id, outcome) in publish_ids.into_iter().zip(outcomes) {
+            self.finish(publish_id, outcome);
+        }
+        let previous = self.errors.remove(&shard);
+        let outcome = match stop {
+            Stop::Done => BatchOutcome::Done,
+            Stop::Fenced(layout) => BatchOutcome::Fenced(layout),
+            Stop::NoStream => BatchOutcome::NoStream,
+            Stop::Retry(error) => {
+                // An earlier error explains more than an attempt that ran out of time.
+                self.errors.insert(shard, previous.filter(|_| timed_out).unwrap_or(error));
+                BatchOutcome::Retry
+            }
+            Stop::Failed(error) => {
+                unsent.drain(..).for_each(|publish_id| self.finish(publish_id, Err(error.clone())));
+                self.errors.extend(is_raise.then_some((shard, error)));
+                BatchOutcome::Failed
+            }
+        };
+        self.apply(ProducerEvent::Replied { shard, unsent, outcome });
+    }
+
+    fn error(&self, reason: RouteError) -> PublishError {
+        let stream = &self.shared.stream;
+        match reason {
+            RouteError::NoShards => PublishError::NoShards { stream: stream.clone() },
+            RouteError::RoutingUnavailable => self.shared.routing_error(None),
+            RouteError::StreamMissing(shard) => self.shared.routing_error(Some(shard_key(stream, shard))),
+            RouteError::ShardUnavailable(shard) => self.errors.get(&shard).cloned().unwrap_or_else(|| {
+                let cause = ErrorDetail::new(Cause::SendDeadline).unavailable().into();
+                PublishError::Unavailable { stream_key: shard_key(stream, shard), cause }
+            }),
+        }
+    }
+}

@@ -1,0 +1,55 @@
+-- Appends a batch of messages to a shard (protocol: "Key order across resizes"). The complete script
+-- is raise_fence.lua followed by this file. Without messages, it only raises the fence.
+-- KEYS: 1 shard stream, 2 its fence (omitted for an unordered stream)
+-- ARGV: 1 epoch, 2 shard count, 3 previous shard count, 4 maximum length of the shard or 0. Then,
+-- for each message, a count followed by that many arguments for `XADD key NOMKSTREAM`, such as
+-- `3 * field value`. The script adds `rsc-epoch`.
+-- Returns { status, IDs of the messages written, details }. The remaining messages were not written:
+--   OK         there are none
+--   FENCED     the fence is newer; details are its epoch, shard count and previous shard count
+--   BAD_FENCE  the fence is not a hash
+--   NO_STREAM  the shard does not exist
+--   FULL       details are the shard's length
+--   ERROR      details are the error of the first remaining message
+-- An error reply means that no message was written.
+
+-- Lua cannot unpack more than about 8,000 values.
+local MAX_ARGUMENTS = 7900
+
+local shard, fence, epoch, capacity = KEYS[1], KEYS[2], ARGV[1], tonumber(ARGV[4])
+if fence then
+  local kind = redis.call('TYPE', fence).ok
+  if kind ~= 'hash' and kind ~= 'none' then
+    return { 'BAD_FENCE', {}, {} }
+  end
+  local newer = raise_fence(shard, fence, epoch, ARGV[2], ARGV[3])
+  if newer then
+    return { 'FENCED', {}, newer }
+  end
+end
+
+local ids, at, total = {}, 5, #ARGV
+local length = capacity > 0 and at <= total and redis.call('XLEN', shard)
+while at <= total do
+  if length and length + #ids >= capacity then
+    return { 'FULL', ids, { string.format('%d', length + #ids) } }
+  end
+  local count = tonumber(ARGV[at])
+  if not count or count < 3 or count > MAX_ARGUMENTS or at + count > total then
+    return { 'ERROR', ids, { 'ERR invalid argument count' } }
+  end
+  -- The stamp temporarily replaces the next two arguments, which avoids copying the message.
+  local last = at + count
+  local first, second = ARGV[last + 1], ARGV[last + 2]
+  ARGV[last + 1], ARGV[last + 2] = 'rsc-epoch', epoch
+  local id = redis.pcall('XADD', shard, 'NOMKSTREAM', unpack(ARGV, at + 1, fence and last + 2 or last))
+  ARGV[last + 1], ARGV[last + 2] = first, second
+  if not id then
+    return { 'NO_STREAM', ids, {} }
+  elseif type(id) == 'table' then
+    -- Clients need an error reply such as READONLY to notice a failover.
+    return #ids == 0 and id or { 'ERROR', ids, { id.err } }
+  end
+  ids[#ids + 1], at = id, last + 1
+end
+return { 'OK', ids, {} }
