@@ -11,6 +11,7 @@ mod races;
 mod reading;
 mod redis_failures;
 mod regrant;
+mod resizes;
 mod resources;
 mod sigterm;
 mod stop;

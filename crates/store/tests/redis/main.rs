@@ -6,6 +6,7 @@ mod connection;
 mod contract;
 mod drain_check;
 mod fast_path;
+mod fences;
 mod metrics;
 mod out_of_memory;
 mod permissions;

@@ -176,7 +176,7 @@ impl Stream {
     /// The indices of the shard keys that exist.
     pub async fn shard_keys(&self, redis: &RedisServer) -> BTreeSet<u32> {
         let keys: Vec<String> = redis.command(&["KEYS", &format!("{}:*", self.prefix)]).await;
-        keys.iter().map(|key| key[self.prefix.len() + 1..].parse().unwrap()).collect()
+        keys.iter().filter_map(|key| key[self.prefix.len() + 1..].parse().ok()).collect()
     }
 
     /// The key of a shard.

@@ -10,3 +10,4 @@ mod properties;
 mod rollback;
 mod routing;
 mod steps;
+mod watermark;

@@ -1,0 +1,120 @@
+//! The watermark and the replayed shards of a group whose stream is ordered.
+
+use rsc_core::resharding::plan_layouts;
+use rsc_core::{
+    Command, ControlChange, KeyOrder, LongPolls, MigrationSpec, MigrationStep, ParkedHeartbeat, ShardSet,
+    WatermarkRaise, decide_with_long_polls, load,
+};
+use rsc_protocol::HeartbeatRequest;
+use rsc_protocol::controls::{Position, Seek};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::resharding::Retire;
+
+use crate::support::*;
+
+/// Completes an ordered migration that removes no shard.
+fn resize(fixture: &mut Fixture, to_shard_count: u32, epoch: u64) {
+    let (group, id) = (fixture.group(), format!("r{epoch}"));
+    let spec = MigrationSpec {
+        resharding_id: id.clone(),
+        from_shard_count: group.shard_count,
+        to_shard_count,
+        layouts: plan_layouts(&[group], to_shard_count, true, epoch),
+        created_at: fixture.now,
+        requested_by: "ops".into(),
+        reason: "test".into(),
+        deprecated_after: None,
+        retire: Retire::Keep,
+        repairs: false,
+    };
+    let migrate = |step| Command::Migrate { resharding_id: id.clone(), step };
+    fixture.run(&[migrate(MigrationStep::Prepare { spec: spec.into(), catch_up: false })]);
+    assert_eq!(fixture.fields["schemaVersion"], b"3", "an older coordinator would ignore the layouts");
+    fixture.run(
+        &[MigrationStep::Provisioned, MigrationStep::Activate, MigrationStep::Fenced(epoch)].map(migrate),
+    );
+    fixture.advance(RETENTION);
+    fixture.run(&[migrate(MigrationStep::Finish)]);
+}
+
+/// Returns a group of two shards at epoch 20, whose watermark is 10.
+fn waiting() -> Fixture {
+    let mut fixture = Fixture::new(1);
+    resize(&mut fixture, 1, 10);
+    resize(&mut fixture, 2, 20);
+    assert_eq!(fixture.group().watermark(), Some(10));
+    fixture
+}
+
+fn ordering(fixture: &Fixture) -> KeyOrder {
+    fixture.group().ordering.unwrap()
+}
+
+fn raise(fixture: &mut Fixture, raise: &WatermarkRaise) -> u64 {
+    fixture.run(&[Command::RaiseWatermark(raise.clone())]);
+    ordering(fixture).watermark
+}
+
+fn start_seek(fixture: &mut Fixture, shard: u32) {
+    let (cursors, to) = ([(shard, EntryId::MIN)].into(), Position::Earliest);
+    let seek = Seek { seek_id: "s".into(), to, cursors, moved_at: None, cancelled: false };
+    fixture.run(&[Command::Control(ControlChange::StartSeek(seek).into())]);
+}
+
+fn finish_seek(fixture: &mut Fixture) {
+    fixture.run(&[Command::Control(ControlChange::CursorsMoved("s".into()).into())]);
+    let seek = fixture.group().controls.seek.unwrap();
+    fixture.run(&[Command::Control(ControlChange::FinishSeek(seek).into())]);
+}
+
+#[test]
+fn rises_only_from_current_measurements_and_only_up_to_the_layout() {
+    let mut fixture = waiting();
+    let before_resize = ordering(&fixture).raise_to(20);
+    resize(&mut fixture, 3, 30);
+    assert_eq!(raise(&mut fixture, &before_resize), 10);
+    let before_seek = ordering(&fixture);
+    assert_eq!(raise(&mut fixture, &before_seek.raise_to(99)), 30);
+    assert_eq!(raise(&mut fixture, &before_seek.raise_to(20)), 30);
+    start_seek(&mut fixture, 0);
+    finish_seek(&mut fixture);
+    assert_eq!(raise(&mut fixture, &before_seek.raise_to(30)), 10);
+}
+
+#[test]
+fn replayed_shard_is_read_until_it_is_finished_after_the_seek() {
+    let mut fixture = waiting();
+    let finish = |fixture: &mut Fixture| {
+        raise(fixture, &WatermarkRaise { replayed: [5].into(), ..ordering(fixture).raise_to(0) });
+        fixture.group().read_set().to_set()
+    };
+    start_seek(&mut fixture, 5);
+    assert_eq!(finish(&mut fixture), [0, 1, 5].into());
+    finish_seek(&mut fixture);
+    resize(&mut fixture, 3, 30);
+    let group = fixture.group();
+    assert_eq!((group.read_set().to_set(), group.active_resharding_id), ([0, 1, 2, 5].into(), None));
+    assert_eq!(finish(&mut fixture), ShardSet::from(0..3));
+}
+
+#[test]
+fn ends_only_the_long_polls_of_members_that_use_it() {
+    for (reported, is_ended) in [(Some(10), true), (None, false)] {
+        let mut fixture = waiting();
+        let mut p = Client::new("p", "p1");
+        (0..3).for_each(|_| drop(p.heartbeat(&mut fixture)));
+        let request =
+            HeartbeatRequest { wait_ms: Some(600), watermark: reported, ..p.request(&mut fixture, true) };
+        let response = fixture.send(request.clone());
+        let outdated = HeartbeatRequest { watermark: Some(0), ..request.clone() };
+        assert!(ParkedHeartbeat::try_park(&fixture.group(), &outdated, &response).is_none());
+        let mut polls = LongPolls::default();
+        polls.insert(ParkedHeartbeat::try_park(&fixture.group(), &request, &response).unwrap());
+        let loaded = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
+        let commands = [Command::RaiseWatermark(ordering(&fixture).raise_to(20))];
+        let decision =
+            decide_with_long_polls(&loaded, loaded.group.clone(), &commands, &polls, &fixture.context());
+        let sent = decision.long_poll_responses.first().map(|response| response.watermark);
+        assert_eq!(sent, is_ended.then_some(Some(20)));
+    }
+}

@@ -1,0 +1,132 @@
+//! Key order across changes of the shard count.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use rsc_client::consumer::FailureMode;
+use rsc_client::producer::{Message, Producer};
+use rsc_protocol::GroupKey;
+use rsc_testkit::{Daemon, DaemonBuilder, RedisServer, Stream, group_path, wait_until};
+use serde_json::json;
+use tokio::sync::Semaphore;
+
+use crate::support::{
+    EventLog, consumer_builder, failing_handler, gated_handler, ms, pending_entries, recording_handler,
+    setup_with, wait_for_heartbeats,
+};
+
+const KEYS: u64 = 20;
+
+fn short_routing(daemon: DaemonBuilder) -> DaemonBuilder {
+    daemon.long_lease().set("producer", "routing-cache-ttl", "1s").set("producer", "publish-margin", "100ms")
+}
+
+/// Publishes numbered messages through a new producer, which has the current routing.
+async fn publish(daemon: &Daemon, redis: &RedisServer, numbers: Range<u64>) {
+    let builder = Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders");
+    let message = |number: u64| Message::new((number % KEYS).to_string()).field("number", number.to_string());
+    let messages: Vec<Message> = numbers.map(message).collect();
+    for outcome in builder.start().await.unwrap().publish_batch(messages).await {
+        outcome.unwrap();
+    }
+}
+
+/// Waits until `log` has exactly the messages below `end`, and checks their order.
+async fn expect_in_key_order(log: &EventLog, end: u64) {
+    log.wait_for_messages(usize::try_from(end).unwrap()).await;
+    let mut next: HashMap<u64, u64> = (0..KEYS).map(|key| (key, key)).collect();
+    for number in log.numbers() {
+        assert_eq!(next.insert(number % KEYS, number + KEYS), Some(number));
+    }
+}
+
+/// Each waiting message is larger than the buffer, and there is only one handler slot.
+#[tokio::test]
+async fn waiting_messages_leave_room_for_older_ones() {
+    let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
+    publish(&daemon, &redis, 0..200).await;
+    stream.scale(4).await;
+    publish(&daemon, &redis, 200..400).await;
+    let gate = Arc::new(Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(1).max_buffer_bytes(1);
+    let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
+    wait_until("a new shard was read", async || !pending_entries(&redis, 3).await.is_empty()).await;
+    gate.add_permits(400);
+    expect_in_key_order(&log, 400).await;
+}
+
+#[tokio::test]
+async fn failed_message_is_redelivered_while_later_ones_of_its_shard_wait() {
+    let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
+    publish(&daemon, &redis, 0..1).await;
+    stream.scale(2).await;
+    publish(&daemon, &redis, 1..40).await;
+    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let consumer = builder.redeliver_after(ms(50)).start(failing_handler(&log, 0)).await.unwrap();
+    log.wait_for_messages(4).await;
+    wait_for_heartbeats(&consumer, 1).await;
+    assert!(log.numbers().iter().all(|number| *number == 0), "{:?}", log.numbers());
+    let (id, ..) = pending_entries(&redis, 0).await.remove(0);
+    redis.exec(&["XACK", "orders:0", "g", &id]);
+    let others = || log.deliveries().into_iter().filter(|(number, _)| *number > 0).collect::<Vec<_>>();
+    wait_until("the others are delivered", async || others().len() == 39).await;
+    assert!(others().iter().all(|(_, deliveries)| *deliveries == 1), "waiting is not an attempt");
+}
+
+#[tokio::test]
+async fn ignores_epoch_copied_from_another_stream() {
+    let (redis, daemon, _stream, log) = setup_with(1, short_routing).await;
+    redis.exec(&["XADD", "orders:0", "*", "rsc-epoch", "9000000000000", "number", "0"]);
+    publish(&daemon, &redis, 1..2).await;
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    expect_in_key_order(&log, 2).await;
+}
+
+/// Processes 300 messages that were published with 2, 5 and 3 shards.
+async fn history() -> (RedisServer, Daemon, Stream) {
+    let (redis, daemon, stream, log) = setup_with(2, short_routing).await;
+    let consumer = consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    for (numbers, shards) in [(0..100, 2), (100..200, 5), (200..300, 3)] {
+        stream.scale(shards.into()).await;
+        publish(&daemon, &redis, numbers).await;
+        stream.settle_at(shards).await;
+    }
+    expect_in_key_order(&log, 300).await;
+    consumer.stop().await;
+    (redis, daemon, stream)
+}
+
+/// Reads the whole history as `group`, and checks that the removed shards are then released.
+async fn expect_replay(redis: &RedisServer, daemon: &Daemon, group: &str) {
+    let log = EventLog::default();
+    let builder = consumer_builder(daemon, redis, &log, "b").group(group);
+    let consumer = builder.start(recording_handler(&log)).await.unwrap();
+    expect_in_key_order(&log, 300).await;
+    wait_until("only the current shards are owned", async || consumer.owned_shards().len() == 3).await;
+}
+
+#[tokio::test]
+async fn seek_replays_all_layouts_in_order() {
+    let (redis, daemon, stream) = history().await;
+    let body = json!({ "to": "earliest", "requestedBy": "test", "reason": "replay" });
+    daemon.api().post(&format!("{}/seek", group_path(stream.group())), &body).await.success();
+    expect_replay(&redis, &daemon, "g").await;
+}
+
+#[tokio::test]
+async fn later_group_reads_all_layouts_in_order() {
+    let (redis, daemon, stream) = history().await;
+    let late = daemon.api().create_group(&GroupKey::new("orders", "late").unwrap(), 3).await;
+    assert_eq!(late.warnings, [""; 0]);
+    expect_replay(&redis, &daemon, "late").await;
+
+    // The fences also order the messages of a stream that has lost all its groups.
+    for group in [stream.group(), &GroupKey::new("orders", "late").unwrap()] {
+        let body = json!({ "requestedBy": "test", "reason": "test", "force": true });
+        daemon.api().delete(&group_path(group), &body).await.success();
+    }
+    daemon.api().create_group(&GroupKey::new("orders", "last").unwrap(), 3).await;
+    expect_replay(&redis, &daemon, "last").await;
+}
