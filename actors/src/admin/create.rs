@@ -29,7 +29,7 @@ use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::index::{IndexEntry, resolve};
-use crate::storage::provision::provision;
+use crate::storage::provision::{denied, provision};
 use crate::storage::stream_lock::MutexKeepAlive;
 use crate::storage::{fences, index, seek, stream_lock};
 
@@ -273,7 +273,13 @@ async fn initial_ordering(
     let (layout, first_epoch) = match existing {
         Some(existing) => (existing.layout, existing.first_epoch),
         None => {
-            let fences = fences::read_first(services, prefix).await?;
+            let first = services.store.fences(prefix, &ShardSet::from(0..1), None, None).await;
+            let fences = first.map_err(|cause| match plan.groups.first() {
+                Some(group) if cause.is_permission_denied() => {
+                    denied(services, group, "XGROUP CREATE or HGETALL").with_source(cause)
+                }
+                _ => CoordinatorError::store_logged(&cause, "read a fence", prefix),
+            })?;
             let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
             let epoch = next_epoch(&[], &fences, services.store.ping().await.map_err(failed)?);
             // Fences that outlived the stream's groups still order its messages.

@@ -85,6 +85,9 @@ async fn run_steps(
                     let deadlines = stream_lock::shard_deadlines(services, prefix, token, &shards).await?;
                     checks.extend(delete(services, prefix, deadlines, &groups).await?);
                 }
+                Action::ReadFences(shards) => {
+                    fences.extend(fences::read(services, prefix, &shards, None, None).await?);
+                }
                 Action::RaiseFences { layout, shards } => {
                     fences.extend(fences::read(services, prefix, &shards, Some(layout), None).await?);
                     report_progress();

@@ -238,7 +238,9 @@ pub(crate) fn describe_next_step(next: &Plan) -> String {
         Some(Action::Provision { group, .. }) => {
             format!("next step: create the missing streams of group {group}")
         }
-        Some(Action::RaiseFences { .. }) => "next step: raise the shards' fences".to_owned(),
+        Some(Action::ReadFences(_) | Action::RaiseFences { .. }) => {
+            "next step: raise the shards' fences".to_owned()
+        }
         Some(Action::CheckDrained(_)) => "next step: check whether the removed shards are empty".to_owned(),
         Some(Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
     }

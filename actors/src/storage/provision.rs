@@ -42,12 +42,7 @@ pub(crate) async fn create_streams(services: &Services, group: &GroupKey, shards
                 CoordinatorError::new(code, format!("{context}: {error}")).with_source(error)
             }
             ProvisionError::Store(cause) if cause.is_permission_denied() => {
-                services.health.access.record_provision_denial(group);
-                let keys = rsc_protocol::shell_quote(&format!("{}:*", group.stream_prefix()));
-                let message = format!("{context}: the Redis user may not run XGROUP CREATE on {keys}");
-                CoordinatorError::new(code, message)
-                    .with_hint("the health report shows the command that grants this permission")
-                    .with_source(error)
+                denied(services, group, "XGROUP CREATE").with_source(error)
             }
             ProvisionError::Store(cause) if cause.server_error().is_some_and(|it| it.is_out_of_memory()) => {
                 CoordinatorError::new(code, format!("{context}: Redis is out of memory"))
@@ -60,4 +55,15 @@ pub(crate) async fn create_streams(services: &Services, group: &GroupKey, shards
             ProvisionError::Store(cause) => CoordinatorError::store(cause).context(code, &context),
         }
     })
+}
+
+/// Records that the Redis user may not run `commands` on the stream's keys, and returns the error.
+pub(crate) fn denied(services: &Services, group: &GroupKey, commands: &str) -> CoordinatorError {
+    services.health.access.record_provision_denial(group);
+    let keys = rsc_protocol::shell_quote(&format!("{}:*", group.stream_prefix()));
+    let message = format!(
+        "failed to create the streams of group {group}: the Redis user may not run {commands} on {keys}"
+    );
+    CoordinatorError::new(ErrorCode::ProvisioningFailed, message)
+        .with_hint("the health report shows the command that grants this permission")
 }

@@ -97,7 +97,7 @@ async fn reports_compatibility() {
     assert_eq!(
         found,
         json!({
-            "version": env!("CARGO_PKG_VERSION"), "protocolVersions": [1], "schemaVersion": 2, "layoutVersion": 3,
+            "version": env!("CARGO_PKG_VERSION"), "protocolVersions": [1], "schemaVersion": 3, "layoutVersion": 3,
             "hash": "murmur3_32", "waitingHeartbeats": true, "defaultShardCount": 12, "maxShardCount": 10_000
         })
     );

@@ -5,10 +5,11 @@ use std::ops::RangeInclusive;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{
-    GroupKey, LAYOUT_VERSION, LiveRevision, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION,
-    StoreRevision, Timestamp,
+    CONTROLS_SCHEMA_VERSION, GroupKey, LAYOUT_VERSION, LiveRevision, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION,
+    SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp,
 };
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::delta;
@@ -55,8 +56,6 @@ pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     })
 }
 
-const SUPPORTED_SCHEMAS: RangeInclusive<u64> = SCHEMA_VERSION..=ORDERED_SCHEMA_VERSION;
-
 /// Decodes the hash stored for `group` (protocol: "Redis layout").
 ///
 /// # Errors
@@ -70,7 +69,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         }
         _ => Ok(()),
     };
-    check_schema(SUPPORTED_SCHEMAS)?;
+    check_schema(SCHEMA_VERSION..=ORDERED_SCHEMA_VERSION)?;
     let layout = number(fields, "layoutVersion")?.unwrap_or_default();
     if layout > LAYOUT_VERSION {
         return Err(LoadError::Layout { found: layout });
@@ -79,7 +78,14 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     // Check the schema first, because a newer one may not parse.
     let header: Header = parse_field("aggregate", snapshot.as_bytes())?;
     let declared = header.schema_version;
-    if !SUPPORTED_SCHEMAS.contains(&declared) {
+    let expected = match (header.ordering, header.controls) {
+        // A running migration can also require this version, which is checked below.
+        _ if declared == ORDERED_SCHEMA_VERSION => declared,
+        (Some(_), _) => ORDERED_SCHEMA_VERSION,
+        (None, Some(_)) => CONTROLS_SCHEMA_VERSION,
+        (None, None) => SCHEMA_VERSION,
+    };
+    if declared != expected {
         return Err(unsupported(&declared));
     }
     check_schema(declared..=declared)?;
@@ -91,7 +97,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         return Err(out_of_range("liveRevision", store_version.live_revision.0));
     }
     let mut group = stored.into_group(group.clone(), settings)?;
-    if group.schema_version() != declared {
+    if (group.schema_version() == ORDERED_SCHEMA_VERSION) != (declared == ORDERED_SCHEMA_VERSION) {
         return Err(unsupported(&declared));
     }
     let mut delta = None;
@@ -136,6 +142,8 @@ struct Header {
     stream_prefix: String,
     consumer_group: String,
     schema_version: u64,
+    controls: Option<IgnoredAny>,
+    ordering: Option<IgnoredAny>,
 }
 
 fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {

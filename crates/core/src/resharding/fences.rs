@@ -9,7 +9,7 @@ use super::latest::LatestMigration;
 use super::types::{Action, StreamView};
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
-use crate::model::ordering::{Layouts, ShardFence};
+use crate::model::ordering::{KeyOrder, Layouts, ShardFence};
 
 /// Returns an epoch above all that `groups` and `fences` know.
 ///
@@ -74,11 +74,17 @@ impl NewestLayout {
         Some(NewestLayout { layout, is_lost, shard_limit: lost_counts.fold(layout.shard_count, u32::max) })
     }
 
-    /// Returns the action that raises the fences that are lower or have not been read yet.
+    /// Returns the action that reads the unknown fences and raises the lower ones.
     pub(crate) fn raise_fences(&self, view: &StreamView<'_>) -> Option<Action> {
         // Even without shards, the first fence can reveal a lost layout.
         let mut shards = ShardSet::from(0..self.shard_limit.max(1));
         shards.extend(view.groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()));
+        // Until the first resize, no producer can have an older layout, so nothing is written.
+        let is_first = |it: &KeyOrder| it.fenced && it.first_epoch == self.layout.epoch;
+        if view.groups.iter().all(|group| group.ordering.as_ref().is_some_and(is_first)) {
+            let unread: ShardSet = shards.iter().filter(|shard| !view.fences.contains_key(shard)).collect();
+            return (!unread.is_empty()).then_some(Action::ReadFences(unread));
+        }
         let is_behind = |shard: &u32| {
             view.fences.get(shard).is_none_or(|fence| fence.exists && fence.epoch() < self.layout.epoch)
         };

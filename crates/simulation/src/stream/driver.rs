@@ -307,7 +307,7 @@ impl StreamWorld {
                 let command = Command::Migrate { resharding_id, step };
                 driver.calls.push_back(Call::Actor { group, command });
             }
-            Action::RaiseFences { .. } => {}
+            Action::ReadFences(_) | Action::RaiseFences { .. } => {}
             Action::CheckDrained(shards) => {
                 let check_drained =
                     |shard| Call::Redis(Op::CheckDrained { shard, coordinated: coordinated.clone() });
@@ -403,6 +403,7 @@ fn format_action(action: &Action) -> String {
         Action::Step { group, resharding_id, step } => {
             format!("{} {resharding_id} {}", group.consumer_group(), step.name())
         }
+        Action::ReadFences(_) => "read fences".to_owned(),
         Action::RaiseFences { layout, .. } => format!("raise fences to {layout:?}"),
         Action::CheckDrained(shards) => format!("check drained {:?}", shards.iter().collect::<Vec<_>>()),
         Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
