@@ -28,14 +28,15 @@ check: test
 	scripts/check-rules
 	$(MAKE) --no-print-directory lint
 	scripts/test slow
+	scripts/python verify
 	scripts/test servers
 
 lint: ## Run clippy and rustdoc with warnings as errors
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-targets --features rsc-python/extension -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
 fix: ## Apply clippy fixes and format the code
-	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	$(CARGO) clippy --workspace --all-targets --features rsc-python/extension --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
 docs: ## Regenerate the CLI, metrics and error references
@@ -71,6 +72,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads
+	scripts/python bench
 
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test

@@ -24,6 +24,8 @@ struct Plan {
     timeout: Duration,
     arguments: &'static [&'static str],
     trims: bool,
+    /// The interpreter for Python consumers, if the group is mixed.
+    python: Option<String>,
 }
 
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
@@ -36,6 +38,9 @@ fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
 
 async fn run(plan: &Plan, report: Option<&Path>) {
     let mut deployment = Deployment::start(2, 4, timing, plan.arguments).await;
+    if let Some(interpreter) = &plan.python {
+        deployment.consumers.mix_in_python(interpreter.into());
+    }
     let started = Instant::now();
     for _ in 0..3 {
         deployment.consumers.start();
@@ -119,6 +124,24 @@ async fn keeps_key_order_loses_nothing_and_redelivers_only_in_flight_messages() 
         timeout: Duration::from_secs(15 * 60),
         arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
         trims: false,
+        python: None,
+    };
+    run(&plan, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the Python package: scripts/python verify"]
+async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
+    let plan = Plan {
+        seed: seed(),
+        messages: 40_000,
+        backlog: 3_000,
+        batch: 50,
+        pause_ms: (300, 900),
+        timeout: Duration::from_secs(15 * 60),
+        arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
+        trims: false,
+        python: Some(std::env::var("RSC_TEST_PYTHON").expect("RSC_TEST_PYTHON names an interpreter")),
     };
     run(&plan, None).await;
 }
@@ -151,6 +174,7 @@ async fn long_run() {
         timeout: Duration::from_secs(3_600),
         arguments: &["--concurrency", "8", "--fail-every", "997", "--retry-delay", "20ms"],
         trims: true,
+        python: None,
     };
     let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/delivery-report.md");
     run(&plan, Some(&report)).await;

@@ -58,4 +58,5 @@ pub use self::handle::{Consumer, MemberRejected, Receiver, Shard, StopReport};
 pub use self::health::{FailingMessage, Health, MemberHealth, ShardHealth};
 pub use self::message::{BoxError, Declined, DecodeError, Message, Permanent};
 pub use self::options::{AckMode, FailureMode, Order};
+pub use self::runtime::callbacks::Interrupted;
 pub use self::runtime::delivery::{Delivery, ShardLost};

@@ -10,6 +10,8 @@ pub enum SettingNameStyle {
     /// Fields of the library API: `ConnectionSettings::urls`.
     #[default]
     StructFields,
+    /// Arguments of `RedisSettings` in the Python package: `urls`.
+    PythonArguments,
 }
 
 /// A setting that an error refers to.
@@ -67,6 +69,8 @@ impl Setting {
             SettingNameStyle::ConfigKeys => key,
             SettingNameStyle::CliFlags => flag,
             SettingNameStyle::StructFields => field,
+            SettingNameStyle::PythonArguments if self == Self::SentinelMaster => "sentinel_master",
+            SettingNameStyle::PythonArguments => field.rsplit_once("::").map_or(field, |(_, name)| name),
         }
     }
 }

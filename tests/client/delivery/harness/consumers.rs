@@ -1,4 +1,4 @@
-//! Starts, stops and kills `rsc consume` processes.
+//! Starts, stops and kills `rsc consume` processes, or Python programs that write the same log.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -37,6 +37,8 @@ pub(crate) struct Consumers {
     handled: Arc<AtomicU64>,
     started: usize,
     directory: TempDir,
+    /// An interpreter that has the Python package, if the group is mixed.
+    python: Option<PathBuf>,
 }
 
 struct Process {
@@ -56,7 +58,24 @@ impl Consumers {
             handled: Arc::default(),
             started: 0,
             directory: tempfile::tempdir().unwrap(),
+            python: None,
         }
+    }
+
+    /// Makes new consumers alternate between Rust, synchronous Python and asyncio.
+    pub(crate) fn mix_in_python(&mut self, interpreter: PathBuf) {
+        self.python = Some(interpreter);
+    }
+
+    /// Returns the command for the next process, without the arguments of `rsc`.
+    fn command(&self) -> Command {
+        let (Some(python), api @ 1..) = (&self.python, self.started % 3) else {
+            return Command::new(env!("CARGO_BIN_EXE_rsc"));
+        };
+        let mut command = Command::new(python);
+        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/python/tests/crash_consumer.py"));
+        command.arg(if api == 1 { "sync" } else { "async" });
+        command
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -77,7 +96,7 @@ impl Consumers {
     pub(crate) fn start_as(&mut self, name: &str) {
         self.started += 1;
         let stderr = self.directory.path().join(format!("{}-{name}", self.started));
-        let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+        let mut command = self.command();
         command.args(["consume", "orders", "g", "--log", "-", "--member-id", name]);
         command.args(["--redis-url", &self.config.redis_url]);
         for url in &self.config.coordinators {

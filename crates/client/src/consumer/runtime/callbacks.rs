@@ -27,15 +27,22 @@ pub(crate) enum RebalanceEvent {
     Lost,
 }
 
-/// The reason application code did not return a result.
+/// The reason a handler or callback did not return a result.
+///
+/// An application that runs its own handlers can fail a [`Delivery`](super::delivery::Delivery) with it.
 #[derive(Debug, Error)]
-pub(super) enum Interrupted {
+#[non_exhaustive]
+pub enum Interrupted {
+    /// It panicked with this message, which is a failure.
     #[error("panicked: {0}")]
     Panicked(String),
+    /// It exceeded this time limit, which is a failure.
     #[error("timed out after {0:?}")]
     TimedOut(Duration),
+    /// It stopped the consumer. The delivery is counted, but is not a failure.
     #[error("detached after calling `Consumer::stop`")]
     Detached,
+    /// It was cancelled. The delivery is counted, but is not a failure.
     #[error("cancelled because the shard was lost or its drain timed out")]
     Cancelled,
 }

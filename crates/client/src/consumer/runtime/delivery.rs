@@ -295,14 +295,32 @@ impl Delivery {
         self.attempt = None;
     }
 
-    pub(super) fn fail_with(mut self, error: &BoxError) {
+    /// Settles a batch as if a [batch handler](crate::consumer::ConsumerBuilder::start_batched) had
+    /// returned `result`.
+    ///
+    /// If several messages fail together, each is delivered again in a batch of its own.
+    pub fn settle_batch(deliveries: Vec<Delivery>, result: Result<(), BoxError>) {
+        match result {
+            // `ack` logs a lost shard.
+            Ok(()) => deliveries.into_iter().for_each(|delivery| drop(delivery.ack())),
+            // The error may concern only one of the messages, so it counts for none of them.
+            Err(error) if deliveries.len() > 1 && !error.is::<Declined>() => {
+                let (messages, error) = (deliveries.len(), error_chain(&error));
+                tracing::warn!(messages, error, "batch not handled; retrying each message separately");
+                deliveries.into_iter().for_each(Delivery::isolate);
+            }
+            Err(error) => deliveries.into_iter().for_each(|delivery| delivery.fail_with(&error)),
+        }
+    }
+
+    fn fail_with(mut self, error: &BoxError) {
         if let Some(attempt) = self.attempt.take() {
             attempt.fail(error);
         }
     }
 
     /// Like [`Self::release`], but the message is then delivered in a batch of its own.
-    pub(super) fn isolate(mut self) {
+    fn isolate(mut self) {
         if let Some(mut attempt) = self.attempt.take() {
             attempt.taken.slot.is_isolated = true;
         }

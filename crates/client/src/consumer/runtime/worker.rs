@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use tracing::{Instrument, Span};
 
-use super::callbacks::{error_chain, run_while_owned};
+use super::callbacks::run_while_owned;
 use super::delivery::{Delivery, receive};
 use super::member::Member;
-use crate::consumer::message::{BoxError, Declined, Handler, Message};
+use crate::consumer::message::{Handler, Message};
 use crate::consumer::shard::ready::BatchLimits;
 use crate::trace_context;
 
@@ -15,14 +15,13 @@ use crate::trace_context;
 pub(crate) async fn run(member: Arc<Member>, handler: Handler<Message>) {
     let timeout = member.context.options.handler_timeout;
     while let Some(deliveries) = receive(&member.ready, BatchLimits { messages: 1, per_key: 1 }).await {
-        for delivery in deliveries {
-            let span = tracing::info_span!("process", stream = delivery.stream_key(), id = delivery.id());
-            link(&span, &delivery);
-            let (handler, message) = (Arc::clone(&handler), delivery.clone());
-            let handling = async move { handler(message).await }.instrument(span);
-            let result = run_while_owned(&[&delivery.lease], timeout, handling).await;
-            settle(delivery, &result);
-        }
+        let Some(delivery) = deliveries.first() else { continue };
+        let span = tracing::info_span!("process", stream = delivery.stream_key(), id = delivery.id());
+        link(&span, delivery);
+        let (handler, message) = (Arc::clone(&handler), Message::clone(delivery));
+        let handling = async move { handler(message).await }.instrument(span);
+        let result = run_while_owned(&[&delivery.lease], timeout, handling).await;
+        Delivery::settle_batch(deliveries, result);
     }
 }
 
@@ -37,28 +36,13 @@ pub(crate) async fn run_batches(member: Arc<Member>, max: usize, handler: Handle
         let messages = deliveries.iter().map(|delivery| Message::clone(delivery)).collect();
         let handler = Arc::clone(&handler);
         let handling = async move { handler(messages).await }.instrument(span);
-        match run_while_owned(&leases, timeout, handling).await {
-            // The error may concern only one of the messages, so it counts for none of them.
-            Err(error) if deliveries.len() > 1 && !error.is::<Declined>() => {
-                let (messages, error) = (deliveries.len(), error_chain(&error));
-                tracing::warn!(messages, error, "batch not handled; retrying each message separately");
-                deliveries.into_iter().for_each(Delivery::isolate);
-            }
-            result => deliveries.into_iter().for_each(|delivery| settle(delivery, &result)),
-        }
+        let result = run_while_owned(&leases, timeout, handling).await;
+        Delivery::settle_batch(deliveries, result);
     }
 }
 
 fn link(span: &Span, message: &Message) {
     if let Some(traceparent) = message.traceparent() {
         trace_context::link(span, traceparent, message.tracestate());
-    }
-}
-
-fn settle(delivery: Delivery, result: &Result<(), BoxError>) {
-    match result {
-        // `ack` logs a lost shard.
-        Ok(()) => drop(delivery.ack()),
-        Err(error) => delivery.fail_with(error),
     }
 }

@@ -1,0 +1,74 @@
+"""Consumer and producer for sharded Redis Streams coordinated by `rsc`.
+
+`Consumer` and `Producer` block the calling thread. `AsyncConsumer` and `AsyncProducer` are for
+asyncio. All four use the Rust client, whose heartbeats do not need the GIL.
+"""
+
+from ._async_consumer import AsyncConsumer
+from ._base_consumer import ConsumerHealth, ShardHealth, StopReport
+from ._consumer import Consumer
+from ._message import Delivery, Message, Shard
+from ._native import VERSION as __version__
+from ._producer import AsyncProducer, Fields, Producer, ProducerHealth, Published
+from ._settings import Credentials, RedisSettings
+from ._signals import stop_on_signals
+from .errors import (
+    AuthenticationError,
+    BatchPublishError,
+    ClosedError,
+    ConfigError,
+    Declined,
+    DecodeError,
+    Error,
+    ForkError,
+    IndeterminateError,
+    InvalidMessageError,
+    Permanent,
+    ProducerClosedError,
+    PublishError,
+    RejectedError,
+    RoutingError,
+    ShardLostError,
+    StartError,
+    StreamFullError,
+    UnavailableError,
+)
+
+__all__ = [
+    "AsyncConsumer",
+    "AsyncProducer",
+    "AuthenticationError",
+    "BatchPublishError",
+    "ClosedError",
+    "ConfigError",
+    "Consumer",
+    "ConsumerHealth",
+    "Credentials",
+    "Declined",
+    "DecodeError",
+    "Delivery",
+    "Error",
+    "Fields",
+    "ForkError",
+    "IndeterminateError",
+    "InvalidMessageError",
+    "Message",
+    "Permanent",
+    "Producer",
+    "ProducerClosedError",
+    "ProducerHealth",
+    "PublishError",
+    "Published",
+    "RedisSettings",
+    "RejectedError",
+    "RoutingError",
+    "Shard",
+    "ShardHealth",
+    "ShardLostError",
+    "StartError",
+    "StopReport",
+    "StreamFullError",
+    "UnavailableError",
+    "__version__",
+    "stop_on_signals",
+]

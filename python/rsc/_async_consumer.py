@@ -1,0 +1,272 @@
+"""The asyncio consumer, which runs handlers and callbacks in tasks."""
+
+import asyncio
+import contextlib
+import inspect
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Any, Self, TypeAlias
+
+from . import _base_consumer as base
+from . import _bridge, _native
+from . import _checks as check
+from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
+from ._checks import Duration
+from ._message import Delivery, Message, caller
+from ._signals import stop_on_signals
+from .errors import ClosedError, Error, ForkError
+
+Result: TypeAlias = Awaitable[object] | None
+
+# The interval of the check for handlers to cancel. A timer per message would cost more.
+_CHECK_INTERVAL = 0.05
+# How long handlers that never suspend may keep the event loop.
+_TIME_SLICE = 0.001
+
+# An event loop keeps only weak references to its tasks.
+_tasks: set[asyncio.Task[None]] = set()
+
+
+@dataclass(slots=True)
+class _Worker:
+    task: asyncio.Task[None] | None = None
+    # The batch of the running handler, until it is cancelled.
+    batch: _native.Batch | None = None
+    has_stopped: bool = False
+
+
+class AsyncConsumer(BaseConsumer[Result]):
+    """`Consumer` for asyncio. It is not bound to one event loop.
+
+    Handlers and callbacks are async functions. A plain function is called on the event loop.
+    """
+
+    _is_async = True
+    _callback_task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """See `Consumer.start`."""
+        await _bridge.result_async(self._open_on_loop().started())
+
+    async def run(
+        self, handler: Callable[[Message], Result], *, handle_signals: bool = True
+    ) -> StopReport:
+        """Like `Consumer.run`, in `concurrency` tasks.
+
+        A handler is cancelled if its shard is lost, its drain times out or it exceeds
+        `handler_timeout`. Cancelling `run` stops the consumer gracefully. Cancelling it again also
+        cancels the handlers.
+        """
+        return await self._run(handler, None, handle_signals)
+
+    async def run_batches(
+        self,
+        handler: Callable[[list[Message]], Result],
+        max_messages: int = 100,
+        *,
+        handle_signals: bool = True,
+    ) -> StopReport:
+        """See `run` and `Consumer.run_batches`."""
+        return await self._run(handler, check.count("max_messages", max_messages), handle_signals)
+
+    def receive(
+        self, max_messages: int = 1, *, timeout: Duration | None = None, in_order: bool = False
+    ) -> Coroutine[Any, Any, list[Delivery]]:
+        """See `Consumer.receive`. If it is cancelled, no message is lost or counted."""
+        limits = (
+            check.count("max_messages", max_messages),
+            check.instance("in_order", in_order, bool),
+        )
+        # Identify the caller now, because `asyncio.wait_for` may run the coroutine in a new task.
+        return self._receive(*limits, self._receive_timeout(timeout), caller())
+
+    async def health(self) -> ConsumerHealth:
+        """See `Consumer.health`."""
+        native = self._native
+        return base.health_of(await _bridge.result_async(native.health()) if native else None)
+
+    async def close(self) -> None:
+        """See `Consumer.close`. It releases the unsettled deliveries of the calling task.
+
+        If it is cancelled, the shutdown continues in the background.
+        """
+        if native := self._begin_close():
+            await self._wait(native, native.stopped(), lambda: None)
+        _bridge.flush_logs()
+
+    async def __aenter__(self) -> Self:
+        with self._entering():
+            await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        with contextlib.suppress(ForkError):
+            await self.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        try:
+            return (await self.receive())[0]
+        except ClosedError:
+            raise StopAsyncIteration from None
+
+    def _open_on_loop(self) -> _native.Consumer:
+        native = self._open()
+        self._serve_callbacks(native)
+        return native
+
+    def _on_start(self, native: _native.Consumer) -> None:
+        self._callback_task = None
+
+    def _serve_callbacks(self, native: _native.Consumer) -> None:
+        """Moves the callbacks to the current event loop if their previous one has stopped."""
+        task = self._callback_task
+        if self._callbacks and (task is None or task.done() or not task.get_loop().is_running()):
+            self._callback_task = _spawn(_serve_callbacks(native, self._callbacks))
+
+    async def _wait(
+        self,
+        native: _native.Consumer,
+        stopped: _native.Operation[object],
+        tick: Callable[[], None],
+    ) -> None:
+        """Waits for the consumer to stop. The loop's shutdown may cancel other tasks meanwhile."""
+        while not self._is_abandoned:
+            self._serve_callbacks(native)
+            tick()
+            if await _bridge.wait_async(stopped, _CHECK_INTERVAL):
+                task = self._callback_task
+                if task and task.get_loop() is asyncio.get_running_loop():
+                    await asyncio.wait([task], timeout=base.WORKER_GRACE)
+                return
+
+    async def _receive(
+        self, limit: int, in_order: bool, timeout: float, owner: int
+    ) -> list[Delivery]:
+        deadline = time.monotonic() + timeout
+        while True:
+            # Yield before taking messages, so that a cancellation here has none to put back.
+            await asyncio.sleep(0)
+            operation = self._open_on_loop().receive(limit, in_order, False)
+            try:
+                if not await _bridge.wait_async(operation, deadline - time.monotonic()):
+                    return []
+                if batches := operation.result():
+                    return self._deliver(batches, owner)
+            finally:
+                operation.cancel()
+
+    async def _run(
+        self, handler: Callable[[Any], object], limit: int | None, signals: bool
+    ) -> StopReport:
+        self._check_callable("handler", handler)
+        check.instance("handle_signals", signals, bool)
+        workers = [_Worker() for _ in range(self._concurrency)]
+
+        def supervise() -> None:
+            for worker in workers:
+                if worker.task is None or (worker.task.done() and not worker.has_stopped):
+                    worker.task = _spawn(self._work(worker, native, handler, limit))
+                elif worker.batch is not None and worker.batch.is_interrupted():
+                    worker.batch = None
+                    worker.task.cancel()
+
+        with stop_on_signals(*[self] if signals else []):
+            native = self._open()
+            stopped = native.stopped()
+            try:
+                await self._wait(native, stopped, supervise)
+            except asyncio.CancelledError:
+                self.stop()
+                await self._wait(native, stopped, supervise)
+                raise
+            finally:
+                tasks = [worker.task for worker in workers if worker.task and worker.task.cancel()]
+            if tasks:
+                await asyncio.wait(tasks, timeout=base.WORKER_GRACE)
+        _bridge.flush_logs()
+        if not stopped.is_done():
+            raise self._fatal or ClosedError("the drain was abandoned after a second signal")
+        return self._report(stopped.result())
+
+    async def _work(
+        self,
+        worker: _Worker,
+        native: _native.Consumer,
+        handler: Callable[[Any], object],
+        limit: int | None,
+    ) -> None:
+        """Ends once it has been cancelled, even if the handler suppresses that."""
+        base.current.set(native)
+        task, yield_at = asyncio.current_task(), 0.0
+        assert task is not None
+        while not task.cancelling():
+            if time.monotonic() >= yield_at:
+                await asyncio.sleep(0)
+                yield_at = time.monotonic() + _TIME_SLICE
+            try:
+                batches = await _bridge.result_async(native.receive(limit or 1, True, True))
+            except Error:
+                # `run` reports why the consumer has stopped.
+                worker.has_stopped = True
+                return
+            for batch in batches:
+                worker.batch, raw = batch, batch.messages()
+                try:
+                    await _call(handler, list(map(Message, raw)) if limit else Message(raw[0]))
+                except GeneratorExit:
+                    batch.cancel()
+                    raise
+                except BaseException as error:
+                    if isinstance(error, asyncio.CancelledError) and task.cancelling():
+                        batch.cancel()
+                    else:
+                        self._on_error(batch, error)
+                else:
+                    # A handler that suppresses its cancellation may not have done its work.
+                    batch.cancel() if task.cancelling() else batch.ack()
+                finally:
+                    worker.batch = None
+
+
+def _spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    task = asyncio.create_task(coroutine)
+    _tasks.add(task)
+    task.add_done_callback(_tasks.discard)
+    return task
+
+
+async def _call(function: Callable[[Any], object], argument: object) -> None:
+    result = function(argument)
+    if inspect.isawaitable(result):
+        result = await result
+    if result is not None:
+        base.check_result(result, is_async=True)
+
+
+async def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) -> None:
+    """Does not refer to the `AsyncConsumer`, which can therefore be garbage collected."""
+    base.current.set(native)
+    while await _bridge.result_async(native.calls_available()):
+        for call in native.take_calls():
+            _spawn(_invoke(call, callbacks[call.name]))
+
+
+async def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None:
+    if call.is_cancelled():
+        return call.finish(None)
+    task = _spawn(_call(callback, base.argument_of(call)))
+    try:
+        while not task.done() and not call.is_cancelled():
+            await asyncio.wait([task], timeout=_CHECK_INTERVAL)
+        if task.done():
+            task.result()
+            call.finish(None)
+    except Exception as error:
+        base.fail_call(call, error)
+    finally:
+        task.cancel()
+        call.finish("the callback was cancelled")

@@ -1,0 +1,311 @@
+"""The settings and behaviour that the synchronous and asyncio consumers share."""
+
+import contextvars
+import inspect
+import logging
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
+
+from . import _checks as check
+from . import _native
+from ._checks import Duration, Path
+from ._client import Client
+from ._message import Delivery, Message, Shard, caller, describe, fail
+from ._settings import Credentials, RedisSettings, Urls, connection
+from .errors import ClosedError, ConfigError, Declined
+
+R = TypeVar("R")
+
+Callbacks: TypeAlias = dict[str, Callable[[Any], object]]
+
+logger = logging.getLogger("rsc.consumer")
+
+# The consumer whose handler or callback is running.
+current: contextvars.ContextVar[_native.Consumer] = contextvars.ContextVar("rsc.current")
+
+# How long `run` waits for its workers after the consumer has stopped.
+WORKER_GRACE = 1.0
+# With `max_deliveries`, receiving takes a round trip to Redis, which a timeout must leave time for.
+_MIN_COUNTED_TIMEOUT = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class StopReport:
+    """The result of stopping a consumer."""
+
+    drained: list[int]
+    """Shards whose in-flight work finished."""
+    abandoned: list[int]
+    """Shards that were lost or whose drain timed out. Their in-flight messages stay pending."""
+    unfinished: list[int]
+    """Shards from either list whose callback was still running."""
+    unconfirmed: bool
+    """Whether the coordinator failed to confirm the leave, so that the lease has to expire."""
+
+
+@dataclass(frozen=True, slots=True)
+class ShardHealth:
+    """The health of one shard."""
+
+    stream_key: str
+    lag: int | None
+    """The number of undelivered messages, if known. Before Redis 7, any backlog counts as 1."""
+    in_flight: int
+    is_stalled: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerHealth:
+    """The health of a consumer's membership and shards."""
+
+    is_ok: bool
+    """Whether there is a lease, and no shard is unreachable, stalled or blocked by a failure."""
+    description: str
+    """`ok`, or one line per problem."""
+    lease_remaining: float
+    shards: list[ShardHealth]
+
+
+class UnrunnableError(TypeError):
+    """A handler or callback is of a kind whose body the consumer would never run."""
+
+
+class BaseConsumer(Client[_native.Consumer], Generic[R]):
+    """`R` is the return type of handlers and callbacks."""
+
+    _is_async: bool
+
+    def __init__(
+        self,
+        stream: str,
+        group: str,
+        *,
+        coordinator: Urls,
+        redis: str | RedisSettings,
+        credentials: Credentials | None = None,
+        coordinator_ca_file: Path | None = None,
+        member_id: str | None = None,
+        member_name: str | None = None,
+        concurrency: int = 1,
+        order: Literal["key", "shard"] = "key",
+        on_assigned: Callable[[Shard], R] | None = None,
+        on_revoked: Callable[[Shard], R] | None = None,
+        on_lost: Callable[[Shard], R] | None = None,
+        handler_timeout: Duration | None = None,
+        retry_delay: Duration | None = None,
+        redeliver_after: Duration | None = None,
+        failure_mode: Literal["retry-in-place", "leave-pending", "xnack"] = "retry-in-place",
+        max_deliveries: int | None = None,
+        dead_letter_stream: str | None = None,
+        on_dead_letter: Callable[[Message], R] | None = None,
+        ack_mode: Literal["xack", "xackdel", "auto"] = "xack",
+        drain_timeout: Duration | None = None,
+        read_ahead: int | None = None,
+        max_buffer_bytes: int | None = None,
+        max_connections: int | None = None,
+        stalled_after: Duration | None = None,
+        block: Duration | None = None,
+        remove_idle_consumers_after: Duration | None = None,
+        command_timeout: Duration | None = None,
+        request_timeout: Duration | None = None,
+        retry_backoff: Duration | None = None,
+        max_wait: Duration | None = None,
+    ) -> None:
+        """Checks the arguments. The consumer joins its group when it is entered or first used.
+
+        Durations are seconds or `timedelta`. `None` selects the default.
+
+        Args:
+            stream: The stream prefix, such as `orders`.
+            group: The consumer group.
+            coordinator: The URL of each coordinator instance.
+            redis: A URL, or the settings for Cluster, Sentinel or custom TLS.
+            credentials: Credentials for the coordinator.
+            coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
+            member_id: Unique among running consumers. Default: the host name and a random suffix.
+            member_name: A display name for monitoring.
+            concurrency: How many handler calls run at once, up to 1000.
+            order: Whether the messages of a key or of a whole shard are handled one at a time.
+            on_assigned: Runs before a shard's first message is read.
+            on_revoked: Runs after a shard's last message. The next owner waits for it.
+            on_lost: Runs instead of `on_revoked` if the lease expired or the drain timed out.
+            handler_timeout: A handler that runs for longer has failed (5 min).
+            retry_delay: The first delay after a failure (0.25 s). It doubles with each attempt.
+            redeliver_after: The longest delay after a failure (30 s).
+            failure_mode: Only with `retry-in-place` does a key wait for its failed message.
+            max_deliveries: Dead-letters a message after this many failures. Default: never.
+            dead_letter_stream: Replaces the stream `{stream}:{group}:dlq`.
+            on_dead_letter: Stores dead letters instead. The message is acknowledged on return.
+            ack_mode: `xackdel` deletes acknowledged messages, and `auto` does so if Redis can.
+            drain_timeout: How long handlers may run after a revocation or stop (30 s).
+            read_ahead: The limit of buffered messages per shard. Default: 128, growing to 10000.
+            max_buffer_bytes: The memory limit for messages (64 MiB).
+            max_connections: The limit per Redis node (16).
+            stalled_after: The time after which slow or failing work is reported (30 s).
+            block: The interval for checking an idle shard (5 s).
+            remove_idle_consumers_after: When unused Redis consumer names are deleted (10 min).
+            command_timeout: The timeout of a Redis command (2 s).
+            request_timeout: The timeout of a heartbeat (2 s).
+            retry_backoff: The first delay after a failed heartbeat (0.5 s).
+            max_wait: The limit for a long-polling heartbeat. Default: the coordinator's.
+        """
+        callbacks: dict[str, Callable[[Any], object] | None] = {
+            "on_assigned": on_assigned,
+            "on_revoked": on_revoked,
+            "on_lost": on_lost,
+            "on_dead_letter": on_dead_letter,
+        }
+        self._callbacks = {name: it for name, it in callbacks.items() if it is not None}
+        for name, callback in self._callbacks.items():
+            self._check_callable(name, callback)
+        if handler_timeout is None:
+            handler_timeout = 300
+        timeouts = command_timeout, request_timeout
+        modes = "retry-in-place", "leave-pending", "xnack"
+        settings: dict[str, object] = {
+            "connection": connection(
+                stream, coordinator, redis, credentials, coordinator_ca_file, *timeouts
+            ),
+            "group": check.text("group", group),
+            "member_id": check.optional_text("member_id", member_id),
+            "member_name": check.optional_text("member_name", member_name),
+            "concurrency": check.count("concurrency", concurrency, high=1000),
+            "order": check.choice("order", order, "key", "shard"),
+            "callbacks": list(self._callbacks),
+            "failure_mode": check.choice("failure_mode", failure_mode, *modes),
+            "max_deliveries": check.optional_count("max_deliveries", max_deliveries),
+            "dead_letter_stream": check.optional_text("dead_letter_stream", dead_letter_stream),
+            "ack_mode": check.choice("ack_mode", ack_mode, "xack", "xackdel", "auto"),
+            "batch": check.optional_count("read_ahead", read_ahead, high=10_000),
+            "max_buffer_bytes": check.optional_count("max_buffer_bytes", max_buffer_bytes),
+            "max_connections": check.optional_count("max_connections", max_connections, low=2),
+            **check.durations(
+                handler_timeout=handler_timeout,
+                retry_delay=retry_delay,
+                redeliver_after=redeliver_after,
+                drain_timeout=drain_timeout,
+                stalled_after=stalled_after,
+                block=block,
+                remove_idle_consumers_after=remove_idle_consumers_after,
+                retry_backoff=retry_backoff,
+                max_wait=max_wait,
+            ),
+        }
+        sinks = (dead_letter_stream is not None) + (on_dead_letter is not None)
+        if sinks > 1:
+            raise ConfigError("dead_letter_stream cannot be combined with on_dead_letter")
+        if sinks and max_deliveries is None:
+            raise ConfigError("dead_letter_stream and on_dead_letter require max_deliveries")
+        super().__init__(_native.Consumer, settings)
+        self._names = stream, group
+        self._concurrency = concurrency
+        self._min_timeout = 0.0 if max_deliveries is None else _MIN_COUNTED_TIMEOUT
+        self._deliveries = weakref.WeakValueDictionary[int, Delivery]()
+        # What `run` raises after the drain, such as a handler's `SystemExit`.
+        self._fatal: BaseException | None = None
+        self._is_signalled = False
+        # Set by a second signal, after which nothing waits for the drain.
+        self._is_abandoned = False
+
+    @property
+    def member_id(self) -> str | None:
+        """The member ID while the consumer is running."""
+        return self._native.member_id() if self._native else None
+
+    @property
+    def owned_shards(self) -> list[int]:
+        """The shards that are being read, in ascending order."""
+        return self._native.owned_shards() if self._native else []
+
+    def stop(self) -> None:
+        """Starts a graceful shutdown, which ends `run` and `receive`.
+
+        It does not block, so any thread, handler or signal handler can call it.
+        """
+        self._stop()
+
+    def __repr__(self) -> str:
+        return f"<rsc.{type(self).__name__} {self._names[0]!r} {self._names[1]!r}>"
+
+    def _closed_error(self) -> Exception:
+        return ClosedError("the consumer is closed")
+
+    def _check_callable(self, name: str, function: object) -> None:
+        if not callable(function):
+            raise check.wrong_type(name, "callable", function)
+        for code in function, type(function).__call__:
+            if inspect.isgeneratorfunction(code) or inspect.isasyncgenfunction(code):
+                raise TypeError(f"{name} must not be a generator function")
+            if inspect.iscoroutinefunction(code) and not self._is_async:
+                raise TypeError(f"{name} is an async function; use AsyncConsumer")
+
+    def _receive_timeout(self, timeout: Duration | None) -> float:
+        if timeout is None:
+            return float("inf")
+        return max(check.seconds("timeout", timeout), self._min_timeout)
+
+    def _deliver(self, batches: list[_native.Batch], owner: int) -> list[Delivery]:
+        deliveries = [Delivery(batch, owner) for batch in batches]
+        self._deliveries.update((id(delivery), delivery) for delivery in deliveries)
+        return deliveries
+
+    def _on_error(self, batch: _native.Batch, error: BaseException) -> None:
+        """Settles the batch of a handler that raised `error`."""
+        if isinstance(error, UnrunnableError | SystemExit | KeyboardInterrupt):
+            self._fatal = self._fatal or error
+            self.stop()
+            batch.cancel()
+            return
+        try:
+            if not isinstance(error, Declined):
+                logger.warning("handler raised an exception", exc_info=error)
+        finally:
+            fail(batch, error)
+
+    def _begin_close(self) -> _native.Consumer | None:
+        """Stops the consumer, and returns it if the caller should wait for the drain."""
+        self._is_closed = True
+        self.stop()
+        # The caller cannot settle these while it waits.
+        for reference in self._deliveries.valuerefs():
+            if (it := reference()) and it._owner == caller() and not it._is_settled:
+                it._batch.release()
+        return None if self._is_abandoned or current.get(None) is self._native else self._native
+
+    def _report(self, report: tuple[list[int], list[int], list[int], bool]) -> StopReport:
+        if self._fatal:
+            raise self._fatal
+        return StopReport(*report)
+
+
+def check_result(result: object, *, is_async: bool) -> None:
+    """Rejects a return value that shows that the function's work has not been done."""
+    if inspect.iscoroutine(result):
+        result.close()
+    elif not (inspect.isgenerator(result) or inspect.isasyncgen(result)):
+        if is_async or not inspect.isawaitable(result):
+            return
+    hint = "await it" if is_async else "use AsyncConsumer for async code"
+    raise UnrunnableError(f"a handler or callback returned {type(result).__name__}; {hint}")
+
+
+def argument_of(call: _native.Call) -> Message | Shard:
+    argument = call.argument()
+    return Shard(*argument) if isinstance(argument, tuple) else Message(argument)
+
+
+def fail_call(call: _native.Call, error: BaseException) -> None:
+    try:
+        logger.error("%s raised an exception", call.name, exc_info=error)
+    finally:
+        call.finish(describe(error))
+
+
+def health_of(
+    report: tuple[bool, str, float, list[tuple[str, int | None, int, bool]]] | None,
+) -> ConsumerHealth:
+    if report is None:
+        return ConsumerHealth(False, "the consumer is not running", 0.0, [])
+    return ConsumerHealth(*report[:3], [ShardHealth(*shard) for shard in report[3]])

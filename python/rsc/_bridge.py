@@ -1,0 +1,157 @@
+"""Waits for native operations, and passes the Rust client's events to `logging`.
+
+Two daemon threads read the sockets that Rust threads write to. One wakes the threads and tasks
+that wait for an operation. The other logs, so that a slow log handler delays nothing else.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+from . import _native
+
+T = TypeVar("T")
+
+# A signal that is delivered to another thread does not interrupt the main thread's wait.
+_SIGNAL_INTERVAL = 0.25
+
+
+class _State:
+    def __init__(self) -> None:
+        self.waiters: dict[int, Callable[[], object]] = {}
+        self.start_lock = threading.RLock()
+        self.log_lock = threading.RLock()
+        self.is_started = False
+        self.is_exiting = False
+
+
+_state = _State()
+os.register_at_fork(after_in_child=lambda: _State.__init__(_state))
+
+
+def start() -> None:
+    """Starts this process's threads, unless they are running."""
+    with _state.start_lock:
+        if _state.is_started:
+            return
+        completed, logs = _native.wakeup_sockets()
+        for name, fd, action in ("rsc-wakeup", completed, _wake), ("rsc-log", logs, _log):
+            threading.Thread(target=_listen, args=(fd, action), name=name, daemon=True).start()
+        _state.is_started = True
+
+
+def _listen(fd: int, action: Callable[[], None]) -> None:
+    with socket.socket(fileno=os.dup(fd)) as wakeups:
+        wakeups.setblocking(True)
+        while wakeups.recv(4096):
+            action()
+
+
+def _wake() -> None:
+    for operation_id in _native.take_completed():
+        if wake := _state.waiters.pop(operation_id, None):
+            # The waiter's event loop may be closed.
+            with contextlib.suppress(RuntimeError):
+                wake()
+
+
+def wait(operation: _native.Operation[object], timeout: float = float("inf")) -> bool:
+    """Blocks until the operation is done, and returns `False` on a timeout."""
+    if operation.is_done():
+        return True
+    # A `__del__` method can get here after the thread that wakes waiters has ended.
+    interval = 0.001 if sys.is_finalizing() else _SIGNAL_INTERVAL
+    deadline, done = time.monotonic() + timeout, threading.Lock()
+    done.acquire()
+    try:
+        _state.waiters[operation.id] = done.release
+        while not operation.is_done():
+            if (remaining := deadline - time.monotonic()) <= 0:
+                return False
+            done.acquire(timeout=min(remaining, interval))
+        return True
+    finally:
+        _state.waiters.pop(operation.id, None)
+
+
+async def wait_async(operation: _native.Operation[object], timeout: float | None = None) -> bool:
+    """Like `wait`, on the running event loop."""
+    if operation.is_done():
+        return True
+    loop, done = asyncio.get_running_loop(), asyncio.Event()
+    timer = None if timeout is None else loop.call_later(timeout, done.set)
+    try:
+        _state.waiters[operation.id] = lambda: loop.call_soon_threadsafe(done.set)
+        if not operation.is_done():
+            await done.wait()
+        return operation.is_done()
+    finally:
+        _state.waiters.pop(operation.id, None)
+        if timer:
+            timer.cancel()
+
+
+def result(operation: _native.Operation[T]) -> T:
+    """Blocks for the operation's result. An exception, such as Ctrl-C, cancels the operation."""
+    try:
+        wait(operation)
+    except BaseException:
+        operation.cancel()
+        raise
+    return operation.result()
+
+
+async def result_async(operation: _native.Operation[T]) -> T:
+    """Like `result`, on the running event loop."""
+    try:
+        await wait_async(operation)
+    except BaseException:
+        operation.cancel()
+        raise
+    return operation.result()
+
+
+def _log() -> None:
+    with _state.log_lock:
+        if _state.is_exiting:
+            return
+        events, dropped = _native.take_logs()
+        if dropped:
+            events.append(("rsc", logging.WARNING, [("message", f"dropped {dropped} log records")]))
+        for name, level, pairs in events:
+            if (logger := logging.getLogger(name)).isEnabledFor(level):
+                fields = dict(pairs)
+                words = [
+                    fields.pop("message", ""),
+                    *(f"{k}={_quote(v)}" for k, v in fields.items()),
+                ]
+                # A faulty filter or handler must not end the thread.
+                with contextlib.suppress(Exception):
+                    logger.log(level, " ".join(words), extra={"rsc_fields": fields})
+
+
+def _quote(value: str) -> str:
+    is_plain = value.isprintable() and " " not in value
+    return value if is_plain else json.dumps(value, ensure_ascii=False)
+
+
+def flush_logs(*, is_exiting: bool = False) -> None:
+    """Logs the queued events, unless a log handler is stuck.
+
+    After `is_exiting`, nothing more is logged. The interpreter aborts if a daemon thread holds the
+    lock of `sys.stderr` during finalization.
+    """
+    if _state.log_lock.acquire(timeout=1):
+        try:
+            _log()
+        finally:
+            _state.log_lock.release()
+    _state.is_exiting |= is_exiting

@@ -1,0 +1,93 @@
+"""The lifecycle that consumers and producers share, including the interpreter's exit."""
+
+import asyncio
+import atexit
+import contextlib
+import threading
+import time
+import weakref
+from collections.abc import Iterator
+from typing import Any, Generic, TypeVar
+
+from . import _bridge, _native
+from .errors import ForkError
+
+N = TypeVar("N", _native.Consumer, _native.Producer)
+
+# How long the interpreter's exit waits for all consumers that were not closed.
+_EXIT_TIMEOUT = 1.0
+
+_started: "weakref.WeakValueDictionary[int, Client[Any]]" = weakref.WeakValueDictionary()
+
+
+class Client(Generic[N]):
+    """Starts its native client on first use, and again after a failed start."""
+
+    def __init__(self, kind: type[N], settings: dict[str, object]) -> None:
+        self._kind: type[N] = kind
+        self._settings = settings
+        self._native: N | None = None
+        self._lock = threading.RLock()
+        self._is_stopping = False
+        self._is_closed = False
+
+    def _closed_error(self) -> Exception:
+        raise NotImplementedError
+
+    def _on_start(self, native: N) -> None:
+        pass
+
+    def _open(self) -> N:
+        native = self._native
+        is_running = native is not None and not native.has_failed()
+        if self._is_closed:
+            raise self._closed_error()
+        if native is not None and is_running:
+            return native
+        with self._lock:
+            if self._native is None or self._native is native:
+                _bridge.start()
+                self._native = self._kind(self._settings)
+                _started[id(self)] = self
+                # Garbage collection stops the client gracefully, in the background.
+                weakref.finalize(self, _stop_unless_forked, self._native).atexit = False
+                if self._is_stopping:
+                    self._native.stop()
+                self._on_start(self._native)
+            return self._native
+
+    def _stop(self) -> None:
+        self._is_stopping = True
+        if self._native is not None:
+            self._native.stop()
+
+    @contextlib.contextmanager
+    def _entering(self) -> Iterator[None]:
+        """Stops the client if entering a `with` block is interrupted, because no exit follows."""
+        try:
+            yield
+        except (KeyboardInterrupt, asyncio.CancelledError):
+            self._stop()
+            raise
+
+
+def _stop_unless_forked(native: _native.Consumer | _native.Producer) -> None:
+    with contextlib.suppress(ForkError):
+        native.stop()
+
+
+@atexit.register
+def _stop_all() -> None:
+    """Gives consumers a moment to send their acknowledgements and leave.
+
+    Producers keep working, for the exit handlers that run later.
+    """
+    natives = [client._native for ref in _started.valuerefs() if (client := ref())]
+    consumers = [native for native in natives if isinstance(native, _native.Consumer)]
+    deadline = time.monotonic() + _EXIT_TIMEOUT
+    for consumer in consumers:
+        _stop_unless_forked(consumer)
+    for consumer in consumers:
+        with contextlib.suppress(ForkError):
+            _bridge.wait(consumer.stopped(), deadline - time.monotonic())
+    _bridge.flush_logs(is_exiting=True)

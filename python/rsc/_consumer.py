@@ -1,0 +1,193 @@
+"""The synchronous consumer, which runs handlers and callbacks in threads."""
+
+import contextlib
+import contextvars
+import threading
+import time
+from collections.abc import Callable
+from typing import Any, Self
+
+from . import _base_consumer as base
+from . import _bridge, _native
+from . import _checks as check
+from ._base_consumer import BaseConsumer, ConsumerHealth, StopReport
+from ._checks import Duration
+from ._message import Delivery, Message, caller
+from ._signals import stop_on_signals
+from .errors import ClosedError, Error, ForkError
+
+
+class Consumer(BaseConsumer[None]):
+    """A member of a consumer group. All methods are thread-safe.
+
+    Pass a handler to `run` or `run_batches`, or pull messages with `receive` or a `for` loop.
+    """
+
+    _is_async = False
+
+    def start(self) -> None:
+        """Starts to join the group, and keeps retrying if a server is unreachable.
+
+        Raises:
+            ConfigError, StartError: The settings cannot work.
+        """
+        _bridge.result(self._open().started())
+
+    def run(self, handler: Callable[[Message], None], *, handle_signals: bool = True) -> StopReport:
+        """Calls `handler` for each message, in `concurrency` threads, until the consumer stops.
+
+        Returning acknowledges the message, and raising has it retried. A handler is never
+        interrupted. If `message.is_current` becomes false, its result is discarded.
+
+        Args:
+            handle_signals: Whether to apply `stop_on_signals`.
+
+        Raises:
+            RejectedError: The coordinator permanently rejected the member.
+        """
+        return self._run(handler, None, handle_signals)
+
+    def run_batches(
+        self,
+        handler: Callable[[list[Message]], None],
+        max_messages: int = 100,
+        *,
+        handle_signals: bool = True,
+    ) -> StopReport:
+        """Like `run`, but passes up to `max_messages` available messages to each call.
+
+        Messages with the same key are in order. If a batch fails, its messages are delivered again
+        one per call, so that only the faulty ones are retried or dead-lettered.
+        """
+        return self._run(handler, check.count("max_messages", max_messages), handle_signals)
+
+    def receive(
+        self, max_messages: int = 1, *, timeout: Duration | None = None, in_order: bool = False
+    ) -> list[Delivery]:
+        """Waits for messages and returns up to `max_messages`, or none after `timeout`.
+
+        Unsettled deliveries have different keys, so they can be processed in parallel. With
+        `in_order`, the list can repeat a key and must be processed in order.
+
+        Raises:
+            ClosedError: The consumer is stopping.
+            RejectedError: The coordinator permanently rejected the member.
+        """
+        limits = (
+            check.count("max_messages", max_messages),
+            check.instance("in_order", in_order, bool),
+        )
+        deadline = time.monotonic() + self._receive_timeout(timeout)
+        while True:
+            operation = self._open().receive(*limits, False)
+            try:
+                if not _bridge.wait(operation, deadline - time.monotonic()):
+                    return []
+                if batches := operation.result():
+                    return self._deliver(batches, caller())
+            finally:
+                operation.cancel()
+
+    def health(self) -> ConsumerHealth:
+        """Returns a health report. Queries Redis for each shard's lag."""
+        return base.health_of(_bridge.result(self._native.health()) if self._native else None)
+
+    def close(self) -> None:
+        """Finishes the running handlers, releases all shards and leaves the group.
+
+        Waits up to `drain_timeout` plus about ten seconds. Unsettled deliveries of the calling
+        thread are released, and others are waited for. In a handler or callback, it does not wait.
+        """
+        if native := self._begin_close():
+            _bridge.wait(native.stopped())
+        _bridge.flush_logs()
+
+    def __enter__(self) -> Self:
+        with self._entering():
+            self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with contextlib.suppress(ForkError):
+            self.close()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Delivery:
+        try:
+            return self.receive()[0]
+        except ClosedError:
+            raise StopIteration from None
+
+    def _on_start(self, native: _native.Consumer) -> None:
+        if self._callbacks:
+            _spawn("rsc-callbacks", _serve_callbacks, native, self._callbacks)
+
+    def _run(self, handler: Callable[[Any], None], limit: int | None, signals: bool) -> StopReport:
+        self._check_callable("handler", handler)
+        check.instance("handle_signals", signals, bool)
+        with stop_on_signals(*[self] if signals else []):
+            native = self._open()
+            try:
+                workers = [
+                    _spawn(f"rsc-handler-{index}", self._work, native, handler, limit)
+                    for index in range(self._concurrency)
+                ]
+                _bridge.wait(stopped := native.stopped())
+            except BaseException:
+                self.close()
+                raise
+            deadline = time.monotonic() + base.WORKER_GRACE
+            for worker in workers:
+                worker.join(max(0, deadline - time.monotonic()))
+        _bridge.flush_logs()
+        return self._report(stopped.result())
+
+    def _work(
+        self, native: _native.Consumer, handler: Callable[[Any], object], limit: int | None
+    ) -> None:
+        base.current.set(native)
+        # `run` reports why the consumer has stopped.
+        with contextlib.suppress(Error):
+            while True:
+                for batch in _bridge.result(native.receive(limit or 1, True, True)):
+                    raw = batch.messages()
+                    try:
+                        result = handler(list(map(Message, raw)) if limit else Message(raw[0]))
+                        if result is not None:
+                            base.check_result(result, is_async=False)
+                    except BaseException as error:
+                        self._on_error(batch, error)
+                    else:
+                        batch.ack()
+
+
+def _spawn(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
+    """Starts a daemon thread, so that a stuck handler cannot keep the process alive."""
+    run = contextvars.copy_context().run
+    thread = threading.Thread(target=run, args=(target, *args), name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) -> None:
+    """Does not refer to the `Consumer`, which can therefore be garbage collected."""
+    base.current.set(native)
+    while _bridge.result(native.calls_available()):
+        for call in native.take_calls():
+            try:
+                _spawn(f"rsc-{call.name}", _invoke, call, callbacks[call.name])
+            except RuntimeError:
+                # No thread can be started while the interpreter exits.
+                _invoke(call, callbacks[call.name])
+
+
+def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None:
+    try:
+        if not call.is_cancelled():
+            base.check_result(callback(base.argument_of(call)), is_async=False)
+    except BaseException as error:
+        base.fail_call(call, error)
+    else:
+        call.finish(None)

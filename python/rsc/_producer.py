@@ -1,0 +1,268 @@
+"""The synchronous and asyncio producers."""
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Self, TypeAlias
+
+from . import _bridge, _native
+from . import _checks as check
+from ._checks import Duration, Path
+from ._client import Client
+from ._settings import Credentials, RedisSettings, Urls, connection
+from .errors import BatchPublishError, ConfigError, ForkError, ProducerClosedError, PublishError
+
+Data: TypeAlias = str | bytes | bytearray | memoryview
+Fields: TypeAlias = Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]
+"""A message's field names and values. Strings are stored as UTF-8."""
+
+_Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The location of a published message."""
+
+    shard: int
+    stream_key: str
+    id: str
+
+
+@dataclass(frozen=True, slots=True)
+class ProducerHealth:
+    """The state of a producer's routing. It says nothing about Redis."""
+
+    can_route: bool
+    shard_count: int | None
+    valid_for: float
+    """Seconds until the routing expires."""
+    last_refresh_error: str | None
+
+
+class BaseProducer(Client[_native.Producer]):
+    def __init__(
+        self,
+        stream: str,
+        *,
+        coordinator: Urls,
+        redis: str | RedisSettings,
+        credentials: Credentials | None = None,
+        coordinator_ca_file: Path | None = None,
+        group: str | None = None,
+        publish_timeout: Duration | None = None,
+        command_timeout: Duration | None = None,
+        request_timeout: Duration | None = None,
+        max_message_size: int | None = None,
+        capacity: int | None = None,
+        trim_max_len: int | None = None,
+        trim_older_than: Duration | None = None,
+        trim_exactly: bool = False,
+    ) -> None:
+        """Checks the arguments. The producer connects when it is entered or first used.
+
+        Durations are seconds or `timedelta`. `None` selects the default.
+
+        Args:
+            stream: The stream prefix, such as `orders`.
+            coordinator: The URL of each coordinator instance.
+            redis: A URL, or the settings for Cluster, Sentinel or custom TLS.
+            credentials: Credentials for the coordinator.
+            coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
+            group: A group to fetch routing through, which only older coordinators require.
+            publish_timeout: How long to wait for routing and for Redis to be available (5 s).
+            command_timeout: How long to wait for Redis to reply (2 s).
+            request_timeout: The timeout of a routing request (2 s).
+            max_message_size: The limit for a message's names and values, in bytes (512 MiB).
+            capacity: Rejects messages while their shard has this many.
+            trim_max_len: Trims each shard to about this length, even if messages are unread.
+            trim_older_than: Trims messages of about this age, even if they are unread.
+            trim_exactly: Trims exactly, which is more expensive for Redis.
+        """
+        if trim_max_len is not None and trim_older_than is not None:
+            raise ConfigError("trim_max_len cannot be combined with trim_older_than")
+        timeouts = command_timeout, request_timeout
+        settings: dict[str, object] = {
+            "connection": connection(
+                stream, coordinator, redis, credentials, coordinator_ca_file, *timeouts
+            ),
+            "group": check.optional_text("group", group),
+            "max_message_size": check.optional_count("max_message_size", max_message_size),
+            "capacity": check.optional_count("capacity", capacity),
+            "trim_max_len": check.optional_count("trim_max_len", trim_max_len),
+            "trim_exactly": check.instance("trim_exactly", trim_exactly, bool),
+            **check.durations(publish_timeout=publish_timeout, trim_older_than=trim_older_than),
+        }
+        super().__init__(_native.Producer, settings)
+        self._stream = stream
+
+    def health(self) -> ProducerHealth:
+        """Returns the state of the routing, without any I/O."""
+        return ProducerHealth(*self._native.health() if self._native else (False, None, 0.0, None))
+
+    def __repr__(self) -> str:
+        return f"<rsc.{type(self).__name__} {self._stream!r}>"
+
+    def _closed_error(self) -> Exception:
+        return ProducerClosedError("the producer is closed")
+
+    def _publish(
+        self,
+        messages: Iterable[tuple[Data, Fields]],
+        traceparent: str | None,
+        tracestate: str | None,
+    ) -> _native.Operation[_Outcomes]:
+        encoded = [_encode_message(message) for message in messages]
+        check.optional_text("traceparent", traceparent)
+        check.optional_text("tracestate", tracestate)
+        return self._open().publish(encoded, traceparent, tracestate)
+
+
+class Producer(BaseProducer):
+    """Publishes each message to the shard for its key. Threads can share one producer."""
+
+    def start(self) -> None:
+        """Connects. If Redis or the coordinators are unreachable, it keeps retrying later.
+
+        Raises:
+            ConfigError, StartError, RejectedError: The settings cannot work.
+        """
+        _bridge.result(self._open().started())
+
+    def publish(
+        self,
+        key: Data,
+        fields: Fields,
+        *,
+        traceparent: str | None = None,
+        tracestate: str | None = None,
+    ) -> Published:
+        """Publishes one message, optionally with a W3C trace context.
+
+        Raises:
+            PublishError: See its `is_retryable` and `may_be_published`.
+        """
+        return _single(_bridge.result(self._publish([(key, fields)], traceparent, tracestate)))
+
+    def publish_batch(
+        self,
+        messages: Iterable[tuple[Data, Fields]],
+        *,
+        traceparent: str | None = None,
+        tracestate: str | None = None,
+    ) -> list[Published]:
+        """Publishes `(key, fields)` pairs, keeping the order of each key.
+
+        Raises:
+            BatchPublishError: Some messages failed. A batch is not atomic.
+        """
+        return _all(_bridge.result(self._publish(messages, traceparent, tracestate)))
+
+    def close(self) -> None:
+        """Rejects new messages and waits for those in flight."""
+        self._is_closed = True
+        self._stop()
+        if self._native:
+            _bridge.wait(self._native.stopped())
+            _bridge.flush_logs()
+
+    def __enter__(self) -> Self:
+        with self._entering():
+            self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with contextlib.suppress(ForkError):
+            self.close()
+
+
+class AsyncProducer(BaseProducer):
+    """`Producer` for asyncio. Tasks and event loops can share one producer."""
+
+    async def start(self) -> None:
+        """See `Producer.start`."""
+        await _bridge.result_async(self._open().started())
+
+    async def publish(
+        self,
+        key: Data,
+        fields: Fields,
+        *,
+        traceparent: str | None = None,
+        tracestate: str | None = None,
+    ) -> Published:
+        """See `Producer.publish`. If it is cancelled, the message may or may not be published."""
+        operation = self._publish([(key, fields)], traceparent, tracestate)
+        return _single(await _bridge.result_async(operation))
+
+    async def publish_batch(
+        self,
+        messages: Iterable[tuple[Data, Fields]],
+        *,
+        traceparent: str | None = None,
+        tracestate: str | None = None,
+    ) -> list[Published]:
+        """See `Producer.publish_batch`."""
+        return _all(await _bridge.result_async(self._publish(messages, traceparent, tracestate)))
+
+    async def close(self) -> None:
+        """See `Producer.close`."""
+        self._is_closed = True
+        self._stop()
+        if self._native:
+            await _bridge.wait_async(self._native.stopped())
+            _bridge.flush_logs()
+
+    async def __aenter__(self) -> Self:
+        with self._entering():
+            await self.start()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        with contextlib.suppress(ForkError):
+            await self.close()
+
+
+def _encode(name: str, value: object) -> bytes:
+    if isinstance(value, str):
+        # The inverse of how `Message.fields` decodes names.
+        return value.encode("utf-8", "surrogateescape")
+    if not isinstance(value, bytes | bytearray | memoryview):
+        raise check.wrong_type(name, "str or bytes", value)
+    return bytes(value)
+
+
+def _pair(name: str, value: object) -> tuple[object, object]:
+    if not isinstance(value, tuple | list) or len(value) != 2:
+        raise check.wrong_type(name, "a pair", value)
+    return value[0], value[1]
+
+
+def _encode_message(message: object) -> tuple[bytes, list[tuple[bytes, bytes]]]:
+    key, fields = _pair("each message", message)
+    pairs: Iterable[tuple[object, object]]
+    if isinstance(fields, Mapping):
+        pairs = fields.items()
+    elif isinstance(fields, Iterable) and not isinstance(fields, str | bytes):
+        pairs = (_pair("each field", field) for field in fields)
+    else:
+        raise check.wrong_type("fields", "a mapping or pairs", fields)
+    encoded = [(_encode("a field name", n), _encode(f"field {n!r}", value)) for n, value in pairs]
+    return _encode("key", key), encoded
+
+
+def _single(outcomes: _Outcomes) -> Published:
+    if isinstance(outcome := outcomes[0], PublishError):
+        raise outcome
+    return Published(*outcome)
+
+
+def _all(outcomes: _Outcomes) -> list[Published]:
+    results = [it if isinstance(it, PublishError) else Published(*it) for it in outcomes]
+    published = [it for it in results if isinstance(it, Published)]
+    if failed := [it for it in results if isinstance(it, PublishError)]:
+        error = BatchPublishError(f"{len(failed)} of {len(results)} messages failed: {failed[0]}")
+        error.results = results
+        error.is_retryable = all(it.is_retryable for it in failed)
+        error.may_be_published = bool(published) or any(it.may_be_published for it in failed)
+        raise error from failed[0]
+    return published

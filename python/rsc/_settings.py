@@ -1,0 +1,130 @@
+"""Connection settings. Their `repr` omits URLs and passwords."""
+
+from collections.abc import Mapping
+from typing import Literal, Self, TypeAlias
+
+from . import _checks as check
+from ._checks import Duration, Path
+from .errors import ConfigError
+
+Urls: TypeAlias = str | list[str] | tuple[str, ...]
+
+
+class Credentials:
+    """Credentials for the coordinator. Create them with one of the class methods."""
+
+    _call: tuple[str, ...]
+
+    def __init__(self) -> None:
+        raise TypeError("use Credentials.login, .basic, .token or .token_file")
+
+    @classmethod
+    def _new(cls, *call: str) -> Self:
+        credentials = object.__new__(cls)
+        credentials._call = call
+        return credentials
+
+    @classmethod
+    def login(cls, username: str, password: str) -> Self:
+        """Logs in for a token, and again after half its lifetime or when it is rejected."""
+        return cls._new("login", check.text("username", username), check.text("password", password))
+
+    @classmethod
+    def basic(cls, username: str, password: str) -> Self:
+        """Sends the username and password with every request."""
+        return cls._new("basic", check.text("username", username), check.text("password", password))
+
+    @classmethod
+    def token(cls, token: str) -> Self:
+        """Uses a fixed token. The client fails once it expires."""
+        return cls._new("token", check.text("token", token))
+
+    @classmethod
+    def token_file(cls, path: Path) -> Self:
+        """Reads a token from a file, and again every minute or when it is rejected."""
+        return cls._new("token_file", check.text("path", check.path("path", path)))
+
+    def __repr__(self) -> str:
+        return f"Credentials.{self._call[0]}(...)"
+
+
+class RedisSettings:
+    """Redis settings for Cluster, Sentinel or custom TLS.
+
+    Args:
+        urls: One server, some cluster nodes or all sentinels. Use `rediss://` for TLS. The
+            credentials in a sentinel's URL apply only to that sentinel.
+        mode: The kind of deployment.
+        sentinel_master: The master's name, in sentinel mode.
+        username, password, database: Override the URL.
+        ca_file: PEM file of trusted CAs. Default: the system roots.
+        certificate_file, key_file: PEM files for mutual TLS.
+        server_name: The name to verify in certificates. Default: each server's host.
+        node_mappings: Maps each announced `host:port` to a reachable one.
+        connect_timeout: Time limit for one connection attempt. Default: 1 s.
+    """
+
+    def __init__(
+        self,
+        urls: Urls,
+        *,
+        mode: Literal["standalone", "cluster", "sentinel"] = "standalone",
+        sentinel_master: str | None = None,
+        username: str | None = None,
+        password: str | None = None,
+        database: int | None = None,
+        ca_file: Path | None = None,
+        certificate_file: Path | None = None,
+        key_file: Path | None = None,
+        server_name: str | None = None,
+        node_mappings: Mapping[str, str] | None = None,
+        connect_timeout: Duration | None = None,
+    ) -> None:
+        self._mode = check.choice("mode", mode, "standalone", "cluster", "sentinel")
+        if (mode == "sentinel") != (sentinel_master is not None):
+            raise ConfigError("mode='sentinel' and sentinel_master require each other")
+        if not isinstance(node_mappings, Mapping | None):
+            raise check.wrong_type("node_mappings", "a mapping", node_mappings)
+        self._values: dict[str, object] = {
+            "urls": check.texts("urls", urls),
+            "is_cluster": mode == "cluster",
+            "sentinel_master": check.optional_text("sentinel_master", sentinel_master),
+            "username": check.optional_text("username", username),
+            "password": check.optional_text("password", password),
+            "database": check.optional_count("database", database, low=0),
+            "ca_file": check.optional_path("ca_file", ca_file),
+            "certificate_file": check.optional_path("certificate_file", certificate_file),
+            "key_file": check.optional_path("key_file", key_file),
+            "server_name": check.optional_text("server_name", server_name),
+            "node_mappings": dict(
+                check.texts("node_mappings", pair) for pair in (node_mappings or {}).items()
+            ),
+            **check.durations(connect_timeout=connect_timeout),
+        }
+
+    def __repr__(self) -> str:
+        return f"RedisSettings(..., mode={self._mode!r})"
+
+
+def connection(
+    stream: str,
+    coordinator: Urls,
+    redis: str | RedisSettings,
+    credentials: Credentials | None,
+    coordinator_ca_file: Path | None,
+    command_timeout: Duration | None,
+    request_timeout: Duration | None,
+) -> dict[str, object]:
+    """Checks the settings that consumers and producers share."""
+    if not isinstance(redis, str | RedisSettings):
+        raise check.wrong_type("redis", "a URL or RedisSettings", redis)
+    if not isinstance(credentials, Credentials | None):
+        raise check.wrong_type("credentials", "Credentials", credentials)
+    return {
+        "stream": check.text("stream", stream),
+        "coordinators": check.texts("coordinator", coordinator),
+        "redis": (RedisSettings(redis) if isinstance(redis, str) else redis)._values,
+        "credentials": credentials._call if credentials else (),
+        "coordinator_ca_file": check.optional_path("coordinator_ca_file", coordinator_ca_file),
+        **check.durations(command_timeout=command_timeout, request_timeout=request_timeout),
+    }

@@ -1,0 +1,93 @@
+"""Stops consumers on SIGINT and SIGTERM."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from types import FrameType
+from typing import Any
+
+from . import _checks as check
+from ._base_consumer import BaseConsumer
+
+_consumers: list[BaseConsumer[Any]] = []
+_installed: dict[int, "_Handler"] = {}
+
+
+@contextlib.contextmanager
+def stop_on_signals(*consumers: BaseConsumer[Any]) -> Iterator[None]:
+    """Makes SIGINT and SIGTERM stop the consumers gracefully while the block runs.
+
+    A second signal ends the wait for the drain, and raises `KeyboardInterrupt` or `SystemExit`.
+    Signal handlers of the application or its server are still called. This has no effect outside
+    the main thread.
+    """
+    for consumer in consumers:
+        if not isinstance(consumer, BaseConsumer):
+            raise check.wrong_type("each argument", "a consumer", consumer)
+    if not consumers or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    _consumers.extend(consumers)
+    try:
+        for number in {signal.SIGINT, signal.SIGTERM} - _installed.keys():
+            _installed[number] = _Handler(signal.getsignal(number) or signal.SIG_DFL)
+            signal.signal(number, _installed[number])
+        yield
+    finally:
+        for consumer in consumers:
+            # A forked child has already cleared the list.
+            with contextlib.suppress(ValueError):
+                _consumers.remove(consumer)
+        if not _consumers:
+            _restore()
+
+
+@dataclass
+class _Handler:
+    previous: Any
+
+    def is_active(self, number: int) -> bool:
+        return signal.getsignal(number) is self
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if _installed.get(number) is not self or not _consumers:
+            # The application had replaced this handler, and has put it back after the block ended.
+            if callable(self.previous):
+                self.previous(number, frame)
+            elif self.is_active(number):
+                signal.signal(number, self.previous)
+                signal.raise_signal(number)
+            return
+        is_repeated = all(consumer._is_signalled for consumer in _consumers)
+        for consumer in _consumers:
+            consumer._is_signalled, consumer._is_abandoned = True, is_repeated
+            consumer.stop()
+        if is_repeated:
+            raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
+        # The handlers of Python and `asyncio.run` would interrupt the drain.
+        owner = getattr(getattr(self.previous, "func", None), "__self__", None)
+        is_default = self.previous is signal.default_int_handler or isinstance(
+            owner, asyncio.Runner
+        )
+        if callable(self.previous) and not is_default:
+            self.previous(number, frame)
+
+
+def _restore() -> None:
+    """Restores the previous handlers, unless the application has installed others on top."""
+    while _installed:
+        number, handler = _installed.popitem()
+        if handler.is_active(number):
+            signal.signal(number, handler.previous)
+
+
+def _reset_in_child() -> None:
+    _consumers.clear()
+    _restore()
+
+
+os.register_at_fork(after_in_child=_reset_in_child)

@@ -1,0 +1,97 @@
+"""Exceptions. An argument of the wrong type raises the built-in `TypeError`."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from ._producer import Published
+
+
+class Error(Exception):
+    """The base class of the errors that this package raises."""
+
+
+class ConfigError(Error, ValueError):
+    """An argument is out of range, or a name, URL or file is invalid."""
+
+
+class StartError(Error):
+    """Redis rejects the settings, such as the password or mode, or lacks a required command."""
+
+
+class RejectedError(Error):
+    """The coordinator permanently rejected the client, for example for an unknown stream."""
+
+
+class AuthenticationError(RejectedError):
+    """The coordinator rejected the credentials."""
+
+
+class ClosedError(Error):
+    """The consumer or producer has been stopped or closed."""
+
+
+class ForkError(Error, RuntimeError):
+    """An object that was started in a parent process was used in a forked child."""
+
+
+class ShardLostError(Error):
+    """An acknowledgement was rejected because the shard was lost. The message is redelivered."""
+
+
+class DecodeError(Error, ValueError):
+    """A message field is missing or has the wrong format."""
+
+
+class PublishError(Error):
+    """Publishing failed."""
+
+    is_retryable: bool = False
+    """Whether a retry may succeed without operator intervention."""
+    may_be_published: bool = False
+    """Whether a retry could create a duplicate."""
+
+
+class IndeterminateError(PublishError):
+    """Redis did not reply, so the message may have been published."""
+
+    may_be_published = True
+
+
+class UnavailableError(PublishError):
+    """Redis is unreachable. The message was not sent."""
+
+
+class RoutingError(PublishError):
+    """The routing has expired or is denied, or the message's shard does not exist."""
+
+
+class StreamFullError(PublishError):
+    """The shard has reached `capacity`, or Redis has reached `maxmemory`."""
+
+
+class InvalidMessageError(PublishError, ValueError):
+    """The message is too large, has no fields or uses a reserved field name."""
+
+
+class ProducerClosedError(PublishError, ClosedError):
+    """The producer is closed. The message was not sent."""
+
+
+class BatchPublishError(PublishError):
+    """At least one message of a batch failed."""
+
+    results: Sequence["Published | PublishError"] = ()
+    """The result of each message, in the order of the batch."""
+
+
+class Permanent(Exception):
+    """Raised by a handler for a failure that no retry can fix.
+
+    The message is dead-lettered immediately. Without `max_deliveries`, it is retried at the longest
+    interval, so that it is never lost.
+    """
+
+
+class Declined(Exception):
+    """Raised by a handler to have the message delivered again without counting a delivery."""

@@ -1,0 +1,197 @@
+//! The consumer, on the client's pull API.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use rsc_client::consumer::{self, AckMode, ConsumerBuilder, FailureMode, Order, Receiver, ShardHealth};
+
+use crate::batch::{Owner, Received};
+use crate::callbacks::{Call, Calls};
+use crate::error::Failure;
+use crate::lifecycle::Lifecycle;
+use crate::operation::Operation;
+use crate::process::{Local, Process};
+use crate::settings::{Connection, apply, connect};
+
+static NEXT_CONSUMER: AtomicU64 = AtomicU64::new(0);
+
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct Settings {
+    connection: Connection,
+    group: String,
+    concurrency: u32,
+    handler_timeout: Duration,
+    order: String,
+    ack_mode: String,
+    failure_mode: String,
+    /// The names of the callbacks that are set.
+    callbacks: Vec<String>,
+    member_id: Option<String>,
+    member_name: Option<String>,
+    max_deliveries: Option<u64>,
+    dead_letter_stream: Option<String>,
+    batch: Option<usize>,
+    max_buffer_bytes: Option<usize>,
+    max_connections: Option<usize>,
+    retry_delay: Option<Duration>,
+    redeliver_after: Option<Duration>,
+    drain_timeout: Option<Duration>,
+    stalled_after: Option<Duration>,
+    block: Option<Duration>,
+    remove_idle_consumers_after: Option<Duration>,
+    retry_backoff: Option<Duration>,
+    max_wait: Option<Duration>,
+}
+
+impl Settings {
+    fn builder(self, calls: &Calls) -> ConsumerBuilder {
+        let mut builder = connect!(consumer::Consumer::builder(), self.connection, "rsc-consumer")
+            .group(self.group)
+            .concurrency(self.concurrency)
+            .handler_timeout(self.handler_timeout)
+            .order(if self.order == "shard" { Order::Shard } else { Order::Key })
+            .ack_mode(match self.ack_mode.as_str() {
+                "auto" => AckMode::Auto,
+                "xackdel" => AckMode::XackDel,
+                _ => AckMode::Xack,
+            })
+            .failure_mode(match self.failure_mode.as_str() {
+                "leave-pending" => FailureMode::LeavePending,
+                "xnack" => FailureMode::Xnack,
+                _ => FailureMode::RetryInPlace,
+            });
+        apply!(builder, self, member_id, member_name, max_deliveries, batch, max_buffer_bytes);
+        apply!(builder, self, max_connections, retry_delay, redeliver_after, drain_timeout, stalled_after);
+        apply!(builder, self, block, remove_idle_consumers_after, retry_backoff, max_wait);
+        let builder = calls.rebalances(builder, &self.callbacks);
+        match (self.max_deliveries, self.dead_letter_stream) {
+            (Some(max), Some(key)) => builder.dead_letter_stream(max, key),
+            (Some(max), None) if self.callbacks.iter().any(|name| name == "on_dead_letter") => {
+                calls.dead_letters(builder, max, self.concurrency)
+            }
+            _ => builder,
+        }
+    }
+
+    fn owner(&self) -> Owner {
+        let Connection { stream, redis, .. } = &self.connection;
+        let group = (&redis.urls, &redis.sentinel_master, redis.database, stream, &self.group);
+        Owner {
+            group: BuildHasherDefault::<DefaultHasher>::default().hash_one(group),
+            consumer: NEXT_CONSUMER.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+}
+
+#[pyclass(frozen, module = "rsc._native")]
+pub(crate) struct Consumer {
+    lifecycle: Local<Lifecycle<Receiver>>,
+    calls: Local<Calls>,
+    handler: (Owner, Duration),
+}
+
+fn closed() -> Failure {
+    Failure::new("ClosedError", "the consumer is stopped")
+}
+
+#[pymethods]
+impl Consumer {
+    #[new]
+    fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
+        let process = Process::get(py)?;
+        let (calls, handler) = (Calls::new(process), (settings.owner(), settings.handler_timeout));
+        let forwarded = calls.clone();
+        // The builder draws the member ID. On this thread, forked siblings would draw the same one.
+        let start = async move { settings.builder(&forwarded).subscribe().await };
+        let lifecycle = Lifecycle::spawn(process, start, |receiver, stop| async move {
+            let consumer = receiver.consumer();
+            tokio::select! {
+                () = stop.wait() => {}
+                _ = consumer.terminated() => {}
+            }
+            let report = consumer.stop().await;
+            consumer.terminated().await?;
+            Ok(report)
+        });
+        Ok(Consumer { lifecycle: Local::new(process, lifecycle), calls: Local::new(process, calls), handler })
+    }
+
+    fn has_failed(&self) -> Result<bool, Failure> {
+        Ok(self.lifecycle.get()?.has_failed())
+    }
+
+    fn started(&self) -> Result<Operation, Failure> {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        Ok(Operation::spawn(self.lifecycle.process, async move { Ok(lifecycle.started().await?.is_some()) }))
+    }
+
+    fn receive(&self, max: usize, in_order: bool, for_handler: bool) -> Result<Operation, Failure> {
+        let (mut lifecycle, process) = (self.lifecycle.get()?.clone(), self.lifecycle.process);
+        let handler = for_handler.then_some(self.handler);
+        Ok(Operation::poll_or_spawn(process, async move {
+            let receiver = lifecycle.started().await?.ok_or_else(closed)?;
+            let deliveries =
+                if in_order { receiver.receive_in_order(max).await } else { receiver.receive(max).await };
+            if deliveries.is_none() && !lifecycle.is_stopping() {
+                receiver.consumer().terminated().await?;
+            }
+            Ok(Received { process, deliveries: deliveries.ok_or_else(closed)?, handler })
+        }))
+    }
+
+    fn calls_available(&self) -> Result<Operation, Failure> {
+        let (mut lifecycle, calls) = (self.lifecycle.get()?.clone(), self.calls.get()?.clone());
+        Ok(Operation::spawn(self.lifecycle.process, async move {
+            tokio::select! {
+                biased;
+                () = calls.available() => Ok(true),
+                _ = lifecycle.stopped() => Ok(false),
+            }
+        }))
+    }
+
+    fn take_calls(&self) -> Result<Vec<Call>, Failure> {
+        Ok(self.calls.get()?.take())
+    }
+
+    fn member_id(&self) -> Result<Option<String>, Failure> {
+        Ok(self.lifecycle.get()?.client().map(|receiver| receiver.consumer().member_id().to_owned()))
+    }
+
+    fn owned_shards(&self) -> Result<Vec<u32>, Failure> {
+        Ok(self.lifecycle.get()?.client().map(|it| it.consumer().owned_shards()).unwrap_or_default())
+    }
+
+    fn health(&self) -> Result<Operation, Failure> {
+        let receiver = self.lifecycle.get()?.client();
+        let shard = |it: ShardHealth| (it.stream_key, it.lag, it.in_flight, it.is_stalled);
+        Ok(Operation::spawn(self.lifecycle.process, async move {
+            let Some(receiver) = receiver else { return Ok(None) };
+            let health = receiver.consumer().health().await;
+            let (is_ok, description) = (health.is_ok(), health.to_string());
+            let shards: Vec<_> = health.shards.into_iter().map(shard).collect();
+            Ok(Some((is_ok, description, health.member.lease_remaining.as_secs_f64(), shards)))
+        }))
+    }
+
+    fn stop(&self) -> Result<(), Failure> {
+        let lifecycle = self.lifecycle.get()?;
+        lifecycle.stop();
+        // Do not hand out another message before the lifecycle's task has run.
+        if let Some(receiver) = lifecycle.client() {
+            receiver.consumer().begin_stop();
+        }
+        Ok(())
+    }
+
+    fn stopped(&self) -> Result<Operation, Failure> {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        Ok(Operation::spawn(self.lifecycle.process, async move {
+            let report = lifecycle.stopped().await?;
+            Ok((report.drained, report.abandoned, report.unfinished, report.unconfirmed))
+        }))
+    }
+}

@@ -1,0 +1,43 @@
+//! `rsc._native`, the non-blocking layer between the Python package and the Rust client.
+//!
+//! Two rules keep the interpreter and the client independent (ADR 0038):
+//!
+//! - Rust threads never touch Python objects. They store results and wake Python through a socket.
+//! - No function here blocks or releases the GIL. All waiting happens in Python, where signals,
+//!   cancellation and interpreter shutdown already work.
+//!
+//! Do not create Python objects while holding a lock: the garbage collector may then drop an
+//! object that needs the same lock. `rsc/_native.pyi` documents the interface.
+#![cfg(feature = "extension")]
+
+mod batch;
+mod callbacks;
+mod consumer;
+mod error;
+mod lifecycle;
+mod logs;
+mod operation;
+mod process;
+mod producer;
+mod settings;
+
+#[pyo3::pymodule(gil_used = true)]
+mod _native {
+    #[pymodule_export]
+    use crate::batch::{Batch, Message};
+    #[pymodule_export]
+    use crate::callbacks::Call;
+    #[pymodule_export]
+    use crate::consumer::Consumer;
+    #[pymodule_export]
+    use crate::logs::take_logs;
+    #[pymodule_export]
+    use crate::operation::{Operation, take_completed};
+    #[pymodule_export]
+    use crate::process::wakeup_sockets;
+    #[pymodule_export]
+    use crate::producer::Producer;
+
+    #[pymodule_export]
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
+}

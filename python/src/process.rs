@@ -1,0 +1,142 @@
+//! The runtime and queues of one process. A forked child gets its own.
+
+use std::io::{self, Write};
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::net::UnixStream;
+use std::sync::OnceLock;
+
+use parking_lot::Mutex;
+use pyo3::prelude::*;
+use tokio::runtime::{Builder, Handle};
+
+use crate::batch::RunningKeys;
+use crate::error::Failure;
+use crate::logs::{self, Logs};
+
+/// The head of a list with one element per generation of forks. Unlike a mutex, the list cannot be
+/// inherited in a locked state.
+static FIRST: OnceLock<Box<Process>> = OnceLock::new();
+
+pub(crate) struct Process {
+    pid: u32,
+    /// Runs operations and callbacks. Each client has another thread for its heartbeats.
+    pub(crate) runtime: Handle,
+    /// The IDs of finished operations.
+    pub(crate) completed: Mailbox<Vec<u64>>,
+    pub(crate) logs: Mailbox<Logs>,
+    pub(crate) running_keys: RunningKeys,
+    child: OnceLock<Box<Process>>,
+}
+
+impl Process {
+    fn newest() -> Option<&'static Process> {
+        std::iter::successors(FIRST.get(), |process| process.child.get()).last().map(Box::as_ref)
+    }
+
+    /// Returns the state of this process, if it has been created.
+    pub(crate) fn current() -> Option<&'static Process> {
+        Self::newest().filter(|process| process.is_current())
+    }
+
+    /// Returns the state of this process, and creates it on first use.
+    pub(crate) fn get(_: Python<'_>) -> io::Result<&'static Process> {
+        if let Some(process) = Self::current() {
+            return Ok(process);
+        }
+        // Unlike the multi-threaded runtime, this one starts tasks in the order Python spawns them.
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let process = Box::new(Process {
+            pid: std::process::id(),
+            runtime: runtime.handle().clone(),
+            completed: Mailbox::new()?,
+            logs: Mailbox::new()?,
+            running_keys: RunningKeys::default(),
+            child: OnceLock::new(),
+        });
+        let thread = std::thread::Builder::new().name("rsc-python".to_owned());
+        thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+        logs::install();
+        Ok(Self::newest().map_or(&FIRST, |parent| &parent.child).get_or_init(|| process))
+    }
+
+    fn is_current(&self) -> bool {
+        self.pid == std::process::id()
+    }
+
+    /// Fails in a forked child, which has none of this process's threads.
+    pub(crate) fn check(&self) -> Result<(), Failure> {
+        if self.is_current() {
+            return Ok(());
+        }
+        let message = format!(
+            "this object belongs to process {} and cannot be used after fork; create a new consumer \
+             or producer in the child process",
+            self.pid
+        );
+        Err(Failure::new("ForkError", message))
+    }
+}
+
+/// Returns the sockets that signal `take_completed` and `take_logs`.
+#[pyfunction]
+pub(crate) fn wakeup_sockets(py: Python<'_>) -> io::Result<(RawFd, RawFd)> {
+    let process = Process::get(py)?;
+    Ok((process.completed.reader.as_raw_fd(), process.logs.reader.as_raw_fd()))
+}
+
+/// Data for Python, and a socket that becomes readable when there is some.
+pub(crate) struct Mailbox<T> {
+    contents: Mutex<Option<T>>,
+    reader: UnixStream,
+    writer: UnixStream,
+}
+
+impl<T: Default> Mailbox<T> {
+    fn new() -> io::Result<Self> {
+        let (reader, writer) = UnixStream::pair()?;
+        writer.set_nonblocking(true)?;
+        Ok(Mailbox { contents: Mutex::new(None), reader, writer })
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut T)) {
+        let mut contents = self.contents.lock();
+        let was_empty = contents.is_none();
+        change(contents.get_or_insert_default());
+        drop(contents);
+        if was_empty {
+            // If the socket is full, it is readable already.
+            let _ = (&self.writer).write(&[0]);
+        }
+    }
+
+    pub(crate) fn take(&self) -> T {
+        self.contents.lock().take().unwrap_or_default()
+    }
+}
+
+/// A value that a forked child can neither use nor drop, because both may need locks or threads
+/// of the parent.
+pub(crate) struct Local<T> {
+    pub(crate) process: &'static Process,
+    /// Taken on drop.
+    value: Option<T>,
+}
+
+impl<T> Local<T> {
+    pub(crate) fn new(process: &'static Process, value: T) -> Self {
+        Local { process, value: Some(value) }
+    }
+
+    pub(crate) fn get(&self) -> Result<&T, Failure> {
+        self.process.check()?;
+        self.value.as_ref().ok_or_else(Failure::internal)
+    }
+}
+
+impl<T> Drop for Local<T> {
+    fn drop(&mut self) {
+        if !self.process.is_current() {
+            std::mem::forget(self.value.take());
+        }
+    }
+}

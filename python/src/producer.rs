@@ -1,0 +1,133 @@
+//! The producer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use rsc_client::consumer::StopReport;
+use rsc_client::producer::{self, Message, ProducerBuilder, PublishError, Published, Trim};
+use tokio::sync::Mutex;
+
+use crate::error::Failure;
+use crate::lifecycle::Lifecycle;
+use crate::operation::Operation;
+use crate::process::{Local, Process};
+use crate::settings::{Connection, apply, connect};
+
+#[derive(FromPyObject)]
+#[pyo3(from_item_all)]
+struct Settings {
+    connection: Connection,
+    group: Option<String>,
+    publish_timeout: Option<Duration>,
+    capacity: Option<u64>,
+    max_message_size: Option<usize>,
+    trim_max_len: Option<u64>,
+    trim_older_than: Option<Duration>,
+    trim_exactly: bool,
+}
+
+impl Settings {
+    fn builder(self) -> ProducerBuilder {
+        let mut builder = connect!(producer::Producer::builder(), self.connection, "rsc-producer");
+        apply!(builder, self, group, publish_timeout, capacity, max_message_size);
+        match self.trim_max_len.map(Trim::max_len).or(self.trim_older_than.map(Trim::older_than)) {
+            Some(trim) => builder.trim(if self.trim_exactly { trim.exactly() } else { trim }),
+            None => builder,
+        }
+    }
+}
+
+/// A key and its fields.
+type Outgoing<'py> = (Bytes<'py>, Vec<(Bytes<'py>, Bytes<'py>)>);
+type Bytes<'py> = Bound<'py, pyo3::types::PyBytes>;
+
+#[derive(IntoPyObject)]
+enum Outcome {
+    Published(u32, String, String),
+    #[pyo3(transparent)]
+    Failed(Failure),
+}
+
+impl From<Result<Published, PublishError>> for Outcome {
+    fn from(result: Result<Published, PublishError>) -> Self {
+        match result {
+            Ok(published) => Outcome::Published(published.shard, published.stream_key, published.id),
+            Err(error) => Outcome::Failed(error.into()),
+        }
+    }
+}
+
+#[pyclass(frozen, module = "rsc._native")]
+pub(crate) struct Producer {
+    lifecycle: Local<Lifecycle<producer::Producer>>,
+    /// A fair lock, which keeps the order of the calls that wait for the start.
+    turn: Arc<Mutex<()>>,
+}
+
+#[pymethods]
+impl Producer {
+    #[new]
+    fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
+        let process = Process::get(py)?;
+        let start = async move { settings.builder().start().await };
+        let lifecycle = Lifecycle::spawn(process, start, |producer, stop| async move {
+            stop.wait().await;
+            producer.close().await;
+            Ok(StopReport::default())
+        });
+        Ok(Producer { lifecycle: Local::new(process, lifecycle), turn: Arc::default() })
+    }
+
+    fn has_failed(&self) -> Result<bool, Failure> {
+        Ok(self.lifecycle.get()?.has_failed())
+    }
+
+    fn started(&self) -> Result<Operation, Failure> {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        Ok(Operation::spawn(self.lifecycle.process, async move { Ok(lifecycle.started().await?.is_some()) }))
+    }
+
+    fn publish(
+        &self,
+        messages: Vec<Outgoing<'_>>,
+        traceparent: Option<&str>,
+        tracestate: Option<&str>,
+    ) -> Result<Operation, Failure> {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        let convert = |(key, fields): Outgoing<'_>| {
+            let mut message = Message::new(key.as_bytes());
+            for (name, value) in fields {
+                message = message.field(name.as_bytes(), value.as_bytes());
+            }
+            match traceparent {
+                Some(parent) => message.trace_context(parent, tracestate.map(str::to_owned)),
+                None => message,
+            }
+        };
+        let (messages, turn) = (messages.into_iter().map(convert).collect(), Arc::clone(&self.turn));
+        Ok(Operation::spawn(self.lifecycle.process, async move {
+            let producer = {
+                let _turn = turn.lock().await;
+                lifecycle.started().await?.ok_or(PublishError::Closed)?
+            };
+            Ok(producer.publish_batch(messages).await.into_iter().map(Outcome::from).collect::<Vec<_>>())
+        }))
+    }
+
+    fn health(&self) -> Result<(bool, Option<u32>, f64, Option<String>), Failure> {
+        let Some(producer) = self.lifecycle.get()?.client() else { return Ok((false, None, 0.0, None)) };
+        let health = producer.health();
+        let error = health.last_refresh_error.as_ref().map(ToString::to_string);
+        Ok((health.can_route(), health.shard_count, health.valid_for.as_secs_f64(), error))
+    }
+
+    fn stop(&self) -> Result<(), Failure> {
+        self.lifecycle.get().map(Lifecycle::stop)
+    }
+
+    fn stopped(&self) -> Result<Operation, Failure> {
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        Ok(Operation::spawn(self.lifecycle.process, async move { Ok(lifecycle.stopped().await.is_ok()) }))
+    }
+}

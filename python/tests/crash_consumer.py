@@ -1,0 +1,74 @@
+"""Stands in for `rsc consume --log -` in the crash test, `tests/client/delivery/crashes.rs`."""
+
+import argparse
+import asyncio
+import itertools
+import json
+import os
+import threading
+import time
+from typing import Any
+
+import rsc
+
+parser = argparse.ArgumentParser()
+parser.add_argument("api", choices=["sync", "async"])
+for name in "command", "stream", "group", "--log", "--member-id", "--redis-url", "--retry-delay":
+    parser.add_argument(name)
+parser.add_argument("--coordinator", action="append")
+parser.add_argument("--concurrency", type=int)
+parser.add_argument("--fail-every", type=int)
+arguments = parser.parse_args()
+
+attempts = itertools.count(1)
+# Keeps a handler from logging after `on_lost`, which does not wait for it.
+lock = threading.Lock()
+
+
+def log(event: str, shard: int, token: int | None, **fields: object) -> None:
+    line = {"atUs": time.time_ns() // 1000, "event": event, "member": arguments.member_id}
+    line |= {"shard": shard, "fencingToken": token, **fields}
+    os.write(1, f"{json.dumps(line)}\n".encode())
+
+
+def callback(event: str) -> Any:
+    def log_shard(shard: rsc.Shard) -> None:
+        with lock:
+            log(event, shard.index, shard.fencing_token)
+
+    return log_shard
+
+
+def handle(message: rsc.Message) -> None:
+    def log_message(event: str) -> None:
+        fields = {"id": message.id, "deliveries": message.delivery_count}
+        fields |= {"key": (message.key or b"").decode(), "sequence": message.json("sequence")}
+        with lock:
+            if not message.is_current:
+                raise RuntimeError("the shard was lost")
+            log(event, message.shard, message.fencing_token, **fields)
+
+    log_message("delivered")
+    if next(attempts) % arguments.fail_every == 0 and message.delivery_count == 1:
+        log_message("failed")
+        raise RuntimeError("--fail-every")
+    log_message("handled")
+
+
+async def handle_async(message: rsc.Message) -> None:
+    await asyncio.sleep(0)
+    handle(message)
+
+
+options: dict[str, Any] = {
+    "coordinator": arguments.coordinator,
+    "redis": arguments.redis_url,
+    "member_id": arguments.member_id,
+    "concurrency": arguments.concurrency,
+    "retry_delay": int(arguments.retry_delay.removesuffix("ms")) / 1000,
+    **{f"on_{event}": callback(event) for event in ("assigned", "revoked", "lost")},
+}
+if arguments.api == "sync":
+    rsc.Consumer(arguments.stream, arguments.group, **options).run(handle)
+else:
+    asyncio.run(rsc.AsyncConsumer(arguments.stream, arguments.group, **options).run(handle_async))

@@ -1,0 +1,154 @@
+"""Authentication, TLS, Sentinel and Cluster, against real servers."""
+
+import contextlib
+import json
+import ssl
+import subprocess
+from http.client import HTTPSConnection
+from typing import Any
+
+import pytest
+from redis import ResponseError
+from servers import ENVIRONMENT, RSC, Servers, free_port, wait_until
+from support import number
+
+import rsc
+
+
+def create_stream(coordinator: str, *arguments: str) -> None:
+    command = [
+        RSC,
+        "create",
+        "orders",
+        "--group",
+        "g",
+        "--shards",
+        "6",
+        "--coordinator",
+        coordinator,
+    ]
+    subprocess.run([*command, *arguments], env=ENVIRONMENT | {"RSC_PASSWORD": "secret"}, check=True)
+
+
+def exchange(producer: rsc.Producer, consumer: rsc.Consumer) -> None:
+    producer.publish_batch((str(n), {"n": str(n)}) for n in range(30))
+    missing = set(range(30))
+    while missing:
+        with next(consumer) as delivery:
+            missing.discard(number(delivery))
+
+
+def connect_and_exchange(**options: Any) -> None:
+    with rsc.Producer("orders", **options) as producer:
+        with rsc.Consumer("orders", "g", **options) as consumer:
+            exchange(producer, consumer)
+
+
+def test_authentication_and_tls(servers: Servers) -> None:
+    def openssl(arguments: str) -> None:
+        command = (
+            "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 " + arguments
+        )
+        subprocess.run(command.split(), cwd=servers.directory, check=True, capture_output=True)
+
+    openssl("-subj /CN=ca -keyout ca.key -out ca.pem")
+    openssl(
+        "-subj /CN=leaf -keyout leaf.key -out leaf.pem -CA ca.pem -CAkey ca.key"
+        " -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"
+    )
+    ca, certificate, key = (servers.directory / name for name in ("ca.pem", "leaf.pem", "leaf.key"))
+    port = servers.redis(
+        f"port 0\ntls-port {{port}}\ntls-cert-file {certificate}\ntls-key-file {key}\n"
+        f"tls-ca-cert-file {ca}\nuser default off\nuser app on >hunter2 ~* +@all"
+    )
+    identity = f'certificate-file = "{certificate}"\nkey-file = "{key}"'
+    address = servers.coordinator(f"""
+        [server.tls]\n{identity}
+        [redis]\nurls = ["rediss://app:hunter2@127.0.0.1:{port}"]
+        [redis.tls]\nca-file = "{ca}"\n{identity}
+        [security]\nusers = [{{ username = "ops", password = "secret", roles = ["ADMIN"] }}]
+    """)
+    url = f"https://{address}"
+    create_stream(url, "--coordinator-ca-file", str(ca), "--user", "ops")
+
+    def options(credentials: rsc.Credentials | None, password: str = "hunter2") -> dict[str, Any]:
+        redis = rsc.RedisSettings(
+            f"rediss://127.0.0.1:{port}",
+            username="app",
+            password=password,
+            ca_file=ca,
+            certificate_file=certificate,
+            key_file=key,
+        )
+        # The first coordinator is down.
+        urls = [f"https://127.0.0.1:{free_port()}", url] if credentials is login else url
+        return dict(coordinator=urls, coordinator_ca_file=ca, redis=redis, credentials=credentials)
+
+    login = rsc.Credentials.login("ops", "secret")
+    connection = HTTPSConnection(address, context=ssl.create_default_context(cafile=ca))
+    body = json.dumps({"username": "ops", "password": "secret"})
+    connection.request("POST", "/coord/v1/auth/login", body, {"Content-Type": "application/json"})
+    token = json.load(connection.getresponse())["accessToken"]
+    connection.close()
+    (file := servers.directory / "token").write_text(token)
+    basic = rsc.Credentials.basic("ops", "secret")
+    for credentials in login, basic, rsc.Credentials.token(token), rsc.Credentials.token_file(file):
+        connect_and_exchange(**options(credentials))
+
+    wrong = options(rsc.Credentials.login("ops", "wrong"))
+    with pytest.raises(rsc.AuthenticationError):
+        rsc.Producer("orders", **options(None)).start()
+    with pytest.raises(rsc.AuthenticationError):
+        rsc.Consumer("orders", "g", **wrong).run(print)
+    with pytest.raises(rsc.AuthenticationError), rsc.Consumer("orders", "g", **wrong) as consumer:
+        next(consumer)
+    with pytest.raises(rsc.StartError, match="check username and password"):
+        rsc.Consumer("orders", "g", **options(basic, "wrong")).run(print)
+
+
+def test_sentinel_failover(servers: Servers) -> None:
+    master = servers.redis("repl-diskless-sync-delay 0")
+    replica = servers.redis(f"replicaof 127.0.0.1 {master}")
+    replication: Any = servers.client(replica)
+    wait_until(lambda: replication.info()["master_link_status"] == "up")
+    port = servers.redis(f"sentinel monitor main 127.0.0.1 {master} 1", "--sentinel")
+    sentinel: Any = servers.client(port)
+    url = f"redis://127.0.0.1:{port}"
+    config = f'[redis]\nmode = "sentinel"\nsentinel-master = "main"\nurls = ["{url}"]'
+    coordinator = f"http://{servers.coordinator(config, '--insecure')}"
+    create_stream(coordinator)
+    redis = rsc.RedisSettings([url], mode="sentinel", sentinel_master="main")
+    options: dict[str, Any] = {"coordinator": coordinator, "redis": redis}
+    with rsc.Producer("orders", **options, publish_timeout=30) as producer:
+        with rsc.Consumer("orders", "g", **options) as consumer:
+            exchange(producer, consumer)
+
+            def fail_over() -> bool:
+                with contextlib.suppress(ResponseError):
+                    return bool(sentinel.execute_command("SENTINEL", "FAILOVER", "main"))
+                return False
+
+            wait_until(fail_over)
+            wait_until(lambda: sentinel.sentinel_master("main")["port"] == replica)
+            servers.client(master).shutdown(nosave=True)
+            before = replication.xlen("orders:0")
+            exchange(producer, consumer)
+            assert replication.xlen("orders:0") > before
+
+
+def test_cluster(servers: Servers) -> None:
+    config = "cluster-enabled yes\ncluster-config-file nodes-{port}.conf"
+    ports = [servers.redis(config) for _ in range(2)]
+    nodes: list[Any] = [servers.client(port) for port in ports]
+    for index, node in enumerate(nodes):
+        node.execute_command("CLUSTER", "ADDSLOTS", *range(index * 8192, (index + 1) * 8192))
+    nodes[0].execute_command("CLUSTER", "MEET", "127.0.0.1", ports[1])
+    wait_until(lambda: all(node.cluster("info")["cluster_state"] == "ok" for node in nodes))
+    url = f"redis://127.0.0.1:{ports[0]}"
+    config = f'[redis]\nmode = "cluster"\nurls = ["{url}"]'
+    coordinator = f"http://{servers.coordinator(config, '--insecure')}"
+    create_stream(coordinator)
+    connect_and_exchange(coordinator=coordinator, redis=rsc.RedisSettings(url, mode="cluster"))
+    assert all(node.keys("orders:[0-9]") for node in nodes)
+    with pytest.raises(rsc.StartError, match="set mode to cluster"):
+        connect_and_exchange(coordinator=coordinator, redis=url)

@@ -1,0 +1,304 @@
+"""Handlers and callbacks: order, retries, dead letters, timeouts and lost shards."""
+
+import asyncio
+import ctypes
+import functools
+import logging
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from servers import wait_until
+from support import SHORT_LEASE, Stream, number, running
+
+import rsc
+
+
+def as_kind(kind: str, function: Callable[[Any], None]) -> Any:
+    async def asynchronous(argument: Any) -> None:
+        await asyncio.sleep(0)
+        function(argument)
+
+    return function if kind == "consumer" else asynchronous
+
+
+@pytest.mark.parametrize("batch", [None, 20])
+def test_keeps_key_order_through_retries(
+    new_stream: Callable[..., Stream], kind: str, batch: int | None
+) -> None:
+    stream = new_stream(shards=3)
+    stream.publish([f"k{n % 7}" for n in range(300)])
+    handled: defaultdict[bytes | None, list[int]] = defaultdict(list)
+
+    def handle(argument: Any) -> None:
+        messages = argument if batch else [argument]
+        if any(number(it) % 50 == 0 and it.delivery_count < 3 for it in messages):
+            raise ValueError("not yet")
+        for message in messages:
+            handled[message.key].append(number(message))
+
+    with running(getattr(stream, kind)(concurrency=4), as_kind(kind, handle), batch) as report:
+        wait_until(stream.is_consumed)
+    assert handled == {f"k{key}".encode(): list(range(key, 300, 7)) for key in range(7)}
+    assert report.result() == rsc.StopReport([0, 1, 2], [], [], False)
+
+
+def test_runs_different_keys_in_parallel(stream: Stream) -> None:
+    stream.publish("abc")
+    barrier, async_barrier = threading.Barrier(3), asyncio.Barrier(3)
+    with running(stream.consumer(concurrency=3), lambda _: barrier.wait(30)):
+        wait_until(stream.is_consumed)
+    stream.publish("abc")
+    with running(stream.async_consumer(concurrency=3), lambda _: async_barrier.wait()):
+        wait_until(stream.is_consumed)
+
+
+def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:
+    stream.publish("abcdefghij")
+    handled: list[int] = []
+    declines = [1, 2, 3]
+
+    def handle(messages: list[rsc.Message]) -> None:
+        numbers = [number(message) for message in messages]
+        if 7 in numbers:
+            raise ValueError("bad \ud800")
+        if 8 in numbers:
+            raise rsc.Permanent from KeyError("amount")
+        if 9 in numbers and declines:
+            raise rsc.Declined(declines.pop())
+        handled.extend(numbers)
+
+    with running(getattr(stream, kind)(max_deliveries=2), as_kind(kind, handle), 10):
+        wait_until(stream.is_consumed)
+    assert sorted(handled) == [0, 1, 2, 3, 4, 5, 6, 9]
+    letters = {it[b"n"]: set(it.values()) for it in stream.dead_letters()}
+    assert letters.keys() == {b"7", b"8"}
+    assert {b"2", rb"ValueError: bad \ud800"} <= letters[b"7"]
+    assert {b"1", b"rsc.errors.Permanent; caused by KeyError: 'amount'"} <= letters[b"8"]
+
+
+def test_retries_the_dead_letter_hook_until_it_succeeds(stream: Stream, kind: str) -> None:
+    stream.publish("a")
+    errors: list[str | None] = []
+
+    def store(message: rsc.Message) -> None:
+        errors.append(message.last_error)
+        assert len(errors) > 1
+
+    options = {"max_deliveries": 1, "redeliver_after": 0.1, "on_dead_letter": as_kind(kind, store)}
+    with running(getattr(stream, kind)(**options), as_kind(kind, lambda it: it.json("missing"))):
+        wait_until(stream.is_consumed)
+    assert len(errors) == 2 and "has no field 'missing'" in str(errors[1])
+    assert not stream.dead_letters()
+
+
+def test_hands_off_only_after_on_revoked(new_stream: Callable[..., Stream], kind: str) -> None:
+    stream = new_stream(shards=2)
+    events: list[tuple[str, rsc.Shard]] = []
+
+    def revoked(shard: rsc.Shard) -> None:
+        time.sleep(0.3)
+        events.append(("revoked", shard))
+        raise ValueError("an error does not block the handoff")
+
+    assigned = as_kind(kind, lambda shard: events.append(("assigned", shard)))
+    first = getattr(stream, kind)(on_assigned=assigned, on_revoked=as_kind(kind, revoked))
+    second = getattr(stream, kind)(on_assigned=assigned, member_id="second")
+    with running(first, print):
+        wait_until(lambda: len(events) == 2)
+        with running(second, print):
+            wait_until(lambda: len(events) == 4)
+    (revocation, old), (assignment, new) = events[2:4]
+    assert (revocation, assignment, new.member_id) == ("revoked", "assigned", "second")
+    assert old.stream_key == new.stream_key == f"{stream.name}:{new.index}"
+    assert (old.fencing_token or 0) < (new.fencing_token or 0)
+
+
+def test_keeps_its_lease_while_a_handler_holds_the_gil(
+    new_stream: Callable[..., Stream], kind: str
+) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
+    stream.publish("aa")
+    seen: list[tuple[bool, int, int | None]] = []
+    lost: list[rsc.Shard] = []
+
+    def handle(message: rsc.Message) -> None:
+        if not seen:
+            # Unlike `CDLL`, `PyDLL` does not release the GIL.
+            assert ctypes.PyDLL(None).sleep(2 * SHORT_LEASE + 1) == 0
+        seen.append((message.is_current, message.delivery_count, message.fencing_token))
+
+    with running(getattr(stream, kind)(on_lost=lost.append), as_kind(kind, handle)):
+        wait_until(stream.is_consumed)
+    assert seen == [(True, 1, seen[0][2])] * 2 and not lost
+
+
+def test_lost_handler_is_not_acknowledged_and_blocks_its_key_in_the_process(
+    new_stream: Callable[..., Stream], caplog: pytest.LogCaptureFixture
+) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
+    stream.publish("a")
+    calls: list[rsc.Message] = []
+    lost: list[rsc.Shard] = []
+    resume = threading.Event()
+
+    def handle(message: rsc.Message) -> None:
+        calls.append(message)
+        if len(calls) == 1:
+            resume.wait(60)
+
+    first = stream.consumer(concurrency=4, on_lost=lost.append)
+    with running(first, handle):
+        wait_until(lambda: calls)
+        assert calls[0].is_current
+        stream.evict(first.member_id)
+        wait_until(lambda: lost)
+        assert not calls[0].is_current
+        with running(stream.consumer(), handle):
+            # The new owner gets past the blocked key, which is first in the shard.
+            stream.publish("b")
+            wait_until(lambda: len(calls) > 1)
+            assert [call.key for call in calls] == [b"a", b"b"]
+            resume.set()
+            wait_until(stream.is_consumed)
+    assert [call.key for call in calls] == [b"a", b"b", b"a"]
+    assert "acknowledgement rejected" in caplog.text
+
+
+def test_handler_that_returns_after_the_drain_timeout_is_not_acknowledged(stream: Stream) -> None:
+    stream.publish("a")
+    consumer = stream.consumer(drain_timeout=0.1)
+
+    def handle(message: rsc.Message) -> None:
+        consumer.close()
+        wait_until(lambda: not message.is_current)
+
+    assert consumer.run(handle).abandoned == [0]
+    assert stream.pending() == 1
+
+
+def test_slow_synchronous_handler_fails_once_it_returns(stream: Stream) -> None:
+    stream.publish("a")
+    errors: list[str | None] = []
+
+    def handle(message: rsc.Message) -> None:
+        if message.delivery_count == 1:
+            wait_until(lambda: not message.is_current)
+            time.sleep(0.2)
+        errors.append(message.last_error)
+
+    with running(stream.consumer(handler_timeout=0.5, concurrency=2), handle):
+        wait_until(stream.is_consumed)
+    assert errors == [None, "timed out after 500ms"]
+
+
+@pytest.mark.parametrize("cause", ["timeout", "loss"])
+def test_cancels_an_async_handler(new_stream: Callable[..., Stream], cause: str) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
+    stream.publish("a")
+    events: list[str] = []
+
+    async def handle(message: rsc.Message) -> None:
+        events.append("called")
+        if len(events) == 1:
+            if cause == "loss":
+                stream.evict(message.member_id)
+            try:
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                events.append("suppressed")
+        elif len(events) == 3:
+            raise asyncio.CancelledError
+
+    with running(stream.async_consumer(handler_timeout=0.5 if cause == "timeout" else 100), handle):
+        wait_until(stream.is_consumed)
+    assert events == ["called", "suppressed", "called", "called"]
+
+
+def test_cancelling_run_finishes_the_running_handler(stream: Stream) -> None:
+    stream.publish("aa")
+
+    async def main() -> None:
+        async def handle(_: rsc.Message) -> None:
+            run.cancel()
+            await asyncio.sleep(0.2)
+            handled.append(True)
+
+        handled: list[bool] = []
+        run = asyncio.create_task(stream.async_consumer(member_id="m").run(handle))
+        with pytest.raises(asyncio.CancelledError):
+            await run
+        assert handled == [True]
+
+    asyncio.run(main())
+    assert stream.has_left("m")
+    with stream.consumer() as consumer:
+        assert number(consumer.receive()[0]) == 1
+
+
+async def coroutine_function(_: object) -> None:
+    raise AssertionError
+
+
+def generator_function(_: object) -> Iterator[None]:
+    yield
+
+
+class AsyncCallable:
+    async def __call__(self, _: object) -> None:
+        raise AssertionError
+
+
+async def forgets_await(message: object) -> object:
+    return coroutine_function(message)
+
+
+@pytest.mark.parametrize(
+    ("api", "handler"),
+    [
+        ("consumer", coroutine_function),
+        ("consumer", functools.partial(coroutine_function)),
+        ("consumer", AsyncCallable()),
+        ("consumer", lambda message: coroutine_function(message)),
+        ("consumer", generator_function),
+        ("consumer", "not callable"),
+        ("async_consumer", lambda message: generator_function(message)),
+        ("async_consumer", forgets_await),
+    ],
+)
+def test_never_acknowledges_a_handler_that_did_not_run(
+    stream: Stream, api: str, handler: object
+) -> None:
+    stream.publish("a")
+    with pytest.raises(TypeError), running(getattr(stream, api)(max_deliveries=1), handler) as run:
+        run.result(60)
+    assert not stream.is_consumed()
+
+
+def test_run_raises_system_exit_of_a_handler(stream: Stream, kind: str) -> None:
+    stream.publish("a")
+
+    def handle(_: rsc.Message) -> None:
+        raise SystemExit(3)
+
+    consumer = getattr(stream, kind)(member_id="m")
+    with pytest.raises(SystemExit, match="3"), running(consumer, as_kind(kind, handle)) as run:
+        run.result(60)
+    assert stream.pending() == 1 and stream.has_left("m")
+
+
+def test_logs_through_logging(stream: Stream, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "rsc")
+    stream.publish("a")
+    with running(stream.consumer(), lambda message: 1 / (message.delivery_count - 1)):
+        wait_until(stream.is_consumed)
+    records = {record.getMessage().split(" stream=")[0]: record for record in caplog.records}
+    retry = records["handler failed; message will be retried"]
+    assert (retry.name, retry.levelname) == ("rsc.consumer", "WARNING")
+    assert vars(retry)["rsc_fields"]["stream"] == f"{stream.name}:0"
+    assert 'error="ZeroDivisionError: division by zero"' in retry.getMessage()
+    assert records["handler raised an exception"].exc_info
+    assert "assignment changed" in caplog.text and "shard assigned" not in caplog.text

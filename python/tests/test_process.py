@@ -1,0 +1,239 @@
+"""Signals, fork and the interpreter's exit, in real processes."""
+
+import signal
+
+import pytest
+from servers import Servers
+from support import Program, Stream
+
+# Each handles a message until the file `resume` exists.
+PROGRAMS = {
+    "sync": """
+        def handle(message):
+            print("started")
+            while not os.path.exists("resume"):
+                time.sleep(0.01)
+
+        with rsc.Consumer(*ARGS, **URLS, member_id="m", on_revoked=print) as consumer:
+            print(consumer.run(handle))
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    """,
+    "async": """
+        async def handle(message):
+            print("started")
+            while not os.path.exists("resume"):
+                await asyncio.sleep(0.01)
+
+        async def main():
+            consumer = rsc.AsyncConsumer(*ARGS, **URLS, member_id="m", on_revoked=print)
+            async with consumer:
+                print(await consumer.run(handle))
+
+        asyncio.run(main())
+    """,
+    "pull": """
+        consumer = rsc.Consumer(*ARGS, **URLS, member_id="m", on_revoked=print)
+        with consumer, rsc.stop_on_signals(consumer):
+            for delivery in consumer:
+                with delivery:
+                    print("started")
+                    while not os.path.exists("resume"):
+                        time.sleep(0.01)
+    """,
+}
+PRELUDE = """
+        import logging
+        logging.basicConfig(level=logging.INFO)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+DRAINING = "revoked=[0]"
+
+
+@pytest.mark.parametrize("api", PROGRAMS)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_drains_and_leaves(servers: Servers, stream: Stream, api: str, number: int) -> None:
+    stream.publish("a")
+    program = Program.start(servers, stream, PRELUDE + PROGRAMS[api])
+    program.wait_for("started")
+    program.process.send_signal(number)
+    program.wait_for(DRAINING)
+    (servers.directory / "resume").touch()
+    output = program.finish()
+    assert "Shard(index=0" in output and "Traceback" not in output
+    assert stream.is_consumed() and stream.has_left("m")
+
+
+@pytest.mark.parametrize("api", PROGRAMS)
+def test_second_ctrl_c_does_not_wait_for_the_handler(
+    servers: Servers, stream: Stream, api: str
+) -> None:
+    stream.publish("a")
+    program = Program.start(servers, stream, PRELUDE + PROGRAMS[api])
+    program.wait_for("started")
+    program.process.send_signal(signal.SIGINT)
+    program.wait_for(DRAINING)
+    program.process.send_signal(signal.SIGINT)
+    assert "KeyboardInterrupt" in program.finish(-signal.SIGINT)
+    assert stream.pending() == 1
+
+
+@pytest.mark.parametrize("api", ["sync", "async"])
+def test_default_ctrl_c_drains_and_leaves(servers: Servers, stream: Stream, api: str) -> None:
+    stream.publish("a")
+    source = PROGRAMS[api].replace("(handle)", "(handle, handle_signals=False)")
+    program = Program.start(servers, stream, PRELUDE + source)
+    program.wait_for("started")
+    program.process.send_signal(signal.SIGINT)
+    program.wait_for(DRAINING)
+    (servers.directory / "resume").touch()
+    program.finish(-signal.SIGINT)
+    assert stream.is_consumed() and stream.has_left("m")
+
+
+def test_signal_stops_all_consumers_and_reaches_the_application(
+    servers: Servers, stream: Stream
+) -> None:
+    source = """
+        async def main():
+            signal.signal(signal.SIGTERM, lambda *_: print("application"))
+            asyncio.get_running_loop().call_later(0.2, signal.raise_signal, signal.SIGTERM)
+            await asyncio.gather(*(rsc.AsyncConsumer(*ARGS, **URLS).run(print) for _ in range(2)))
+
+        asyncio.run(main())
+    """
+    assert Program.start(servers, stream, source).finish() == "application\n"
+
+
+def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream) -> None:
+    stream.publish("a")
+    source = """
+        import gc, warnings
+        warnings.simplefilter("ignore", DeprecationWarning)
+
+        def forked():
+            if pid := os.fork():
+                assert os.waitpid(pid, 0)[1] == 0
+            return not pid
+
+        def use_new_clients():
+            with rsc.Producer(STREAM, **URLS) as producer, rsc.Consumer(*ARGS, **URLS) as consumer:
+                producer.publish("b", {"n": "1"})
+                print("member", consumer.member_id)
+            sys.exit()
+
+        if forked():
+            use_new_clients()
+        with rsc.Producer(STREAM, **URLS) as producer, rsc.Consumer(*ARGS, **URLS) as consumer:
+            [delivery] = consumer.receive()
+            for _ in range(2):
+                if forked():
+                    for use in (
+                        lambda: producer.publish("a", {"n": "1"}), producer.health, producer.close,
+                        consumer.receive, lambda: consumer.run(print), consumer.close,
+                        lambda: delivery.is_current, delivery.ack,
+                    ):
+                        try:
+                            use()
+                        except rsc.ForkError as error:
+                            print(error)
+                    assert delivery.fields == {"n": b"0"}
+                    del delivery, consumer, producer
+                    gc.collect()
+                    use_new_clients()
+            delivery.ack()
+            producer.publish("a", {"n": "1"})
+    """
+    lines = Program.start(servers, stream, source).finish().splitlines()
+    assert sum("cannot be used after fork" in line for line in lines) == 16
+    assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 19
+
+
+def test_forked_child_of_a_handler_can_be_terminated(servers: Servers, stream: Stream) -> None:
+    stream.publish("a")
+    source = """
+        def handle(message):
+            consumer.stop()
+            if not (pid := os.fork()):
+                signal.raise_signal(signal.SIGTERM)
+                os._exit(0)
+            print("status", os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+
+        consumer = rsc.Consumer(*ARGS, **URLS)
+        consumer.run(handle)
+    """
+    assert "status -15" in Program.start(servers, stream, source).finish()
+
+
+def test_exit_without_close_sends_acknowledgements_and_leaves(
+    servers: Servers, stream: Stream
+) -> None:
+    source = """
+        producer = rsc.Producer(STREAM, **URLS)
+        consumer = rsc.Consumer(*ARGS, **URLS, member_id="m")
+        producer.publish("a", {"n": "0"})
+        consumer.receive()[0].ack()
+
+        class Owner:
+            def __del__(self):
+                producer.close()
+                consumer.close()
+
+        owner = Owner()
+    """
+    assert Program.start(servers, stream, source).finish() == ""
+    assert stream.is_consumed() and stream.has_left("m")
+
+
+def test_exit_without_close_survives_busy_daemon_threads(servers: Servers, stream: Stream) -> None:
+    stream.publish(list(map(str, range(50))))
+    source = """
+        import contextlib, logging
+        logging.basicConfig(level=logging.DEBUG)
+        producer = rsc.Producer(STREAM, **URLS)
+        consumer = rsc.Consumer(*ARGS, **URLS, concurrency=2, on_revoked=lambda _: time.sleep(100))
+        other = rsc.AsyncConsumer(*ARGS, **URLS, on_assigned=lambda _: None)
+        [held] = consumer.receive()
+        asyncio.run(other.start())
+
+        def repeat(function):
+            while True:
+                with contextlib.suppress(rsc.Error):
+                    function()
+
+        for function in (
+            lambda: producer.publish("a", {"n": "0"}),
+            lambda: consumer.run(lambda _: time.sleep(100)),
+            consumer.receive,
+            consumer.health,
+            lambda: held.is_current and held._raw.fields(),
+        ):
+            threading.Thread(target=repeat, args=[function], daemon=True).start()
+        time.sleep(0.3)
+        sys.exit(7)
+    """
+    assert "Fatal" not in Program.start(servers, stream, source).finish(7)
+
+
+def test_stuck_log_handler_delays_nothing_and_records_are_bounded(
+    servers: Servers, stream: Stream
+) -> None:
+    for _ in range(22):
+        stream.publish(list(map(str, range(500))))
+    source = """
+        import logging
+        resume = threading.Event()
+
+        class Stuck(logging.Handler):
+            def emit(self, record):
+                resume.wait()
+                if record.getMessage().startswith("dropped"):
+                    print(record.getMessage())
+
+        logging.getLogger("rsc").addHandler(Stuck())
+        with rsc.Consumer(*ARGS, **URLS, failure_mode="leave-pending") as consumer:
+            failures = 0
+            while failures < 11_000:
+                failures += len([delivery.fail("no") for delivery in consumer.receive(100)])
+            resume.set()
+    """
+    assert "log records" in Program.start(servers, stream, source).finish()

@@ -1,0 +1,146 @@
+"""Publishing, and the arguments of both clients."""
+
+import asyncio
+import math
+import pickle
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from servers import free_port
+from support import Stream, number
+
+import rsc
+
+PARENT = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+URLS: dict[str, Any] = {"coordinator": "http://127.0.0.1:1", "redis": "redis://127.0.0.1:1"}
+
+
+def test_round_trips_text_and_binary_data(stream: Stream) -> None:
+    fields: rsc.Fields = [("text", "é"), (b"\xff", memoryview(b"\xfe")), ("json", b'{"a": 1}')]
+    with stream.producer() as producer, stream.consumer() as consumer:
+        published = producer.publish(b"\x00\xff", fields, traceparent=PARENT, tracestate="a=b")
+        assert producer.health().shard_count == 1
+        with next(consumer) as message:
+            assert published == rsc.Published(message.shard, message.stream_key, message.id)
+            assert (message.traceparent, message.tracestate) == (PARENT, "a=b")
+            assert (message.key, message.text("text")) == (b"\x00\xff", "é")
+            assert message.json("json") == {"a": 1} and "é" not in repr(message)
+            for decode in message.text, message.json:
+                with pytest.raises(rsc.DecodeError, match=message.id):
+                    decode("\udcff")
+        producer.publish("copy", message.fields)
+    assert stream.redis.xrange(published.stream_key)[1][1][b"\xff"] == b"\xfe"
+
+
+def test_raises_typed_publish_errors(stream: Stream) -> None:
+    with stream.producer(capacity=1, max_message_size=100) as producer:
+        for fields in {}, {"rsc-key": "x"}, {"n": "x" * 101}:
+            with pytest.raises(rsc.InvalidMessageError) as invalid:
+                producer.publish("a", fields)
+            assert not invalid.value.is_retryable
+        with pytest.raises(rsc.BatchPublishError) as batch:
+            producer.publish_batch([("a", {"n": "0"}), ("a", {"n": "1"})])
+        assert producer.publish_batch([]) == []
+    error = pickle.loads(pickle.dumps(batch.value))
+    assert [type(result) for result in error.results] == [rsc.Published, rsc.StreamFullError]
+    assert error.is_retryable and error.may_be_published
+    with pytest.raises(rsc.ProducerClosedError):
+        producer.publish("a", {"n": "0"})
+    unreachable = stream.producer(redis=f"redis://127.0.0.1:{free_port()}", publish_timeout=0.1)
+    with unreachable, pytest.raises(rsc.UnavailableError) as unavailable:
+        unreachable.publish("a", {"n": "0"})
+    assert unavailable.value.is_retryable and not unavailable.value.may_be_published
+
+
+def test_starts_again_after_a_failed_start(urls: tuple[str, str], new_stream: Any) -> None:
+    producer = rsc.Producer("late", coordinator=urls[0], redis=urls[1])
+    with pytest.raises(rsc.RejectedError, match="NOT_FOUND"):
+        producer.publish("a", {"n": "0"})
+    new_stream(name="late")
+    with producer:
+        producer.publish("a", {"n": "0"})
+
+
+def test_concurrent_publishes_keep_their_order_when_some_are_cancelled(stream: Stream) -> None:
+    async def main() -> list[int]:
+        # The first call starts the producer, and the others have to wait for that.
+        producer = rsc.AsyncProducer(stream.name, **stream.urls)
+        tasks = [asyncio.create_task(producer.publish("a", {"n": str(n)})) for n in range(90)]
+        await asyncio.sleep(0)
+        for task in tasks[::3]:
+            task.cancel()
+        await asyncio.wait(tasks)
+        await producer.close()
+        return [n for n, task in enumerate(tasks) if not task.cancelled() and task.result()]
+
+    confirmed = asyncio.run(main())
+    stored = [int(fields[b"n"]) for _, fields in stream.redis.xrange(f"{stream.name}:0")]
+    assert len(confirmed) >= 60 and set(confirmed) <= set(stored) and stored == sorted(set(stored))
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "error"),
+    [
+        ("coordinator", 8080, TypeError),
+        ("coordinator", [b"http://a"], TypeError),
+        ("redis", None, TypeError),
+        ("credentials", ("user", "secret"), TypeError),
+        ("concurrency", "4", TypeError),
+        ("concurrency", True, TypeError),
+        ("concurrency", 2**64, rsc.ConfigError),
+        ("max_deliveries", -1, rsc.ConfigError),
+        ("retry_delay", "1s", TypeError),
+        ("retry_delay", math.nan, rsc.ConfigError),
+        ("retry_delay", timedelta(seconds=-1), rsc.ConfigError),
+        ("retry_delay", 0, rsc.ConfigError),
+        ("order", "keys", rsc.ConfigError),
+        ("on_lost", 1, TypeError),
+        ("on_lost", asyncio.sleep, TypeError),
+        ("on_dead_letter", print, rsc.ConfigError),
+        ("coordinator", "ftp://a", rsc.ConfigError),
+        ("member_id", "", rsc.ConfigError),
+        ("member_id", "\ud800", rsc.ConfigError),
+    ],
+)
+def test_names_the_invalid_setting(name: str, value: object, error: type[Exception]) -> None:
+    with pytest.raises(error, match=name):
+        rsc.Consumer("orders", "g", **{**URLS, name: value}).start()
+
+
+@pytest.mark.parametrize(
+    ("key", "fields"),
+    [
+        (1, {"n": "0"}),
+        (None, {"n": "0"}),
+        ("a", {"n": 0}),
+        ("a", {0: "0"}),
+        ("a", "n0"),
+        ("a", ["n0"]),
+    ],
+)
+def test_rejects_messages_of_the_wrong_type(key: Any, fields: Any) -> None:
+    with pytest.raises(TypeError, match="must be"):
+        rsc.Producer("orders", **URLS).publish(key, fields)
+
+
+def test_accepts_huge_limits(stream: Stream) -> None:
+    forever = dict.fromkeys(["command_timeout", "request_timeout"], math.inf)
+    redis = rsc.RedisSettings(stream.urls["redis"], connect_timeout=timedelta.max)
+    with stream.producer(redis=redis, publish_timeout=10**400, **forever) as producer:
+        producer.publish("a", {"n": "0"})
+    forever |= dict.fromkeys(["handler_timeout", "drain_timeout", "max_wait", "block"], math.inf)
+    with stream.consumer(redis=redis, max_buffer_bytes=2**63 - 1, **forever) as consumer:
+        assert number(consumer.receive(2**63 - 1, timeout=math.inf)[0]) == 0
+
+
+def test_omits_secrets_from_reprs_and_errors() -> None:
+    redis = rsc.RedisSettings("redis://:secret@a:port", password="secret")
+    credentials = rsc.Credentials.login("user", "secret")
+    consumer = rsc.Consumer(
+        "orders", "g", coordinator="http://u:secret@a", redis=redis, credentials=credentials
+    )
+    with pytest.raises(rsc.ConfigError, match="^urls: ") as error:
+        consumer.start()
+    shown = [redis, credentials, rsc.Credentials.token("secret"), consumer, error.value]
+    assert "secret" not in repr(shown)
