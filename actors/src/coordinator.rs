@@ -16,6 +16,7 @@ use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{
     ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, MessagesResponse, OffsetsResponse,
 };
+use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
 use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse, RollbackRequest, ScaleRequest};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse, ShardRef, Timestamp};
@@ -24,6 +25,7 @@ use tokio::sync::{Mutex, mpsc};
 
 use crate::admin::controls::{self, ControlPlan, ControlRequest};
 use crate::admin::create::{self, CreatePlan};
+use crate::admin::skip_wait;
 use crate::admin::validate::check_reason;
 use crate::config::CoordinatorSettings;
 use crate::dispatch::submit;
@@ -270,6 +272,27 @@ impl Coordinator {
         Ok((before, response))
     }
 
+    /// Returns the shards that a group is waiting for after a resize (protocol: "Ordered streams").
+    ///
+    /// # Errors
+    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
+    pub async fn ordering(&self, group: &GroupKey) -> Result<OrderStatus> {
+        self.streams.ordering(&self.services, &self.group(group).await?).await
+    }
+
+    /// Gives up key order for the oldest resize that a group is waiting for.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`, `GROUP_NOT_WAITING` or `METADATA_SYNC_IN_PROGRESS`, and those of
+    /// [`Coordinator::ordering`]. Nothing has changed unless the error is in doubt.
+    pub async fn skip_wait(&self, group: &GroupKey, request: SkipWaitRequest) -> Result<SkipWaitResponse> {
+        let (raise, response) = skip_wait::plan(&self.services, &self.streams, group, &request).await?;
+        if !request.dry_run {
+            self.submit_admin(group, Request::Command(Command::RaiseWatermark(raise))).await?;
+        }
+        Ok(response)
+    }
+
     /// Submits an admin request to the group actor. After a timeout the request may still be
     /// applied.
     async fn submit_admin(&self, group: &GroupKey, request: Request) -> Reply {
@@ -299,7 +322,7 @@ impl Coordinator {
             ScaleOutcome::Done(done) => (done.target_shard_count, false, &mut done.warnings),
             ScaleOutcome::Planned(plan) => (plan.target_shard_count, true, &mut plan.warnings),
         };
-        *found = warnings::of_resharding(&self.services, stream_prefix, target, is_plan).await;
+        found.extend(warnings::of_resharding(&self.services, stream_prefix, target, is_plan).await);
         Ok(outcome)
     }
 

@@ -227,6 +227,9 @@ pub enum InDoubt {
     /// Changing this group's timing, pauses or seek.
     #[error("group {0} may have been changed; check its status")]
     Control(GroupKey),
+    /// Skipping a group's wait for older messages.
+    #[error("the wait of group {0} may have been skipped; repeat the request with the same epoch")]
+    SkipWait(GroupKey),
     /// Evicting the member with this ID.
     #[error("member {0} may have been evicted; check whether it is listed as FENCED")]
     Eviction(String),

@@ -53,6 +53,9 @@ impl Request {
                 InDoubt::MigrationStep(resharding_id.clone())
             }
             Self::Command(Command::Control(_)) => InDoubt::Control(group.clone()),
+            Self::Command(Command::RaiseWatermark(raise)) if raise.is_override => {
+                InDoubt::SkipWait(group.clone())
+            }
             Self::Command(Command::Provisioned) => InDoubt::GroupCreation(group.clone()),
             Self::Command(_) => return None,
         })
@@ -144,6 +147,7 @@ pub(crate) fn unhealthy_response(
         assignment_epoch: Epoch(0),
         metadata_version: MetadataVersion(0),
         shard_count: 0,
+        ordered: false,
         active_migration: None,
         target_assignment_summary: Default::default(),
         current_assignment_summary: Default::default(),

@@ -30,6 +30,7 @@ fn join(group: &mut Group, id: &str, target: &[u32]) {
         join_request_id: "join".to_owned(),
         join_metadata_version: MetadataVersion(1),
         has_heartbeat: true,
+        keeps_order: false,
         reported_ownership: true,
         current: ShardSet::new(),
         granted: Default::default(),

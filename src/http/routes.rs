@@ -68,6 +68,7 @@ pub(super) fn table() -> Vec<Route> {
         data("settings", &group("/settings")).get(controls::read).post(controls::change::<SettingsRequest>),
         data("pause", &group("/pause")).post(controls::change::<PauseRequest>),
         data("resume", &group("/resume")).post(controls::change::<ResumeRequest>),
+        data("skip_wait", &group("/skip-wait")).post(migrations::skip_wait),
         data("seek", &group("/seek"))
             .post(controls::change::<SeekRequest>)
             .delete(controls::change::<CancelSeekRequest>),
@@ -93,6 +94,7 @@ pub(super) fn table() -> Vec<Route> {
         data("assignments", &monitored("/assignments")).get(monitoring::assignments),
         data("migrations", &monitored("/migrations")).get(migrations::list),
         data("monitored_migration", &monitored("/migrations/{id}")).get(migrations::read),
+        data("ordering", &monitored("/ordering")).get(migrations::ordering),
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
         data("consumption", &monitored("/consumption")).get(stream_reads::consumption),
         Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)

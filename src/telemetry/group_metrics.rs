@@ -149,6 +149,8 @@ fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
     labels.set("rsc_group_pending", total.pending as f64);
     labels.set("rsc_group_length", total.length as f64);
     labels.set("rsc_group_oldest_unacked_age_seconds", lag.oldest_unpaused_age_ms as f64 / 1_000.0);
+    labels.set("rsc_group_order_wait_shards", lag.waiting_for.len() as f64);
+    labels.set("rsc_group_order_wait_seconds", lag.waiting_ms as f64 / 1_000.0);
     for (shard, backlog) in lag.shards.iter().filter_map(|row| Some((row.shard_index, row.backlog?))) {
         let labels = labels.with("shard", &shard.to_string());
         labels.set("rsc_shard_lag", backlog.lag as f64);

@@ -111,6 +111,13 @@ async fn configures_pauses_and_seeks() {
 }
 
 #[tokio::test]
+async fn skips_a_wait_and_switches_the_mode() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
+    run_with_xadd("key_order", &daemon.url(), &redis).await;
+}
+
+#[tokio::test]
 async fn manages_stream_data() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().start();

@@ -149,6 +149,7 @@ pub(crate) async fn create(services: &Arc<Services>, plan: CreatePlan) -> Result
 
 pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
     CreateStreamResponse {
+        ordered: groups.iter().any(|group| group.ordering.is_some()),
         stream_prefix: prefix.to_owned(),
         shard_count: groups.first().map_or(0, |group| group.shard_count),
         metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),

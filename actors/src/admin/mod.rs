@@ -3,5 +3,6 @@
 pub(crate) mod controls;
 pub(crate) mod create;
 pub(crate) mod reserve;
+pub(crate) mod skip_wait;
 pub(crate) mod task;
 pub(crate) mod validate;

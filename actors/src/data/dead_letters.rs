@@ -300,7 +300,7 @@ fn redriven(group: &GroupKey, message: &StreamMessage, shard_count: u32) -> Opti
         None => source.unwrap_or(0).checked_rem(shard_count)?,
     };
     let mut fields = original.to_vec();
-    fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes());
+    fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes());
     fields.push((envelope::ONLY_GROUP.into(), group.consumer_group().into()));
     Some((shard_key(group.stream_prefix(), shard), fields))
 }

@@ -64,16 +64,17 @@ async fn summarize(
     settings: StreamSettings,
 ) -> Result<StreamSummary, StoreError> {
     groups.sort();
-    let mut shard_count = None;
+    let (mut shard_count, mut ordered) = (None, None);
     for group in &groups {
         if let IndexEntry::Group { loaded, .. } = resolve(services, vec![group.clone()]).await? {
-            shard_count = Some(loaded.group.shard_count);
+            (shard_count, ordered) = (Some(loaded.group.shard_count), Some(loaded.group.ordering.is_some()));
             break;
         }
     }
     Ok(StreamSummary {
         stream_prefix,
         shard_count,
+        ordered,
         consumer_groups: groups.iter().map(|group| group.consumer_group().to_owned()).collect(),
         retention_window_ms: settings.retention_window_ms,
         deleting: settings.deletion.is_some(),

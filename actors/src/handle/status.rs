@@ -79,6 +79,7 @@ pub(crate) struct ActorStats {
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
     pub(crate) has_members: bool,
+    pub(crate) is_ordered: bool,
     /// The group's own lease, if it has one.
     pub(crate) own_lease: Option<Duration>,
     /// When the supervisor last selected the group for its periodic version poll.

@@ -114,7 +114,10 @@ impl AccessChecker {
                 of_stream.take(MAX_GROUPS_PER_STREAM).cloned()
             })
             .collect();
-        let check = self.store.check_access(&sample, self.provisioning_enabled);
+        let is_ordered =
+            |group: &&GroupKey| self.registry.get(group).is_some_and(|it| it.status.stats().is_ordered);
+        let ordered = sample.iter().filter(is_ordered).map(GroupKey::stream_prefix).collect();
+        let check = self.store.check_access(&sample, &ordered, self.provisioning_enabled);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
             Ok(Ok(AccessCheck {
                 missing_permissions: missing,

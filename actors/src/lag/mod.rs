@@ -1,9 +1,10 @@
 //! Measures lag and judges whether messages flow (protocol: "Lag and message flow", ADR 0034).
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
-//! `problems` describes the result. Views are served from memory. `repair` and `warnings` belong to
-//! admin operations and take their own samples.
+//! `problems` describes the result. `ordering` adds the state of an ordered stream. Views are served
+//! from memory. `repair` and `warnings` belong to admin operations and take their own samples.
 
+mod ordering;
 mod problems;
 pub(crate) mod repair;
 pub(crate) mod sampler;
@@ -17,7 +18,7 @@ use std::collections::BTreeMap;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::ShardSet;
-use rsc_store::{ShardSample, StoreError};
+use rsc_store::{SampleOptions, ShardSample, StoreError};
 
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
@@ -32,11 +33,12 @@ async fn sample_shards<F: Future<Output = ()>>(
     prefix: &str,
     shards: &ShardSet,
     groups: &[String],
+    options: SampleOptions,
     pace: impl Fn(u64) -> F,
 ) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
     let pace = &pace;
     let sample = |shard| async move {
-        let sample = services.store.sample_shard(prefix, shard, groups).await?;
+        let sample = services.store.sample_shard(prefix, shard, groups, options).await?;
         pace(if let ShardSample::Stream(stream) = &sample { stream.cost.max(1) } else { 1 }).await;
         Ok((shard, sample))
     };

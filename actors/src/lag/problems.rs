@@ -8,7 +8,7 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind as Kind};
 use rsc_protocol::{GroupKey, pluralize, shell_quote};
 
-use super::sampler::{Layout, Sample};
+use super::sampler::Sample;
 use super::shard::{Head, ShardState};
 use crate::resharding::status::StalledDrain;
 
@@ -19,7 +19,7 @@ pub(super) fn find(
     drains: &[StalledDrain],
     timeout: Duration,
 ) -> Vec<FlowProblem> {
-    let Sample { layout, shards, at, .. } = sample;
+    let Sample { layout, shards, at, wait, .. } = sample;
     // For each member, the latest values of `Head::advanced_at` among its shards with a backlog.
     let mut advances: BTreeMap<&str, [Option<Instant>; 2]> = BTreeMap::new();
     for (index, state) in shards {
@@ -40,21 +40,36 @@ pub(super) fn find(
         let stall =
             state.head.as_deref().filter(|head| *at - head.since >= timeout).and_then(|head| match owner {
                 _ if !is_assigned => Some(Kind::Stranded),
+                _ if layout.paused.contains(*index) => Some(Kind::Stalled),
                 None => Some(Kind::NoConsumer),
                 Some(_) if head.is_overtaken => Some(Kind::MessageStuck),
                 Some(owner) => (!awaits_turn(owner, head)).then_some(Kind::Stalled),
             });
         let trimmed = state.trimmed.as_ref().map(|_| Kind::Trimmed);
         for kind in [state.fault.filter(|_| is_assigned), trimmed, stall].into_iter().flatten() {
-            rows.entry((kind, owner)).or_default().push((*index, state));
+            let blocks = kind != Kind::Trimmed && wait.blocking.contains(*index);
+            rows.entry((kind, owner, blocks)).or_default().push((*index, state));
         }
     }
-    let mut problems: Vec<_> =
-        rows.iter().map(|((kind, owner), shards)| describe(key, *kind, *owner, shards, *at)).collect();
-    problems.extend(drains.iter().filter_map(|drain| stalled_scale_in(key, layout, drain)));
+    let mut problems = Vec::new();
+    for ((kind, owner, blocks), shards) in rows {
+        let mut problem = describe(key, kind, owner, &shards, *at);
+        if blocks {
+            problem.message += "; this blocks the group, whose newer messages wait to keep key order";
+            problem.hint +=
+                &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", names(key));
+        }
+        problems.push(problem);
+    }
+    problems.extend(drains.iter().filter_map(|drain| stalled_scale_in(key, sample, drain)));
     problems.extend(stalled_seek(key, sample, timeout));
     problems.sort_by_key(|problem| problem.kind);
     problems
+}
+
+/// Returns the stream and the group as shell arguments.
+fn names(key: &GroupKey) -> String {
+    format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()))
 }
 
 fn describe(
@@ -108,6 +123,9 @@ fn describe(
             format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
             "check the member's log and fix its handler, or let it dead-letter the message".to_owned(),
         ),
+        _ if owner.is_none() => {
+            (format!("paused for {seconds}s with {backlog}"), format!("run rsc resume {}", names(key)))
+        }
         _ => (
             format!("no progress for {seconds}s with {backlog}{oldest}"),
             "check the member's log for a hung or failing handler, and restart it".to_owned(),
@@ -126,7 +144,7 @@ fn describe(
 fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<FlowProblem> {
     let (_, shards) = sample.layout.seek.as_ref()?;
     let elapsed = sample.at - sample.seeking_since;
-    let group = format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()));
+    let group = names(key);
     (elapsed > sample.layout.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
         kind: Kind::SeekStalled,
         shards: shards.clone(),
@@ -137,9 +155,11 @@ fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<Fl
 }
 
 /// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
-fn stalled_scale_in(key: &GroupKey, layout: &Layout, drain: &StalledDrain) -> Option<FlowProblem> {
+fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Option<FlowProblem> {
     let StalledDrain { consumer_group: name, is_coordinated, shards } = drain;
-    if *is_coordinated && name != key.consumer_group() {
+    let layout = &sample.layout;
+    let shards = if *is_coordinated { shards.minus(&sample.wait.delayed) } else { shards.clone() };
+    if shards.is_empty() || (*is_coordinated && name != key.consumer_group()) {
         return None;
     }
     let owner = shards.iter().find_map(|shard| layout.owner(shard)).filter(|_| *is_coordinated);

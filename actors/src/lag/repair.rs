@@ -83,7 +83,7 @@ async fn plan(services: &Services, prefix: &str) -> Result<RepairResponse> {
     let groups: Vec<&Group> = groups.iter().filter(|group| !group.provisioning_pending).collect();
     let shards: ShardSet =
         groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()).collect();
-    let samples = sample_shards(services, prefix, &shards, &[], unpaced).await;
+    let samples = sample_shards(services, prefix, &shards, &[], Default::default(), unpaced).await;
     let samples =
         samples.map_err(|error| CoordinatorError::store_logged(&error, "inspect shards", prefix))?;
     for group in groups {

@@ -7,15 +7,17 @@ use std::time::{Duration, Instant};
 use dashmap::DashMap;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
-use rsc_core::{Group, Settings, ShardSet};
+use rsc_core::{Group, KeyOrder, Settings, ShardSet};
 use rsc_protocol::lag::{Backlog, FlowProblem};
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
-use rsc_store::ShardSample;
+use rsc_store::{SampleOptions, ShardSample};
 
+use super::ordering::{Wait, has_lost_writes};
 use super::shard::ShardState;
 use super::{MAX_CONCURRENT_READS, problems, sample_shards};
 use crate::config::LagSettings;
 use crate::error::{CoordinatorError, Result};
+use crate::message::WatchStream;
 use crate::query::group;
 use crate::resharding::status::{StalledDrain, stalled_drains};
 use crate::resharding::watcher::Resharder;
@@ -52,6 +54,9 @@ pub(super) struct Sample {
     pub(super) oldest_unpaused_age_ms: u64,
     /// When a sample first showed the running seek.
     pub(super) seeking_since: Instant,
+    pub(super) wait: Wait,
+    /// When a sample first showed shards that block the group, or else `at`.
+    pub(super) waiting_since: Instant,
     pub(super) problems: Vec<FlowProblem>,
 }
 
@@ -69,6 +74,7 @@ pub(super) struct Layout {
     pub(super) rebalance_timeout: Duration,
     owners: BTreeMap<u32, Box<str>>,
     is_scaling_in: bool,
+    ordering: Option<KeyOrder>,
 }
 
 impl Layout {
@@ -83,6 +89,7 @@ impl Layout {
             rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
             is_scaling_in: group.active_migration().is_some_and(|it| !it.removed().is_empty()),
+            ordering: group.ordering.clone(),
         }
     }
 
@@ -99,6 +106,7 @@ impl Layout {
             rebalance_timeout: Duration::from_secs(60),
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
             is_scaling_in: false,
+            ordering: None,
         }
     }
 
@@ -178,19 +186,31 @@ impl Sampler {
             }
             self.spend(1).await;
         }
+        let ordered: Vec<_> =
+            layouts.iter().filter_map(|(_, it)| Some((it.ordering.as_ref()?, &it.read_set))).collect();
+        let options = SampleOptions { fence: !ordered.is_empty(), until: None };
         let at = Instant::now();
-        let samples = sample_shards(services, prefix, &shards, &names, |cost| self.spend(cost)).await;
+        let samples =
+            sample_shards(services, prefix, &shards, &names, options, |cost| self.spend(cost)).await;
         let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
+        if has_lost_writes(&ordered, &samples) {
+            let _ = services.resharder.send(WatchStream { prefix: prefix.to_owned(), immediately: false });
+        }
         let mut drains = Vec::new();
         if layouts.iter().any(|(_, layout)| layout.is_scaling_in) {
             // Unusable metadata in one group is reported there, and must not hide the others' lag.
             drains = stalled_drains(resharder, prefix, self.settings.stall_timeout).await.unwrap_or_default();
         }
         for (key, layout) in layouts {
+            let mut wait = Wait::default();
+            if let Some(ordering) = layout.ordering.as_ref().filter(|ordering| ordering.is_waiting()) {
+                wait = Wait::read(services, key, ordering, &layout.read_set).await;
+                self.spend(layout.read_set.len() as u64).await;
+            }
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
             let previous = entry.sample.take().filter(|it| it.layout.created_at == layout.created_at);
             let sample =
-                Sample::next(previous.as_deref(), key, layout, &samples, &drains, at, &self.settings);
+                Sample::next(previous.as_deref(), key, layout, &samples, (&drains, wait), at, &self.settings);
             log_changes(key, previous.as_ref().map_or(&[], |it| it.problems.as_slice()), &sample.problems);
             (entry.sample, entry.error) = (Some(Arc::new(sample)), None);
         }
@@ -240,20 +260,29 @@ impl Sample {
         key: &GroupKey,
         layout: Arc<Layout>,
         samples: &BTreeMap<u32, ShardSample>,
-        drains: &[StalledDrain],
+        (drains, wait): (&[StalledDrain], Wait),
         at: Instant,
         settings: &LagSettings,
     ) -> Sample {
         let earlier = previous.map_or(&[][..], |previous| &previous.shards);
         let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
+        // A paused shard is not expected to make progress, unless unpaused shards wait for it.
+        let is_awaited = layout.seek.is_none() && !wait.delayed.minus(&layout.paused).is_empty();
+        let mut idle = if is_awaited { layout.paused.minus(&wait.blocking) } else { layout.paused.clone() };
+        idle.extend(wait.delayed.iter().filter(|shard| layout.owner(*shard).is_some()));
+        if let Some(Sample { layout: before, wait, .. }) = previous {
+            idle.extend(
+                before.paused.minus(&layout.paused).iter().filter(|shard| wait.blocking.contains(*shard)),
+            );
+        }
         let mut shards = Vec::with_capacity(layout.known.len());
         for (index, sample) in samples.iter().filter(|(index, _)| layout.known.contains(**index)) {
             let before =
                 earlier.binary_search_by_key(index, |(index, _)| *index).ok().map(|at| &earlier[at].1);
             let mut state = ShardState::next(before, sample, (key.consumer_group(), layout.created_at), at);
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
-            if let Some(head) = state.head.as_mut().filter(|_| layout.paused.contains(*index)) {
-                // The stall timeout starts when the shard is resumed. A seek has its own timeout.
+            if let Some(head) = state.head.as_mut().filter(|_| idle.contains(*index)) {
+                // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
                 (head.since, head.is_overtaken) = (at, false);
             }
             shards.push((*index, state));
@@ -265,6 +294,7 @@ impl Sample {
             Backlog::sum(unpaused.filter_map(|(_, state)| state.backlog)).oldest_unacked_age_ms;
         let seeking_since =
             previous.filter(|it| it.layout.seek == layout.seek).map_or(at, |it| it.seeking_since);
+        let was_waiting = previous.filter(|it| !it.wait.blocking.is_empty() && !wait.blocking.is_empty());
         let total = Backlog::sum(assigned.map(|(_, state)| state.backlog.unwrap_or(unreadable)));
         let redis_time = samples.values().find_map(|sample| match sample {
             ShardSample::Stream(stream) => Some(stream.now),
@@ -278,6 +308,8 @@ impl Sample {
             total,
             oldest_unpaused_age_ms,
             seeking_since,
+            wait,
+            waiting_since: was_waiting.map_or(at, |it| it.waiting_since),
             problems: Vec::new(),
         };
         sample.problems = problems::find(key, &sample, drains, settings.stall_timeout);

@@ -8,6 +8,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
+use super::ordering::Wait;
 use super::sampler::{Layout, Sample};
 use crate::LagSettings;
 
@@ -44,6 +45,15 @@ fn last_sample<const N: usize>(
     rounds: u64,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
+    sample_waiting(layout, rounds, |_| Wait::default(), script)
+}
+
+fn sample_waiting<const N: usize>(
+    layout: Layout,
+    rounds: u64,
+    wait: impl Fn(u64) -> Wait,
+    script: impl Fn(u64) -> [GroupSample; N],
+) -> Sample {
     let (key, started) = (GroupKey::new("orders", "g").unwrap(), Instant::now());
     let layout = Arc::new(layout);
     let mut sample = None;
@@ -55,6 +65,7 @@ fn last_sample<const N: usize>(
                 last_generated_id: id(1_000),
                 entries_added: None,
                 has_deletions: false,
+                fence_epoch: None,
                 groups: [("g".to_owned(), group)].into(),
                 cost: 1,
             })
@@ -66,7 +77,7 @@ fn last_sample<const N: usize>(
             &key,
             Arc::clone(&layout),
             &samples,
-            &[],
+            (&[], wait(round)),
             now,
             &LagSettings::default(),
         ));
@@ -151,4 +162,33 @@ fn excludes_paused_shards_from_the_unpaused_age() {
     layout.paused.insert(0);
     let sample = last_sample(layout, 1, |_| [at(99, &[]), at(899, &[])]);
     assert_eq!((sample.total.oldest_unacked_age_ms, sample.oldest_unpaused_age_ms), (4_900, 4_100));
+}
+
+#[test]
+fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
+    let wait = |round| match round < 10 {
+        true => Wait { blocking: [0].into(), delayed: [1].into() },
+        false => Wait::default(),
+    };
+    let script = |round| [if round < 10 { at(5, &[5]) } else { at(1_000, &[]) }, at(7, &[7])];
+    let run = |rounds| sample_waiting(Layout::owned_by("m", 2), rounds, wait, script);
+    let waiting = run(10);
+    assert_eq!(kinds(&waiting), on(Stalled, "0"));
+    assert!(waiting.problems[0].message.contains("blocks the group"), "{:?}", waiting.problems);
+    assert!(waiting.problems[0].hint.ends_with("rsc skip-wait orders g --reason TEXT"));
+    assert_eq!((waiting.at - waiting.waiting_since).as_secs(), 45);
+    assert_eq!(kinds(&run(15)), []);
+    assert_eq!(kinds(&run(16)), on(Stalled, "1"));
+}
+
+#[test]
+fn reports_a_paused_shard_only_if_unpaused_shards_wait_for_it() {
+    let run = |paused: std::ops::Range<u32>| {
+        let mut layout = Layout::owned_by("m", 2);
+        layout.paused = paused.into();
+        let wait = |_| Wait { blocking: [0].into(), delayed: [1].into() };
+        kinds(&sample_waiting(layout, 7, wait, |_| [at(5, &[]), at(7, &[7])]))
+    };
+    assert_eq!(run(0..1), on(Stalled, "0"));
+    assert_eq!(run(0..2), []);
 }

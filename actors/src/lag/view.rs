@@ -9,6 +9,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::lag::{FlowProblem, FlowProblemKind, FlowStatus, GroupLag, LagList, ShardLag};
 
 use super::sampler::{Entry, Sample, Sampler};
+use crate::runtime::time::millis;
 
 const MAX_SUMMARY_PROBLEMS: usize = 10;
 /// A shard with fewer unacknowledged messages is never hot.
@@ -30,6 +31,8 @@ impl Sampler {
             sampled_at: sample.and_then(|sample| sample.redis_time),
             total: sample.map(|sample| sample.total),
             oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
+            waiting_for: sample.map(|sample| sample.wait.blocking.clone()).unwrap_or_default(),
+            waiting_ms: sample.map_or(0, |it| millis(it.at - it.waiting_since).unsigned_abs()),
             problems: problems.take(if is_detailed { usize::MAX } else { MAX_SUMMARY_PROBLEMS }).collect(),
             shards: sample.filter(|_| is_detailed).map(shard_rows).unwrap_or_default(),
         }
@@ -105,6 +108,7 @@ fn shard_rows(sample: &Sample) -> Vec<ShardLag> {
                 backlog: state.backlog,
                 hot: unacked >= MIN_HOT_BACKLOG && average.is_some_and(|average| unacked / 2 >= average),
                 paused: layout.paused.contains(*index),
+                waiting: sample.wait.delayed.contains(*index),
                 problem: kinds.get(index).copied(),
             }
         })

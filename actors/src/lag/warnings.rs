@@ -59,7 +59,7 @@ pub(crate) async fn of_resharding(
     let warnings = async {
         let groups = index::load_stream_groups(services, prefix).await?;
         let assigned: ShardSet =
-            groups.iter().flat_map(|it| it.read_set().iter().collect::<Vec<_>>()).collect();
+            groups.iter().flat_map(|it| it.migration_read_set().iter().collect::<Vec<_>>()).collect();
         let samples =
             sample_from(services, prefix, 0..assigned.last().map_or(0, |last| last.saturating_add(1)), &[])
                 .await?;
@@ -117,7 +117,7 @@ async fn sample_from(
     let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", prefix);
     let shards =
         with_unlisted_shards(services, prefix, listed.clone().into(), listed.end).await.map_err(failed)?;
-    sample_shards(services, prefix, &shards, groups, unpaced).await.map_err(failed)
+    sample_shards(services, prefix, &shards, groups, Default::default(), unpaced).await.map_err(failed)
 }
 
 /// Describes a group's backlog, if any. `includes` gets a shard and whether the group exists on it.

@@ -5,6 +5,7 @@ pub(crate) mod group;
 pub(crate) mod health;
 pub(crate) mod list;
 pub(crate) mod lookup;
+mod ordering;
 pub(crate) mod presence;
 pub(crate) mod routing;
 pub(crate) mod streams;

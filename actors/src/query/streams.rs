@@ -13,13 +13,14 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
     ConsumptionResponse, EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
 };
+use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
 use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
 use tokio::sync::Semaphore;
 
 use super::presence::{Presence, presence};
 use super::views::Pending;
-use super::{group, views};
+use super::{group, ordering, views};
 use crate::error::{CoordinatorError, Result};
 use crate::metrics;
 use crate::services::Services;
@@ -41,6 +42,7 @@ pub(crate) struct StreamReader {
     permits: Semaphore,
     views: Cache<GroupVersion, Arc<BTreeMap<u32, ShardView>>>,
     pending: Cache<GroupVersion, Arc<Pending>>,
+    waits: Cache<GroupVersion, Arc<OrderStatus>>,
     messages: Cache<(String, u32, MessageRange), Arc<MessagePage>>,
     histories: Cache<(GroupKey, Option<EntryId>, usize), Arc<HistoryPage>>,
 }
@@ -63,6 +65,7 @@ impl Default for StreamReader {
             permits: Semaphore::new(MAX_CONCURRENT_READS),
             views: group_cache(),
             pending: group_cache(),
+            waits: group_cache(),
             messages,
             histories: group_cache(),
         }
@@ -103,6 +106,27 @@ impl StreamReader {
         let pending = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
         let pending = pending.map_err(Arc::unwrap_or_clone)?;
         Ok(views::consumption(&group, &pending))
+    }
+
+    /// Returns the shards that `group` is waiting for. Reads no shard unless it is waiting.
+    pub(crate) async fn ordering(&self, services: &Services, group: &Group) -> Result<OrderStatus> {
+        let mut status = OrderStatus::default();
+        if let Some(state) = group.ordering.as_ref().filter(|state| state.is_waiting()) {
+            let fetch = self.limited("ordering", &group.key, ordering::measure(services, group, state));
+            let found = self.waits.try_get_with((group.key.clone(), group.metadata_version), fetch).await;
+            status = Arc::unwrap_or_clone(found.map_err(Arc::unwrap_or_clone)?);
+        }
+        let (owners, paused) = (group.owners(), group.paused_shards());
+        for row in &mut status.waiting_for {
+            row.owner = owners.get(&row.shard_index).map(|owner| (*owner).to_owned());
+            row.paused = paused.contains(row.shard_index);
+        }
+        Ok(OrderStatus {
+            watermark: group.watermark(),
+            has_consumers: group.live_members().next().is_some(),
+            replaying: group.ordering.as_ref().map(|state| state.replaying.clone()).unwrap_or_default(),
+            ..status
+        })
     }
 
     pub(crate) async fn messages(

@@ -49,7 +49,12 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
         row
     };
     let shards: Vec<ShardOffsets> = views.iter().map(row).collect();
-    let has_backlog = |row: &&ShardOffsets| !row.consumed && !row.unread.is_empty();
+    let has_backlog = |row: &&ShardOffsets| {
+        let is_replaying = |name| {
+            groups.iter().any(|it| it.key.consumer_group() == name && it.is_replaying(row.shard_index))
+        };
+        !row.consumed && !row.unread.iter().all(|wait| is_replaying(wait.consumer_group.as_str()))
+    };
     let unread = shards.iter().filter(has_backlog).map(|row| ShardRef { shard_index: row.shard_index });
     OffsetsResponse {
         stream_prefix: group.key.stream_prefix().to_owned(),

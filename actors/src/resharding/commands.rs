@@ -6,14 +6,13 @@ use rsc_core::resharding::{next_epoch, plan_layouts};
 use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resharding::{
-    MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan, ScaleRequest,
-    ScaleResponse,
+    MigrationKind, MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan,
+    ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::MutexToken;
 
 use super::drain::group_names;
-use super::dry_run;
 use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
     is_ordered, migration_conflict, migration_not_found, rollback_not_allowed, running_migration,
@@ -21,6 +20,7 @@ use super::preconditions::{
 use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile, redis_time};
 use super::status::describe_next_step;
 use super::watcher::Resharder;
+use super::{dry_run, key_order};
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
 use crate::error::{CoordinatorError, InDoubt, Result};
@@ -48,7 +48,7 @@ pub(crate) async fn scale(
 ) -> Result<ScaleOutcome> {
     check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
     check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
-    let target = check_target(&resharder.services, request.target_shard_count)?;
+    let requested = check_target(&resharder.services, &request)?;
     let (this, prefix, only_group) = (Arc::clone(resharder), prefix.to_owned(), only_group.cloned());
     let in_doubt = (!request.dry_run).then(|| InDoubt::MigrationStart(prefix.clone()));
     run_detached(&resharder.services, in_doubt, async move {
@@ -56,6 +56,7 @@ pub(crate) async fn scale(
         let groups = index::load_stream_groups(services, &prefix).await?;
         check_groups(&prefix, &groups, only_group.as_ref())?;
         check_no_seek(&groups)?;
+        let target = requested.unwrap_or(groups[0].shard_count);
         check_ordered(&groups, target, &request)?;
         if groups.iter().any(|group| target > group.shard_count) {
             blocked::ensure_free_memory(services).await?;
@@ -65,7 +66,7 @@ pub(crate) async fn scale(
             return dry_run::plan(&this, &prefix, &groups, target, &request).await.map(ScaleOutcome::Planned);
         }
         let token = stream_lock::lock(services, &prefix).await?;
-        let result = scale_locked(&this, &prefix, only_group.as_ref(), target, &request, &token).await;
+        let result = scale_locked(&this, &prefix, only_group.as_ref(), requested, &request, &token).await;
         stream_lock::unlock(services, &prefix, token).await;
         let ScaleRequest { requested_by, reason, .. } = &request;
         metrics::admin_operation("scale", &result);
@@ -85,17 +86,18 @@ async fn scale_locked(
     Resharder { services, drains, .. }: &Resharder,
     prefix: &str,
     only_group: Option<&GroupKey>,
-    target: u32,
+    requested: Option<u32>,
     request: &ScaleRequest,
     token: &MutexToken,
 ) -> Result<ScaleResponse> {
     let mut groups = index::load_stream_groups(services, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
     let running = running_migration(&groups).cloned();
-    let id = match running {
+    let target = requested.unwrap_or(groups[0].shard_count);
+    let (id, kind, from) = match running {
         Some(running) => {
             check_resumable(prefix, &running, target, request)?;
-            running.resharding_id
+            (running.resharding_id.clone(), running.kind(), running.from_shard_count)
         }
         None => {
             check_no_correction(&groups)?;
@@ -110,7 +112,8 @@ async fn scale_locked(
             if groups.iter().all(|group| group.shard_count == target) && ordered == is_ordered(&groups) {
                 return Ok(noop(prefix, target, &groups));
             }
-            prepare(services, prefix, &groups, (target, ordered), request).await?
+            let id = prepare(services, prefix, &groups, (target, ordered), request).await?;
+            (id, key_order::kind(&groups, ordered), groups[0].shard_count)
         }
     };
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
@@ -123,6 +126,7 @@ async fn scale_locked(
         return Err(mark_in_doubt(group_not_ready(group, &pass)));
     }
     let mut response = response(prefix, &id, target, &pass.groups);
+    response.warnings = key_order::warnings(prefix, &groups, kind, from != target);
     for row in response.migrations.iter_mut().filter(|row| !row.state.is_terminal()) {
         row.waits_for = describe_next_step(&pass.next);
         row.waits_until = pass.next.wake_at;
@@ -222,6 +226,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         resharding_id: NOOP.to_owned(),
         stream_prefix: prefix.to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
+        kind: MigrationKind::Resize,
         from_shard_count: count,
         to_shard_count: count,
         state: MigrationState::Deprecated,

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use rsc_core::{Group, ShardSet, resharding as planning};
 use rsc_protocol::ShardRef;
-use rsc_protocol::resharding::{ScalePlan, ScaleRequest};
+use rsc_protocol::resharding::{MigrationKind, ScalePlan, ScaleRequest};
 
 use super::drain::group_names;
-use super::preconditions::{check_no_correction, check_resumable, running_migration};
+use super::key_order;
+use super::preconditions::{check_no_correction, check_resumable, is_ordered, running_migration};
 use super::status::unconsumed_groups;
 use super::watcher::Resharder;
 use crate::error::Result;
@@ -30,10 +31,15 @@ pub(super) async fn plan(
         Some(running) => running.from_shard_count,
         None => groups.first().map_or(0, |group| group.shard_count),
     };
+    let ordered = request.ordered.unwrap_or(is_ordered(groups));
+    let kind = continued.map_or(key_order::kind(groups, ordered), |running| running.kind());
     // Include shards that a rollback is still draining: consumers read them until they are empty.
     let mut read = ShardSet::from(0..from);
     if continued.is_none() {
-        read.extend(groups.iter().flat_map(|group| group.read_set().to_set().iter().collect::<Vec<_>>()));
+        // Replayed shards are drained only if the stream becomes unordered.
+        let read_set =
+            if kind == MigrationKind::OrderingOff { Group::read_set } else { Group::migration_read_set };
+        groups.iter().for_each(|group| read.extend(read_set(group).iter()));
     }
     let wanted = ShardSet::from(0..target);
     let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
@@ -46,6 +52,8 @@ pub(super) async fn plan(
     Ok(ScalePlan {
         dry_run: true,
         stream_prefix: prefix.to_owned(),
+        kind,
+        ordered,
         from_shard_count: from,
         target_shard_count: target,
         affected_consumer_groups: group_names(groups),
@@ -56,7 +64,7 @@ pub(super) async fn plan(
         producer_cache_wait_ms: routing_ttl_ms.saturating_add(services.settings.timing.publish_margin_ms),
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
         held_up_by: unconsumed_groups(groups, &found),
-        warnings: Vec::new(),
+        warnings: key_order::warnings(prefix, groups, kind, from != target),
         refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
     })
 }

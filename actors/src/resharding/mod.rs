@@ -7,6 +7,7 @@
 pub(crate) mod commands;
 mod drain;
 mod dry_run;
+mod key_order;
 mod preconditions;
 mod reconcile;
 mod stall;

@@ -7,10 +7,15 @@ use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use crate::error::{CoordinatorError, Result};
 use crate::services::Services;
 
-pub(super) fn check_target(services: &Services, requested: i64) -> Result<u32> {
+/// Returns the requested shard count, or `None` to keep the current one.
+pub(super) fn check_target(services: &Services, request: &ScaleRequest) -> Result<Option<u32>> {
+    let Some(requested) = request.target_shard_count else {
+        let missing = || CoordinatorError::invalid("missing field `targetShardCount`");
+        return request.ordered.map(|_| None).ok_or_else(missing);
+    };
     let max = services.settings.max_shard_count;
     match u32::try_from(requested) {
-        Ok(count) if count <= max => Ok(count),
+        Ok(count) if count <= max => Ok(Some(count)),
         _ => {
             Err(CoordinatorError::invalid(format!("targetShardCount is {requested}: 0 to {max} are allowed")))
         }
@@ -56,7 +61,7 @@ pub(super) fn check_ordered(groups: &[Group], target: u32, request: &ScaleReques
     let ordered = request.ordered.unwrap_or(is_ordered(groups));
     if ordered != is_ordered(groups) && groups.iter().any(|group| group.shard_count != target) {
         return Err(CoordinatorError::invalid("ordered and the shard count cannot change in one request")
-            .with_hint("change ordered with the current shard count first"));
+            .with_hint("change ordered first, without a shard count"));
     }
     Ok(ordered)
 }
@@ -95,13 +100,16 @@ pub(super) fn rollback_not_allowed(migration: &Migration) -> CoordinatorError {
         CoordinatorError::new(ErrorCode::RollbackNotAllowed, message)
     };
     if migration.repairs {
-        return error("it repairs diverging shard counts among the stream's groups");
+        return error("it repairs diverging shard counts after Redis lost writes");
     }
     let reason = match migration.deleting && migration.state != MigrationState::Deprecated {
         true => "keys of its removed shards are being deleted",
         false => "it is finished",
     };
-    error(reason).with_hint(format!("scale to {} instead", pluralize(migration.from_shard_count, "shard")))
+    error(reason).with_hint(match migration.kind().ordered() {
+        Some(ordered) => format!("set ordered to {} instead", !ordered),
+        None => format!("scale to {} instead", pluralize(migration.from_shard_count, "shard")),
+    })
 }
 
 pub(super) fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorError {

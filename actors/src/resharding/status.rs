@@ -17,7 +17,7 @@ use super::watcher::Resharder;
 use crate::error::Result;
 use crate::query::group;
 use crate::query::views::drain_wait;
-use crate::storage::index;
+use crate::storage::{fences, index};
 
 /// Lists a group's migrations, oldest first.
 pub(crate) async fn migrations(resharder: &Resharder, key: &GroupKey) -> Result<MigrationsResponse> {
@@ -107,6 +107,14 @@ async fn explain(
                 Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
             if shard.since.is_some() && !blocker.paused {
                 blocker.still_since = drains.stalls.stalled_since(prefix, index, name, threshold, now);
+            }
+            // A consumer is not stalled on messages that wait for the watermark.
+            let ordering = reader.and_then(|group| group.ordering.as_ref());
+            if let Some(ordering) = ordering.filter(|it| it.is_waiting() && blocker.still_since.is_some()) {
+                let fence = fences::read(services, prefix, &[index].into(), None, Some(name)).await;
+                blocker
+                    .still_since
+                    .take_if(|_| fence.is_ok_and(|fence| ordering.delayed(&fence).contains(index)));
             }
         }
     }

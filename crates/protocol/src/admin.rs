@@ -50,6 +50,9 @@ pub struct CreateStreamResponse {
     pub stream_prefix: String,
     /// The stream's shard count.
     pub shard_count: u32,
+    /// Whether the stream keeps key order across resizes (extension).
+    #[serde(default)]
+    pub ordered: bool,
     /// The highest initial metadata version among the new groups.
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub metadata_version: MetadataVersion,
@@ -206,6 +209,9 @@ pub struct GroupResponse {
     pub metadata_version: MetadataVersion,
     /// The shard count used for producer routing.
     pub shard_count: u32,
+    /// Whether the stream keeps key order across resizes (extension).
+    #[serde(default)]
+    pub ordered: bool,
     /// ID of the running migration, if any.
     pub active_migration: Option<String>,
     /// Number of shards each member should own.

@@ -24,6 +24,12 @@ pub struct GroupLag {
     /// The highest `oldestUnackedAgeMs` of the shards that are neither paused nor seeking, or 0.
     #[serde(default)]
     pub oldest_unpaused_age_ms: u64,
+    /// The shards whose older messages the group has to finish after a resize, to keep key order.
+    #[serde(default, skip_serializing_if = "ShardSet::is_empty")]
+    pub waiting_for: ShardSet,
+    /// Milliseconds for which samples have shown such shards, or 0.
+    #[serde(default)]
+    pub waiting_ms: u64,
     /// Why the status is `DEGRADED` or `STALE`. A summary has only the first ten.
     pub problems: Vec<FlowProblem>,
     /// The assigned shards, in index order. Absent in a summary.
@@ -120,6 +126,9 @@ pub struct ShardLag {
     pub hot: bool,
     /// Whether it is paused or seeking, and therefore not expected to make progress.
     pub paused: bool,
+    /// Whether its oldest message waits until the group has finished those from before a resize.
+    #[serde(default)]
+    pub waiting: bool,
     /// Its most serious problem, if any.
     pub problem: Option<FlowProblemKind>,
 }
@@ -164,7 +173,7 @@ pub enum FlowProblemKind {
     Stranded,
     /// The shard has a backlog and no owner.
     NoConsumer,
-    /// The shard has a backlog and its owner acknowledges nothing.
+    /// The shard has a backlog and its owner acknowledges nothing, or its pause blocks other shards.
     Stalled,
     /// One message stays pending while later ones are acknowledged.
     MessageStuck,

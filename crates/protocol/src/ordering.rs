@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ShardSet;
 use crate::heartbeat::MAX_COUNTER;
 
 /// The highest shard count that stored data may contain. It is above any configurable limit, but
@@ -34,4 +35,72 @@ impl ShardLayout {
         (1..=MAX_COUNTER).contains(&self.epoch)
             && self.shard_count.max(self.previous_shard_count) <= MAX_SHARD_COUNT
     }
+}
+
+/// Response of `GET /monitoring/streams/{p}/groups/{g}/ordering`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OrderStatus {
+    /// The highest epoch whose messages the group may process; `null` if the stream is not ordered.
+    pub watermark: Option<u64>,
+    /// The epoch of the oldest resize that the group has not passed; `null` unless it is waiting.
+    pub next_epoch: Option<u64>,
+    /// Whether the group has an active member. Without one, a wait does not end.
+    pub has_consumers: bool,
+    /// The shards that hold back the watermark, in index order. Cached for one second.
+    pub waiting_for: Vec<BlockingShard>,
+    /// Removed shards that the group reads again, after a seek or because it is new.
+    pub replaying: ShardSet,
+}
+
+/// A shard whose older messages must be acknowledged before the group processes newer ones.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BlockingShard {
+    /// The shard.
+    pub shard_index: u32,
+    /// The active member that owns it.
+    pub owner: Option<String>,
+    /// Whether it is paused or seeking.
+    pub paused: bool,
+    /// Undelivered and pending messages from before the resize.
+    pub remaining: u64,
+    /// Whether `remaining` is an estimate.
+    pub remaining_is_estimate: bool,
+}
+
+/// Body of `POST /streams/{p}/groups/{g}/skip-wait`. Unknown fields are rejected.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct SkipWaitRequest {
+    /// The expected `nextEpoch`. Set it so that a repeated request cannot skip a second resize.
+    #[serde(default)]
+    pub epoch: Option<u64>,
+    /// The requester, for the audit log. Must not be blank.
+    pub requested_by: String,
+    /// The reason, for the audit log. Must not be blank.
+    pub reason: String,
+    /// Return the effect without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Response of `POST /streams/{p}/groups/{g}/skip-wait`.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SkipWaitResponse {
+    /// Whether this is only a plan.
+    pub dry_run: bool,
+    /// The watermark before the request.
+    pub previous_watermark: u64,
+    /// The new watermark: the epoch of the resize whose order is given up.
+    pub epoch: u64,
+    /// Whether there is a later resize, for which the group may still wait.
+    pub has_later_resize: bool,
+    /// The shards whose remaining messages can now be overtaken.
+    pub skipped: Vec<BlockingShard>,
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::ShardRef;
+use crate::pluralize;
 use crate::time::Timestamp;
 
 /// The migration ID returned when the stream already has the requested count.
@@ -56,6 +57,47 @@ impl MigrationState {
     }
 }
 
+/// The purpose of a migration (protocol: "Ordered streams").
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum MigrationKind {
+    /// Changes the shard count.
+    #[default]
+    Resize,
+    /// Makes the stream keep key order across resizes.
+    OrderingOn,
+    /// Makes the stream unordered.
+    OrderingOff,
+    /// Restores one shard count in all groups and fences after Redis lost writes.
+    Repair,
+}
+
+impl MigrationKind {
+    /// Names a migration that is not a resize, such as `switch to ordered`. `to` is its shard count.
+    #[must_use]
+    pub fn label(self, to: u32) -> Option<String> {
+        match self {
+            MigrationKind::Resize => None,
+            MigrationKind::OrderingOn => Some("switch to ordered".to_owned()),
+            MigrationKind::OrderingOff => Some("switch to unordered".to_owned()),
+            MigrationKind::Repair => Some(format!("repair to {}", pluralize(to, "shard"))),
+        }
+    }
+
+    /// Like [`Self::label`], but describes a resize as `4 to 6 shards`.
+    #[must_use]
+    pub fn describe(self, from: u32, to: u32) -> String {
+        self.label(to).unwrap_or_else(|| format!("{from} to {}", pluralize(to, "shard")))
+    }
+
+    /// Returns the mode after a switch, or `None` if the mode stays the same.
+    #[must_use]
+    pub fn ordered(self) -> Option<bool> {
+        matches!(self, Self::OrderingOn | Self::OrderingOff).then_some(self == Self::OrderingOn)
+    }
+}
+
 /// The handling of a removed shard's key after it is drained.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -76,8 +118,9 @@ pub enum Retire {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ScaleRequest {
-    /// The new shard count; 0 is allowed.
-    pub target_shard_count: i64,
+    /// The new shard count; 0 is allowed. A request with `ordered` may omit it to keep the count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target_shard_count: Option<i64>,
     /// The requester, for the audit log. Must not be blank.
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
@@ -119,6 +162,9 @@ pub struct MigrationResponse {
     pub stream_prefix: String,
     /// The group whose metadata this was read from.
     pub consumer_group: String,
+    /// The purpose of the migration (extension).
+    #[serde(default)]
+    pub kind: MigrationKind,
     /// The count before.
     pub from_shard_count: u32,
     /// The count after.
@@ -283,7 +329,8 @@ pub struct ScaleResponse {
     pub affected_consumer_groups: Vec<String>,
     /// Each group's copy of the migration, sorted by group.
     pub migrations: Vec<MigrationResponse>,
-    /// Warnings about messages that a consumer group misses or has yet to drain (extension).
+    /// Warnings about key order, and about messages that a consumer group misses or has yet to
+    /// drain (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -297,6 +344,12 @@ pub struct ScalePlan {
     pub dry_run: bool,
     /// The stream prefix.
     pub stream_prefix: String,
+    /// The purpose of the migration (extension).
+    #[serde(default)]
+    pub kind: MigrationKind,
+    /// Whether the stream would be ordered afterwards (extension).
+    #[serde(default)]
+    pub ordered: bool,
     /// The current count.
     pub from_shard_count: u32,
     /// The requested count.
@@ -307,8 +360,8 @@ pub struct ScalePlan {
     pub added_shards: Vec<ShardRef>,
     /// Shards that must be drained before removal.
     pub shards_to_drain: Vec<ShardRef>,
-    /// The fraction (0 to 1) of partition keys that would move to another shard. Their ordering is
-    /// not preserved across the change.
+    /// The fraction (0 to 1) of partition keys that would move to another shard. Only an ordered
+    /// stream keeps their order.
     pub keys_changing_shard: f64,
     /// The handling of removed shards.
     pub retire: Retire,
@@ -322,7 +375,8 @@ pub struct ScalePlan {
     /// Reasons why the request would be rejected now, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,
-    /// Warnings about messages that an unmanaged consumer group would miss (extension).
+    /// Warnings about key order, and about messages that an unmanaged consumer group would miss
+    /// (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
 }
@@ -338,6 +392,9 @@ pub struct GroupPlan {
     pub moves: Vec<ShardMove>,
     /// The final number of shards per member.
     pub shards_per_member: BTreeMap<String, usize>,
+    /// Active members whose client ignores the watermark. Producers cannot be listed (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unordered_members: Vec<String>,
 }
 
 /// A change of a shard's owner.

@@ -14,8 +14,8 @@ use clap::Subcommand;
 use api::client::Client;
 use args::CommonArguments;
 use commands::{
-    change, controls, dlq, explain, health, history, lag, login, migrations, scale, status, streams, tail,
-    watch,
+    change, controls, dlq, explain, health, history, lag, login, migrations, ordering, scale, status,
+    streams, tail, watch,
 };
 use error::{CommandError, CommandResult, EXIT_CODES, Exit};
 use output::format::escaped;
@@ -75,6 +75,8 @@ pub(crate) enum AdminCommand {
     #[command(after_long_help = EXIT_CODES)]
     Rollback(change::RollbackArguments),
     #[command(after_long_help = EXIT_CODES)]
+    SkipWait(ordering::SkipWaitArguments),
+    #[command(after_long_help = EXIT_CODES)]
     Evict(change::EvictArguments),
     #[command(after_long_help = EXIT_CODES)]
     Health(health::HealthArguments),
@@ -117,6 +119,7 @@ impl AdminCommand {
             AdminCommand::Delete(arguments) => &arguments.common,
             AdminCommand::Scale(arguments) => &arguments.common,
             AdminCommand::Rollback(arguments) => &arguments.common,
+            AdminCommand::SkipWait(arguments) => &arguments.common,
             AdminCommand::Evict(arguments) => &arguments.common,
             AdminCommand::Health(arguments) => &arguments.common,
             AdminCommand::Login(_) | AdminCommand::Logout(_) => return None,
@@ -180,6 +183,7 @@ async fn execute(command: &AdminCommand) -> CommandResult {
         AdminCommand::Delete(arguments) => change::delete(client, screen, arguments).await,
         AdminCommand::Scale(arguments) => scale::scale(client, screen, arguments).await,
         AdminCommand::Rollback(arguments) => change::roll_back(client, screen, arguments).await,
+        AdminCommand::SkipWait(arguments) => ordering::skip_wait(client, screen, arguments).await,
         AdminCommand::Evict(arguments) => change::evict(client, screen, arguments).await,
         AdminCommand::Health(arguments) => health::health(client, screen, arguments).await,
         AdminCommand::Login(_) | AdminCommand::Logout(_) => Ok(()),

@@ -5,6 +5,7 @@ import { adminPath, path, post, remove } from "./api.js";
 import { count, duration, plural, ranges, shards } from "./format.js";
 import { checkField, Dialog, field, textField } from "./dialog.js";
 import { chip } from "./map.js";
+import { migrationTitle, SWITCHES } from "./model.js";
 
 const REQUESTER_KEY = "rsc-requested-by";
 const MAX_MEMBERS = 20;
@@ -99,7 +100,7 @@ export function scale({ group, shardCount, session, tags, onDone }) {
   target.input.select();
 }
 
-function warnings(result) {
+export function warnings(result) {
   return result.warnings?.map((text) => h("p", { class: "error" }, `Warning: ${text}.`));
 }
 
@@ -126,7 +127,7 @@ function showPlan(result, tags) {
     ["Shards", `${count(result.fromShardCount)} → ${count(result.targetShardCount)}`],
     result.addedShards.length ? ["Created", ranges(indexes(result.addedShards))] : null,
     result.shardsToDrain.length ? ["Drained and removed", `${ranges(indexes(result.shardsToDrain))} (${result.retire === "DELETE" ? "keys are deleted" : "keys are kept"})`] : null,
-    ["Partition keys moved", `${Math.round(result.keysChangingShard * 1000) / 10} %: message order is not preserved for these keys`],
+    ["Partition keys moved", `${Math.round(result.keysChangingShard * 1000) / 10} %: ${result.ordered ? "clients that support key order keep it. Producers cannot be listed, so check their clients" : "message order is not preserved for these keys"}`],
     ["Producers may use the old count for", duration(result.producerCacheWaitMs)],
     ["Groups", result.affectedConsumerGroups.map((item, at) => [at ? ", " : "", isolated(item)])],
   ].filter(Boolean);
@@ -145,8 +146,8 @@ function showPlan(result, tags) {
 export function rollBack({ group, migration, session, onDone }) {
   const audit = auditFields(session);
   new Dialog(["Roll back the migration of ", isolated(group.stream)], [
-    h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, isolated(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`),
-    h("p", { class: "muted" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` from ${count(migration.fromShardCount)} to ${count(migration.toShardCount)}. Rollback is possible until a shard key is deleted or the migration completes.`),
+    SWITCHES[migration.kind] ? h("p", {}, "The stream returns to its former mode. No messages are lost.") : h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, isolated(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`),
+    h("p", { class: "muted" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the migration completes.`),
     blockers(migration.wayBackHeldUpBy),
     audit.fields,
   ], [{ text: "Roll back", danger: true, run: async (dialog) => {

@@ -10,6 +10,7 @@ import { leaseSummary, Members } from "./members.js";
 import { Reasons } from "./reasons.js";
 import { History, stateKind } from "./history.js";
 import { Migrations } from "./migrations.js";
+import { OrderWait, skipWait } from "./ordering.js";
 import { Charts } from "./charts.js";
 import { flowBadge, lagOf, oldestOf, sampleAge, ShardTable } from "./lag.js";
 import { PollStatus } from "./live.js";
@@ -42,6 +43,7 @@ export class GroupPage {
     this.messages = new Messages(this.group);
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
     this.reasons = new Reasons(this.tags, { onRepair: write ? () => actions.repair(this.context()) : null });
+    this.orderWait = new OrderWait(this.tags, { onSkip: write ? (epoch) => skipWait(this.context(), epoch) : null });
     this.shardTable = new ShardTable(this.tags);
     this.members = new Members(this.tags, { canWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, readersLeft: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
     this.history = new History(this.group, this.tags);
@@ -61,7 +63,7 @@ export class GroupPage {
     ] : null);
     this.staleNotice = h("p", { class: "muted", hidden: true }, "Showing the last persisted state. It cannot change until writes succeed again.");
     this.body = h("div", { class: "group-body", hidden: true }, this.staleNotice,
-      h("div", { class: "watch" }, panel("Shards", this.map.element, null, { class: "panel shards" }), panel("Status", this.reasons.element, null, { class: "panel why" })),
+      h("div", { class: "watch" }, panel("Shards", this.map.element, null, { class: "panel shards" }), panel("Status", [this.reasons.element, this.orderWait.element], null, { class: "panel why" })),
       h("div", { class: "watch" }, panel("Members", this.members.element, [this.memberNote, this.members.search], { class: "panel members-panel" }), panel("History", this.history.element, null, { class: "panel history" })),
       panel("Lag and throughput", [this.charts.element, this.shardTable.element]),
       panel("Migrations", this.migrations.element),
@@ -132,19 +134,21 @@ export class GroupPage {
       this.showHead(null);
       throw unhealthy(summary);
     }
-    const [[assignments, members], actor, flow] = await Promise.all([blockedState ?? this.readState(read), read(["actor"]), read(["lag"])]);
+    const [[assignments, members], actor, flow, ordering] = await Promise.all([blockedState ?? this.readState(read), read(["actor"]), read(["lag"]),
+      summary.ordered ? read(["ordering"]).catch(() => null) : null]);
     if (signal.aborted) return;
     observeStoreTime(millis(members.readAt));
-    this.model = groupModel(assignments, members, flow);
+    this.model = groupModel(assignments, members, flow, ordering);
     this.summary.flow = { ...flow, shards: undefined };
     for (const member of this.model.members) this.tags.of(member.id);
-    this.isBusy = assignments.state !== "STABLE" || this.model.counts.DRAINING > 0 || Boolean(summary.activeMigration);
+    this.isBusy = assignments.state !== "STABLE" || this.model.counts.DRAINING > 0 || Boolean(summary.activeMigration || ordering?.waitingFor.length);
     if (!blockedState) replace(this.errorBox);
     this.staleNotice.hidden = !this.model.isBlocked;
     this.body.hidden = false;
     this.showHead(actor, assignments);
     this.map.update(this.model);
     this.reasons.update(assignments, this.model, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : [], flow.problems);
+    this.orderWait.update(ordering);
     this.charts.update(flow);
     this.shardTable.update(flow);
     this.members.update(this.model, { reasons: assignments.reasons });
@@ -212,7 +216,7 @@ export class GroupPage {
       summary.activeMigration ? badge("migration running", "big busy") : null,
       summary.healthy || assignments ? h("dl", { class: "facts" },
         fact("Lag", lagOf(summary.flow?.total)), fact("Oldest", oldestOf(summary.flow?.total)), fact("Sampled", sampleAge(summary.flow, storeNow())),
-        fact("Shards", amount(summary.shardCount)), fact("Assigned", amount(assigned)), fact("Members", amount(summary.liveMembers)),
+        fact("Shards", amount(summary.shardCount)), fact("Mode", summary.ordered ? "ordered" : "unordered"), fact("Assigned", amount(assigned)), fact("Members", amount(summary.liveMembers)),
         fact("Version", h("span", { class: "number", title: `token ${summary.metadataToken}` }, String(summary.metadataVersion))),
         fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),
         summary.controls?.memberLeaseTtlMs ? fact("Lease", duration(summary.controls.memberLeaseTtlMs)) : null,

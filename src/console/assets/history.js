@@ -30,6 +30,7 @@ function describe(item) {
     case "CORRECTION_ENDED": return ["metadata correction completed"];
     case "HELD": return ["on hold for ", member, `: ${item.shards}`];
     case "MIGRATION_STEP": return [`migration ${item.reshardingId} is ${migrationState(item.state)} after step ${item.step}; producers use ${plural(item.shardCount, "shard")}`];
+    case "WATERMARK_RAISED": return [item.overridden ? `an operator gave up key order for the resize with epoch ${item.watermark}` : `messages before epoch ${item.watermark} are finished`];
     case "CONTROLS_CHANGED": return [item.message];
     case "GROUP_STABLE": return ["rebalance completed"];
     case "WARNING": return [`warning: ${item.message}`];

@@ -77,10 +77,10 @@ export class ShardTable {
       sort: name === this.sort ? (this.descending ? "descending" : "ascending") : null,
       head: button(name, () => this.sortBy(name), { class: "sort", "data-key": `sort-${name}` }),
     }));
-    const rows = sorted.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE).map(({ shardIndex, owner, backlog, hot, paused, problem }) => ({
+    const rows = sorted.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE).map(({ shardIndex, owner, backlog, hot, paused, waiting, problem }) => ({
       key: shardIndex,
       cells: [
-        [String(shardIndex), " ", problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null, paused ? badge("paused", "off") : null, hot ? badge("hot", "busy") : null],
+        [String(shardIndex), " ", problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null, paused ? badge("paused", "off") : null, waiting ? badge("waiting", "busy") : null, hot ? badge("hot", "busy") : null],
         owner === null ? h("span", { class: "muted" }, "none") : [chip(this.tags, owner), " ", h("span", { class: "name" }, owner)],
         lagOf(backlog), amount(backlog?.pending), amount(backlog?.length), oldestOf(backlog),
       ],

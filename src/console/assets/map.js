@@ -232,7 +232,7 @@ export class ShardMap {
         shard.state === "DRAINING" ? [row("In flight", amount(shard.inFlight, { reason: "not reported by the member" })), row("Draining for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)), shard.silentSince === null ? row("Fenced in", countdown(shard.fencedAt, "any moment")) : row("No heartbeat for", duration(storeNow() - shard.silentSince)), row("Free in at most", countdown(shard.until, "any moment"))] : null,
         shard.reason === "PAUSED" ? row("Resumes", shard.until === null ? "on request" : ["in ", countdown(shard.until, "any moment")]) : null,
         shard.sample?.backlog ? row("Lag", `${lagText(shard.sample.backlog)}, and ${count(shard.sample.backlog.pending)} pending`) : null,
-        shard.isRemoved ? row("Being removed", "hidden from producers and read until it is drained") : null,
+        shard.isReplayed ? row("Replaying", "removed, and read again until the group has finished it") : shard.isRemoved ? row("Being removed", "hidden from producers and read until it is drained") : null,
         shard.state === "HELD" ? [row("On hold for", member(shard.heldFor)), row("Cause", CAUSES[shard.cause] || "fenced"), row("Free in", countdown(shard.until, "any moment"))] : null,
         shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null));
   }
@@ -252,7 +252,7 @@ export function chip(tags, id) {
 function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
   if (shard.state === "HELD") return shard.until === null ? "on hold" : `hold ${duration(Math.max(0, shard.until - storeNow()))}`;
-  if (shard.state === "OWNED" && shard.isRemoved) return "being removed";
+  if (shard.state === "OWNED" && shard.isRemoved) return shard.isReplayed ? "replaying" : "being removed";
   return PROBLEMS[shard.sample?.problem] ?? REASONS[shard.reason] ?? "";
 }
 

@@ -2,9 +2,9 @@
 
 import { h, badge, button, replace, table } from "./dom.js";
 import { get, monitoringPath, path } from "./api.js";
-import { ago, amount, count, countdown, millis, plural, ranges, shards, time, timeText } from "./format.js";
+import { ago, amount, count, countdown, millis, ranges, shards, time, timeText } from "./format.js";
 import { chip } from "./map.js";
-import { migrationState } from "./model.js";
+import { migrationState, migrationTitle } from "./model.js";
 
 const MAX_ROWS = 50;
 const STEPS = ["PREPARING", "ACTIVE", "DRAINING", "DEPRECATED"];
@@ -62,7 +62,7 @@ export class Migrations {
     const reached = isRollback ? steps.indexOf(row.state) : at;
     return h("article", { class: `migration ${isActive ? "active" : "over"}`, "data-migration": row.reshardingId },
       h("div", { class: "migration-head" },
-        h("strong", {}, `${count(row.fromShardCount)} → ${plural(row.toShardCount, "shard")}`),
+        h("strong", {}, migrationTitle(row)),
         badge(migrationState(row.state), isActive ? "busy" : "off"), h("small", { class: "name" }, row.reshardingId),
         isActive && !isRollback && row.canBeRolledBack !== false && this.canWrite ? button("Roll back", () => this.onRollback(row), { "data-key": `rollback-${row.reshardingId}` }) : null),
       h("ol", { class: "steps" }, steps.map((step, number) => h("li", { class: number < reached ? "done" : number === reached ? "now" : "", "aria-current": number === reached ? "step" : null }, migrationState(step).toLowerCase().replaceAll("_", " ")))),

@@ -1,6 +1,6 @@
 // View models and labels. Shard states and reasons come from the API and are not derived here.
 
-import { count, millis } from "./format.js";
+import { count, millis, plural } from "./format.js";
 
 export const STATES = {
   OWNED: "owned",
@@ -61,6 +61,12 @@ export function migrationState(state) {
   return state === "DEPRECATED" ? "COMPLETED" : state;
 }
 
+export const SWITCHES = { ORDERING_ON: "switch to ordered", ORDERING_OFF: "switch to unordered" };
+
+export function migrationTitle({ kind, fromShardCount, toShardCount }) {
+  return SWITCHES[kind] ?? `${kind === "REPAIR" ? "repair to" : `${count(fromShardCount)} →`} ${plural(toShardCount, "shard")}`;
+}
+
 /** Formats a backlog's lag, marking an estimate with "~". */
 export function lagText(backlog) {
   return `${backlog?.lagIsEstimate ? "~" : ""}${count(backlog?.lag)}`;
@@ -93,7 +99,8 @@ function letters(number) {
 
 const index = (shard) => shard.shardIndex;
 
-export function groupModel(assignments, members, flow) {
+export function groupModel(assignments, members, flow, ordering) {
+  const replaying = new Set(ordering?.replaying.map(index));
   const samples = new Map(flow.shards?.map((row) => [row.shardIndex, row]));
   // Deadlines are not enforced while writes are blocked, so no timers are shown.
   const isBlocked = Boolean(assignments.blocked);
@@ -115,6 +122,7 @@ export function groupModel(assignments, members, flow) {
       fencedAt: holder?.fencedAt ?? null,
       silentSince: holder?.silentSince ?? null,
       sample: samples.get(row.shardIndex),
+      isReplayed: replaying.has(row.shardIndex),
       isRemoved: row.shardIndex >= assignments.shardCount,
     };
   });

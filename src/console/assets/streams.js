@@ -5,6 +5,7 @@ import { get, path, post, remove } from "./api.js";
 import { count, duration, plural, shards } from "./format.js";
 import { checkField, field, textField } from "./dialog.js";
 import { confirmPlan } from "./actions.js";
+import { switchMode } from "./ordering.js";
 import { canWrite } from "./login.js";
 
 const PAGE_SIZE = 50;
@@ -32,23 +33,25 @@ export class StreamsPage {
   show({ streams, next }) {
     const turn = (pages) => { this.pages = pages; this.start(); };
     replace(this.list,
-      streams.length ? table("Streams", ["Stream", "Shards", "Groups", "Retention", "Actions"], streams.map((stream) => this.row(stream)), { class: "cards streams" }) : h("p", { class: "placeholder" }, "No streams."),
+      streams.length ? table("Streams", ["Stream", "Shards", "Mode", "Groups", "Retention", "Actions"], streams.map((stream) => this.row(stream)), { class: "cards streams" }) : h("p", { class: "placeholder" }, "No streams."),
       next || this.pages.length > 1 ? h("div", { class: "pager" },
         button("Previous", () => turn(this.pages.slice(0, -1)), { disabled: this.pages.length === 1, "data-key": "streams-previous" }),
         button("Next", () => turn([...this.pages, next]), { disabled: !next, "data-key": "streams-next" })) : null);
   }
 
-  row({ streamPrefix: stream, shardCount, consumerGroups, retentionWindowMs: windowMs, deleting }) {
-    const context = { stream, windowMs, session: this.session, onDone: () => this.start() };
+  row({ streamPrefix: stream, shardCount, ordered, consumerGroups, retentionWindowMs: windowMs, deleting }) {
+    const context = { stream, windowMs, ordered, session: this.session, onDone: () => this.start() };
     const status = h("div", { "aria-live": "polite" });
     const explain = () => get(`streams/${path(stream)}/retention`).then(showRetention, (error) => h("p", { class: "error" }, error.message)).then((content) => replace(status, content));
     return [
       [h("strong", { class: "name" }, stream), deleting ? [" ", badge("deleting", "busy")] : null],
       count(shardCount),
+      ordered === null ? "unknown" : ordered ? "ordered" : "unordered",
       consumerGroups.map((name, at) => [at ? ", " : "", h("a", { class: "name", href: `#/group/${path(stream, name)}` }, name)]),
       windowMs === null ? "off" : [duration(windowMs), " ", button("Status", explain, { class: "small" }), status],
       canWrite(this.session) ? [
         button("Set retention", () => setRetention(context), { class: "small" }), " ",
+        ordered === null ? null : [button("Switch mode", () => switchMode(context), { class: "small" }), " "],
         button("Delete stream", () => removeStream(context), { class: "small danger-text" }),
       ] : null,
     ];

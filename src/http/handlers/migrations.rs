@@ -4,8 +4,9 @@ use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_actors::ScaleOutcome;
 use rsc_protocol::GroupKey;
-use rsc_protocol::resharding::{RollbackRequest, ScaleRequest};
-use serde_json::json;
+use rsc_protocol::ordering::SkipWaitRequest;
+use rsc_protocol::resharding::{MigrationResponse, RollbackRequest, ScaleRequest};
+use serde_json::{Value, json};
 
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
@@ -43,15 +44,24 @@ async fn scale(
 ) -> Result<HttpResponse, ApiError> {
     Ok(match state.coordinator.scale(stream_prefix, group, request).await? {
         ScaleOutcome::Done(response) => {
-            let from = response.migrations.first().map(|migration| migration.from_shard_count);
-            let from = from.map(|from| json!({"shardCount": from}));
-            let after =
-                json!({"shardCount": response.target_shard_count, "reshardingId": response.resharding_id});
-            record_change(http, from, after);
+            if let Some([from, mut to]) = response.migrations.first().map(audited_states) {
+                to["reshardingId"] = json!(response.resharding_id);
+                record_change(http, from, to);
+            }
             json_response(HttpResponse::Accepted(), &response)
         }
         ScaleOutcome::Planned(plan) => json_response(HttpResponse::Ok(), &plan),
     })
+}
+
+/// Returns the stream's shard count before and after a migration, and its mode if that changes.
+fn audited_states(row: &MigrationResponse) -> [Value; 2] {
+    let [mut from, mut to] =
+        [row.from_shard_count, row.to_shard_count].map(|count| json!({"shardCount": count}));
+    if let Some(ordered) = row.kind.ordered() {
+        (from["ordered"], to["ordered"]) = (json!(!ordered), json!(ordered));
+    }
+    [from, to]
 }
 
 /// `POST …/migrations/{id}/rollback`.
@@ -62,11 +72,9 @@ pub(crate) async fn roll_back(
     JsonBody(request): JsonBody<RollbackRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.roll_back(&group, &resharding_id, request).await?;
-    record_change(
-        &http,
-        json!({"shardCount": response.to_shard_count, "reshardingId": response.resharding_id}),
-        json!({"shardCount": response.from_shard_count, "state": response.state}),
-    );
+    let [mut from, mut to] = audited_states(&response);
+    (to["reshardingId"], from["state"]) = (json!(response.resharding_id), json!(response.state));
+    record_change(&http, to, from);
     Ok(json_response(HttpResponse::Accepted(), &response))
 }
 
@@ -85,5 +93,29 @@ pub(crate) async fn list(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.migrations(&group).await?;
+    Ok(json_response(HttpResponse::Ok(), &response))
+}
+
+/// `GET …/ordering`.
+pub(crate) async fn ordering(
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+) -> Result<HttpResponse, ApiError> {
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.ordering(&group).await?))
+}
+
+/// `POST …/skip-wait`.
+pub(crate) async fn skip_wait(
+    http: HttpRequest,
+    GroupPath(group): GroupPath,
+    state: Data<AppState>,
+    JsonBody(request): JsonBody<SkipWaitRequest>,
+) -> Result<HttpResponse, ApiError> {
+    let response = state.coordinator.skip_wait(&group, request).await?;
+    if !response.dry_run {
+        let shards: Vec<u32> = response.skipped.iter().map(|shard| shard.shard_index).collect();
+        let before = json!({"watermark": response.previous_watermark, "waitingFor": shards});
+        record_change(&http, before, json!({"watermark": response.epoch}));
+    }
     Ok(json_response(HttpResponse::Ok(), &response))
 }

@@ -31,6 +31,7 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "resume",
     "seek",
     "cancel_seek",
+    "skip_wait",
     "set_retention",
     "delete_stream",
     "redrive_dead_letters",

@@ -17,6 +17,7 @@ use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
+use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
 };
@@ -191,7 +192,7 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             mutation("Delete dead letters", schema::<DeadLetterRequest>, 200, schema::<DeadLetterResponse>)
         }
         "scale_stream" => mutation(
-            "Change a stream's shard count, or return a plan (200) if `dryRun` is true",
+            "Change a stream's shard count or mode, or return a plan (200) if `dryRun` is true",
             schema::<ScaleRequest>,
             202,
             schema::<ScaleResponse>,
@@ -212,6 +213,15 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             schema::<RollbackRequest>,
             202,
             schema::<MigrationResponse>,
+        ),
+        "ordering" => {
+            read("List the shards that a group is waiting for after a resize", schema::<OrderStatus>)
+        }
+        "skip_wait" => mutation(
+            "Give up key order for one resize of a waiting group",
+            schema::<SkipWaitRequest>,
+            200,
+            schema::<SkipWaitResponse>,
         ),
         "settings" => read("Get a group's timing, pauses and running seek", schema::<ControlsResponse>),
         "change_settings" => {

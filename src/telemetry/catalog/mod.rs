@@ -150,6 +150,9 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_length() "Messages stored in the group's shards.";
     Gauge rsc_group_oldest_unacked_age_seconds()
         "Age of the oldest undelivered or pending message outside paused shards, or 0.";
+    Gauge rsc_group_order_wait_shards()
+        "Shards whose messages from before a resize hold back the group's newer messages.";
+    Gauge rsc_group_order_wait_seconds() "Time for which this instance has seen such shards, or 0.";
     Gauge rsc_shard_lag(shard) "Messages not yet delivered.";
     Gauge rsc_shard_pending(shard) "Messages delivered and not acknowledged.";
     Gauge rsc_shard_length(shard) "Messages stored.";
@@ -204,8 +207,8 @@ const ACTORS: &[Metric] = define! {
         "Commit attempts: `applied`, `conflict`, `unknown`, `not_applied`.";
     Counter rsc_index_refresh_total(outcome) "Reads of the group index: `done`, `failed`.";
     Counter rsc_stream_read_total(query, outcome)
-        "Uncached monitoring queries (`offsets`, `consumption`, `messages`, `history`). Outcomes: \
-         `done`, `failed`, `overloaded`.";
+        "Uncached monitoring queries (`offsets`, `consumption`, `messages`, `history`, `ordering`). \
+         Outcomes: `done`, `failed`, `overloaded`.";
 };
 
 const STORE: &[Metric] = define! {

@@ -66,6 +66,7 @@ async fn enforces_roles() {
                 "/migrations",
                 "/offsets",
                 "/lag",
+                "/ordering",
                 "/actor",
                 "/history",
             ]
@@ -83,6 +84,7 @@ async fn enforces_roles() {
         (Method::POST, format!("{path}/migrations/x/rollback")),
         (Method::POST, format!("{path}/settings")),
         (Method::POST, format!("{path}/pause")),
+        (Method::POST, format!("{path}/skip-wait")),
         (Method::POST, format!("{path}/resume")),
         (Method::POST, format!("{path}/seek")),
         (Method::DELETE, format!("{path}/seek")),

@@ -15,6 +15,7 @@ pub(crate) mod many_groups;
 mod monitoring;
 pub(crate) mod names;
 pub(crate) mod openapi;
+mod ordering;
 pub(crate) mod redis_failures;
 pub(crate) mod redis_misconfiguration;
 pub(crate) mod routing;

@@ -204,6 +204,7 @@ async fn responses_match_schemas() {
     // A single-group stream is scaled, rolled back and deleted.
     api.create_stream("s", 1).await;
     let path = format!("{root}/s/groups/s");
+    redis.exec(&["XADD", "s:0", "*", "a", "b"]);
     let mut scale = scale_body(2);
     scale["deprecatedAfter"] = json!("2100-01-01T00:00:00Z");
     let scaled = contract.check_as("scale_group", 202, &api.post(&format!("{path}/scale"), &scale).await);
@@ -211,6 +212,8 @@ async fn responses_match_schemas() {
     let stream =
         Stream { api: api.clone(), prefix: "s".to_owned(), groups: vec![GroupKey::new("s", "s").unwrap()] };
     stream.wait_for(&id, MigrationState::Active).await;
+    contract.check_as("ordering", 200, &api.get("/coord/v1/monitoring/streams/s/groups/s/ordering").await);
+    contract.check_as("skip_wait", 200, &api.post(&format!("{path}/skip-wait"), &audit_fields).await);
     contract.check_as("roll_back", 202, &stream.try_roll_back(&id).await);
     contract.read_everything(&api, "s", "s", &id).await;
     stream.wait_for(&id, MigrationState::RolledBack).await;

@@ -21,7 +21,7 @@ async fn redrives_original_fields_to_the_current_shard() {
     let key = ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(1)).unwrap();
     let script = "redis.call('XADD', KEYS[1], '1-1', 'rsc-stream', 'orders:0', 'rsc-id', '1-0', \
         'rsc-deliveries', 5, 'rsc-group', 'billing', 'rsc-error', 'failed', 'rsc-key', ARGV[1], \
-        'rsc-only-group', 'billing', 'rsc-id', '\\255\\0')";
+        'rsc-only-group', 'billing', 'rsc-epoch', 7, 'rsc-id', '\\255\\0')";
     fixture.redis.exec(&["EVAL", script, "1", DLQ, key]);
     fixture.exec("XADD orders:billing:dlq 1-2 rsc-stream orders:1 rsc-id 1-0 rsc-deliveries 5 n old");
     fixture.exec("XADD orders:billing:dlq 1-3 rsc-stream orders:8 rsc-id 1-0 rsc-deliveries 5 n removed");

@@ -153,6 +153,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         join_metadata_version,
         has_heartbeat,
         reported_ownership,
+        keeps_order,
         current,
         granted,
         revoking,
@@ -186,6 +187,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         && *instance_id == after.instance_id
         && *has_heartbeat == after.has_heartbeat
         && *reported_ownership == after.reported_ownership
+        && *keeps_order == after.keeps_order
         && *rebalance_timeout_ms == after.rebalance_timeout_ms
         && *terminated_at == after.terminated_at
         && *termination == after.termination

@@ -61,6 +61,8 @@ pub(crate) struct StoredMember {
     has_heartbeat: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reported_ownership: Option<bool>,
+    #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
+    keeps_order: bool,
     #[serde(
         rename = "unread",
         default,
@@ -143,6 +145,7 @@ impl StoredMember {
             join_metadata_version: self.join_metadata_version.unwrap_or_default(),
             has_heartbeat,
             reported_ownership: self.reported_ownership.unwrap_or(has_heartbeat),
+            keeps_order: self.keeps_order,
             granted: granted.collect(),
             revoking: revoking
                 .filter_map(|row| {
@@ -226,6 +229,7 @@ impl StoredMember {
             join_metadata_version: Some(member.join_metadata_version),
             has_heartbeat: Some(member.has_heartbeat),
             reported_ownership: Some(member.reported_ownership),
+            keeps_order: member.keeps_order,
             unconfirmed: member.unconfirmed,
             terminated_at: member.terminated_at,
             termination: member.termination,

@@ -23,10 +23,9 @@ pub enum CommandError {
     #[error("group {group} has {}", live_members(*.count))]
     DeleteWithLiveMembers { group: GroupKey, count: usize },
     #[error(
-        "migration {} of stream {stream_prefix} ({} to {}, {}) is running",
+        "migration {} of stream {stream_prefix} ({}, {}) is running",
         .migration.resharding_id,
-        .migration.from_shard_count,
-        pluralize(.migration.to_shard_count, "shard"),
+        .migration.kind().describe(.migration.from_shard_count, .migration.to_shard_count),
         .migration.state.as_str()
     )]
     MigrationRunning { stream_prefix: String, migration: Box<Migration> },
@@ -50,6 +49,8 @@ pub enum ControlError {
     SeekRunning,
     #[error("no seek is in progress")]
     NoSeek,
+    #[error("its wait has ended, or its stream was resized or its cursors moved in the meantime")]
+    NotWaiting,
     #[error("a seek is not possible while migration {0} is running")]
     MigrationRunning(String),
 }
@@ -84,7 +85,7 @@ pub enum StepError {
     TooEarly(Timestamp),
     #[error("a finished migration cannot be rolled back")]
     RollbackAfterFinish,
-    #[error("a repair of differing shard counts cannot be rolled back")]
+    #[error("a repair after lost writes cannot be rolled back")]
     RollbackOfRepair,
     #[error("its removed shards are already being deleted")]
     RollbackAfterDelete,
@@ -118,6 +119,7 @@ impl CommandError {
                 ControlError::TimeoutBelowLease { .. } => ErrorCode::InvalidRequest,
                 ControlError::UnknownShards(_) | ControlError::NoSeek => ErrorCode::NotFound,
                 ControlError::SeekRunning => ErrorCode::SeekInProgress,
+                ControlError::NotWaiting => ErrorCode::GroupNotWaiting,
                 ControlError::MigrationRunning(_) => ErrorCode::ActiveMigrationExists,
             },
             Self::Step { cause, .. } => match **cause {

@@ -249,6 +249,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
         join_metadata_version,
         has_heartbeat: false,
         reported_ownership: false,
+        keeps_order: request.watermark.is_some(),
         current: ShardSet::new(),
         granted: BTreeMap::new(),
         revoking: BTreeMap::new(),
@@ -323,16 +324,18 @@ pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
 /// Renews the lease and stores the request's sequence, version and capacity.
 pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     renew_lease(txn, &request.member_id);
-    let had_heartbeat = txn.member(&request.member_id).is_some_and(|member| member.has_heartbeat);
+    let keeps_order = request.watermark.is_some();
+    let is_unchanged =
+        txn.member(&request.member_id).is_some_and(|it| it.has_heartbeat && it.keeps_order == keeps_order);
     if let Some(member) = txn.touch(&request.member_id) {
-        member.has_heartbeat = true;
+        (member.has_heartbeat, member.keeps_order) = (true, keeps_order);
         let lease = &mut member.lease;
         lease.sequence = lease.sequence.max(effective_sequence(request));
         lease.metadata_version = request.metadata_version;
         lease.runtime_max_concurrency = request.runtime_consumer_capacity.runtime_max_concurrency;
         lease.active_consumer_workers = busy_workers(request);
     }
-    txn.metadata_changed |= !had_heartbeat;
+    txn.metadata_changed |= !is_unchanged;
 }
 
 /// Starts or continues a leave. The member owns its shards until it reports them released.

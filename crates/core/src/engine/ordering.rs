@@ -44,12 +44,19 @@ pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>) {
 }
 
 /// Applies `raise`. It has no effect if the layout has changed or a seek has ended since.
+///
+/// An override that would have no effect is rejected.
 pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) -> Result<(), CommandError> {
+    let reject = |cause| Err(CommandError::Control { group: txn.group.key.clone(), cause });
     if txn.group.is_correcting() {
-        return Err(CommandError::Control { group: txn.group.key.clone(), cause: ControlError::Correcting });
+        return reject(ControlError::Correcting);
     }
-    let is_current = |it: &&mut KeyOrder| (it.layout, it.seeks) == (raise.layout, raise.seeks);
-    let Some(ordering) = txn.group.ordering.as_mut().filter(is_current) else { return Ok(()) };
+    let is_current = |it: &KeyOrder| (it.layout, it.seeks) == (raise.layout, raise.seeks);
+    let would_raise = |it: &KeyOrder| is_current(it) && it.is_waiting() && it.watermark < raise.epoch;
+    if raise.is_override && !txn.group.ordering.as_ref().is_some_and(would_raise) {
+        return reject(ControlError::NotWaiting);
+    }
+    let Some(ordering) = txn.group.ordering.as_mut().filter(|it| is_current(it)) else { return Ok(()) };
     let watermark = raise.epoch.min(ordering.layout.epoch);
     let is_raised = watermark > ordering.watermark;
     ordering.watermark = ordering.watermark.max(watermark);

@@ -265,6 +265,7 @@ impl Group {
             assignment_epoch: self.assignment_epoch,
             metadata_version: self.metadata_version,
             shard_count: self.shard_count,
+            ordered: self.ordering.is_some(),
             active_migration: self.active_resharding_id.clone(),
             target_assignment_summary: count(&mut self.targets.iter().map(|(id, set)| (id, set.len()))),
             current_assignment_summary: count(&mut self.live_members().map(|(id, m)| (id, m.current.len()))),

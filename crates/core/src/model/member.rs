@@ -31,6 +31,8 @@ pub struct Member {
     pub has_heartbeat: bool,
     /// Whether this incarnation has ever reported an owned or revoking shard.
     pub reported_ownership: bool,
+    /// Whether this incarnation's heartbeats have `watermark`, so that it keeps key order.
+    pub keeps_order: bool,
     /// The shards the member last reported reading.
     pub current: ShardSet,
     /// The shards granted to the member and not yet released.

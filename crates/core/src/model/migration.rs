@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, RollbackNote};
+use rsc_protocol::resharding::{MigrationKind, MigrationResponse, MigrationState, Retire, RollbackNote};
 use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 
@@ -242,6 +242,17 @@ impl Migration {
         removed
     }
 
+    /// Returns the purpose of the migration.
+    #[must_use]
+    pub fn kind(&self) -> MigrationKind {
+        match (self.layouts.rollback, self.layouts.forward) {
+            _ if self.repairs => MigrationKind::Repair,
+            (None, Some(_)) => MigrationKind::OrderingOn,
+            (Some(_), None) => MigrationKind::OrderingOff,
+            _ => MigrationKind::Resize,
+        }
+    }
+
     /// Builds the HTTP API representation.
     #[must_use]
     pub fn response(&self, group: &GroupKey) -> MigrationResponse {
@@ -250,6 +261,7 @@ impl Migration {
             resharding_id: self.resharding_id.clone(),
             stream_prefix: group.stream_prefix().to_owned(),
             consumer_group: group.consumer_group().to_owned(),
+            kind: self.kind(),
             from_shard_count: self.from_shard_count,
             to_shard_count: self.to_shard_count,
             state: self.state,
@@ -344,7 +356,7 @@ impl Group {
 
     /// Returns the read set without replayed shards, which migrations neither drain nor wait for.
     #[must_use]
-    pub(crate) fn migration_read_set(&self) -> ReadSet<'_> {
+    pub fn migration_read_set(&self) -> ReadSet<'_> {
         let removed = self.active_migration().map_or(NO_SHARDS, Migration::draining);
         ReadSet { count: self.shard_count, removed: Cow::Borrowed(removed) }
     }

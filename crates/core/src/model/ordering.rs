@@ -59,6 +59,21 @@ impl KeyOrder {
         fences.iter().filter(|(shard, fence)| blocks(**shard, fence)).map(|(shard, _)| *shard).collect()
     }
 
+    /// Returns the shards whose oldest unacknowledged message is above the watermark.
+    #[must_use]
+    pub fn delayed(&self, fences: &BTreeMap<u32, ShardFence>) -> ShardSet {
+        let delayed = fences.iter().filter(|(_, fence)| fence.oldest_epoch > Some(self.watermark));
+        delayed.map(|(shard, _)| *shard).collect()
+    }
+
+    /// Returns the epoch of the oldest resize that the group has not passed, if it is waiting.
+    #[must_use]
+    pub fn next_epoch(&self, fences: &BTreeMap<u32, ShardFence>) -> Option<u64> {
+        let known = fences.values().flat_map(|fence| fence.boundaries.keys().copied().chain([fence.epoch()]));
+        let later = known.filter(|epoch| *epoch > self.watermark);
+        self.is_waiting().then(|| later.fold(self.layout.epoch, u64::min))
+    }
+
     /// Returns the progress that the fences of the group's whole read set show, if there is any.
     #[must_use]
     pub fn measure(&self, fences: &BTreeMap<u32, ShardFence>) -> Option<WatermarkRaise> {
@@ -173,6 +188,17 @@ impl Group {
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.ordering.as_ref().is_some_and(|ordering| ordering.fenced)
+    }
+
+    /// Returns whether the group reads the removed `shard` again.
+    #[must_use]
+    pub fn is_replaying(&self, shard: u32) -> bool {
+        self.ordering.as_ref().is_some_and(|ordering| ordering.replaying.contains(shard))
+    }
+
+    /// Returns the active members whose client ignores the watermark.
+    pub fn unordered_members(&self) -> impl Iterator<Item = &String> {
+        self.live_members().filter(|(_, member)| !member.keeps_order).map(|(id, _)| id)
     }
 
     /// Returns the group's watermark, or `None` if its stream is not ordered.

@@ -33,6 +33,7 @@ pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
         consumer_group: group.key.consumer_group().to_owned(),
         moves: moves.collect(),
         shards_per_member: finished.iter().map(|(id, shards)| (id.clone(), shards.len())).collect(),
+        unordered_members: group.unordered_members().cloned().collect(),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Chooses the next migration actions by comparing the groups of a stream.
 
 use rsc_protocol::ordering::ShardLayout;
-use rsc_protocol::pluralize;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
+use rsc_protocol::{Timestamp, pluralize};
 
 use super::drain::{drain, finish_when_due, removed_shards, routing_leases_end};
 use super::fences::{NewestLayout, next_epoch};
@@ -125,7 +125,7 @@ fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     }
     let due = routing_leases_end(view, latest);
     if due > view.now {
-        return Plan::wait(format!("producers may use the former count until {due}"), Some(due));
+        return wait_for_clients(latest, "former", due);
     }
     let removed = removed_shards(view, latest);
     if removed.is_empty() {
@@ -138,6 +138,12 @@ fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
         return Plan::run(begin);
     }
     drain(view, latest, &removed)
+}
+
+fn wait_for_clients(latest: &LatestMigration, adjective: &str, due: Timestamp) -> Plan {
+    let (clients, setting) =
+        if latest.spec.switches_ordering() { ("clients", "mode") } else { ("producers", "count") };
+    Plan::wait(format!("{clients} may use the {adjective} {setting} until {due}"), Some(due))
 }
 
 fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
@@ -177,7 +183,7 @@ fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     let removed = removed_shards(view, latest);
     let due = routing_leases_end(view, latest);
     if due > view.now && (!removed.is_empty() || (published && latest.spec.switches_ordering())) {
-        return Plan::wait(format!("producers may use the rolled-back count until {due}"), Some(due));
+        return wait_for_clients(latest, "rolled-back", due);
     }
     if removed.is_empty() {
         return finish_when_due(view, latest);

@@ -5,6 +5,15 @@ use std::collections::BTreeMap;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 
+/// Optional parts of a sample.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SampleOptions {
+    /// Also read [`StreamSample::fence_epoch`].
+    pub fence: bool,
+    /// Count only the messages up to and including this ID as [`GroupSample::lag`].
+    pub until: Option<EntryId>,
+}
+
 /// The result of sampling a shard's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardSample {
@@ -29,6 +38,8 @@ pub struct StreamSample {
     pub entries_added: Option<u64>,
     /// Whether `XDEL` ever removed a message. `false` before Redis 7.
     pub has_deletions: bool,
+    /// The epoch of the shard's fence, or 0 without one. `None` if it was not or could not be read.
+    pub fence_epoch: Option<u64>,
     /// The requested groups that exist on the stream.
     pub groups: BTreeMap<String, GroupSample>,
     /// The work done in Redis: 1 per group, plus 1 per ten messages or 16 KiB counted.

@@ -9,7 +9,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 
 use crate::api::drain::DrainBlocker;
-use crate::api::sample::ShardSample;
+use crate::api::sample::{SampleOptions, ShardSample};
 use crate::api::types::StoreError;
 
 /// Lock-free reads of shard streams and group histories.
@@ -37,6 +37,7 @@ pub trait StreamReads: Send + Sync + 'static {
         _stream_prefix: &str,
         _shard: u32,
         _groups: &[String],
+        _options: SampleOptions,
     ) -> Result<ShardSample, StoreError> {
         Ok(ShardSample::Absent)
     }

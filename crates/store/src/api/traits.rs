@@ -4,7 +4,7 @@
 //! is unavailable or rejects a command. Callers must derive deadlines from the returned Redis time,
 //! never from a local clock (protocol: "Redis layout").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use async_trait::async_trait;
@@ -256,11 +256,12 @@ pub trait HealthCheck: Send + Sync + 'static {
 
     /// Finds missing ACL permissions and server conditions that block writes.
     ///
-    /// Covers the keys and shards of `groups`, including `XGROUP CREATE` if `provisioning` is set.
-    /// Writes only to a temporary probe key.
+    /// Covers the keys and shards of `groups`, including `XGROUP CREATE` if `provisioning` is set,
+    /// and the fences of `ordered_streams`. Writes only to a temporary probe key.
     async fn check_access(
         &self,
         _groups: &[GroupKey],
+        _ordered_streams: &BTreeSet<&str>,
         _provisioning: bool,
     ) -> Result<AccessCheck, StoreError> {
         Ok(AccessCheck::default())

@@ -23,7 +23,7 @@ mod settings;
 mod stream_data;
 mod stream_reads;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -494,8 +494,13 @@ impl HealthCheck for RedisStore {
         preflight::preflight(self).await
     }
 
-    async fn check_access(&self, groups: &[GroupKey], provisioning: bool) -> Result<AccessCheck, StoreError> {
-        preflight::check_access(self, groups, provisioning).await
+    async fn check_access(
+        &self,
+        groups: &[GroupKey],
+        ordered_streams: &BTreeSet<&str>,
+        provisioning: bool,
+    ) -> Result<AccessCheck, StoreError> {
+        preflight::check_access(self, groups, ordered_streams, provisioning).await
     }
 
     fn kind(&self) -> &'static str {

@@ -2,6 +2,7 @@
 
 use redis::Value;
 use rsc_protocol::Timestamp;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::RedisStore;
@@ -12,13 +13,18 @@ use crate::api::sample::{GroupSample, ShardSample, StreamSample};
 use crate::api::types::StoreError;
 
 impl RedisStore {
-    /// Samples `key`, calling the script again for the groups that it deferred.
-    pub(super) async fn sample(&self, key: &str, groups: &[String]) -> Result<ShardSample, StoreError> {
-        let (mut sample, mut deferred) = self.sample_once(key, groups).await?;
+    /// Samples a shard and optionally its fence, calling the script again for the groups that it deferred.
+    pub(super) async fn sample(
+        &self,
+        keys: &[&str],
+        groups: &[String],
+        until: Option<EntryId>,
+    ) -> Result<ShardSample, StoreError> {
+        let (mut sample, mut deferred) = self.sample_once(keys, groups, until).await?;
         while let ShardSample::Stream(stream) = &mut sample
             && !deferred.is_empty()
         {
-            match self.sample_once(key, &deferred).await? {
+            match self.sample_once(keys, &deferred, until).await? {
                 (ShardSample::Stream(more), rest) => {
                     stream.groups.extend(more.groups);
                     stream.cost += more.cost;
@@ -32,10 +38,12 @@ impl RedisStore {
 
     async fn sample_once(
         &self,
-        key: &str,
+        keys: &[&str],
         groups: &[String],
+        until: Option<EntryId>,
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
-        let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.sample, &[key], groups).await;
+        let arguments = [&[until.map(|id| id.to_string()).unwrap_or_default()], groups].concat();
+        let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await;
         let mut items = list(reply.map_err(CommandError::into_error)?)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {
@@ -49,6 +57,7 @@ impl RedisStore {
             last_generated_id: parse_id(next()?)?,
             entries_added: optional(next()?, number)?,
             has_deletions: number(next()?)? != 0,
+            fence_epoch: optional(next()?, text)?.and_then(|epoch| epoch.parse().ok()),
             groups: list(next()?)?.into_iter().map(parse_group).collect::<Result<_, _>>()?,
             cost: number(next()?)?,
         };

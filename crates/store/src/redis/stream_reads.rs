@@ -9,7 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::{Cmd, Value};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use super::RedisStore;
 use super::drain::parse_blocker;
 use super::reply::{bytes, list, number, text, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::sample::ShardSample;
+use crate::api::sample::{SampleOptions, ShardSample};
 use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
@@ -62,8 +62,17 @@ impl StreamReads for RedisStore {
         stream_prefix: &str,
         shard: u32,
         groups: &[String],
+        options: SampleOptions,
     ) -> Result<ShardSample, StoreError> {
-        self.sample(&shard_key(stream_prefix, shard), groups).await
+        let key = shard_key(stream_prefix, shard);
+        if options.fence {
+            match self.sample(&[&key, &fence_key(stream_prefix, shard)], groups, options.until).await {
+                // The lag does not depend on a fence that is denied, damaged or in a migrating slot.
+                Err(StoreError::Rejected(_)) => {}
+                result => return result,
+            }
+        }
+        self.sample(&[&key], groups, options.until).await
     }
 
     async fn existing_streams(

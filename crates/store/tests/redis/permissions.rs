@@ -7,8 +7,8 @@ use crate::support::{create_group, expect_applied, group, lock_and_load, token};
 use rsc_core::{ShardSet, Tombstone};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{
-    GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore, ShardDeletion, ShardView,
-    StoreError, StreamAdmin, StreamReads, WriteOutcome,
+    Fences, GroupIndex, HealthCheck, LockResult, MessageRange, MetadataStore, RedisStore, ShardDeletion,
+    ShardView, StoreError, StreamAdmin, StreamReads, WriteOutcome,
 };
 use rsc_testkit::RedisServer;
 
@@ -221,6 +221,8 @@ async fn documented_permissions_are_sufficient() {
     let ShardView::Stream(view) = &views[&0] else { panic!("{views:?}") };
     assert!(view.memory_bytes.is_some());
     assert!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap()[&0].is_some());
+    let layout = rsc_protocol::ordering::ShardLayout { epoch: 2, shard_count: 1, previous_shard_count: 1 };
+    assert_eq!(store.fences("orders", &shards, Some(layout), Some("billing")).await.unwrap()[&0].epoch(), 2);
     store.existing_streams("orders", 0..3).await.unwrap();
     for newest_first in [false, true] {
         let range = MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first, limit: 5 };
@@ -233,7 +235,7 @@ async fn documented_permissions_are_sufficient() {
         store.delete_shard("orders", 0, &["billing".into()], rsc_protocol::Timestamp::MAX).await.unwrap();
     assert_eq!(deletion, ShardDeletion::Deleted);
     store.ping().await.unwrap();
-    let access = store.check_access(std::slice::from_ref(&group), true).await.unwrap();
+    let access = store.check_access(std::slice::from_ref(&group), &["orders"].into(), true).await.unwrap();
     assert!(access.missing_permissions.is_empty(), "{access:?}");
     assert!(access.write_error.is_none() && !access.all_masters_affected, "{access:?}");
     let (holder, _) = lock_and_load(&store, &group, Some(&version)).await;

@@ -25,7 +25,7 @@ fn start() -> RedisServer {
 }
 
 async fn stream(server: &RedisServer, groups: &[String]) -> StreamSample {
-    match store(server.url()).sample_shard("orders", 0, groups).await.unwrap() {
+    match store(server.url()).sample_shard("orders", 0, groups, Default::default()).await.unwrap() {
         ShardSample::Stream(stream) => stream,
         other => panic!("{other:?}"),
     }

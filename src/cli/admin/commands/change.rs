@@ -14,7 +14,7 @@ use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::cli::admin::error::CommandResult;
-use crate::cli::admin::output::format::{escaped, migration_state, wire_name};
+use crate::cli::admin::output::format::{escaped, migration_state, mode, wire_name};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::prompt::confirm;
@@ -35,6 +35,10 @@ pub(crate) struct CreateArguments {
     /// Shard count [default: the stream's count, or the coordinator's default]
     #[arg(long, value_name = "N")]
     shards: Option<i64>,
+    /// Whether a resize keeps the order of each key's messages; false publishes with plain XADD
+    /// [default: the stream's mode, or true]
+    #[arg(long, value_name = "BOOL")]
+    ordered: Option<bool>,
     /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID
     #[arg(long, value_name = "POSITION")]
     start: Option<Position>,
@@ -145,7 +149,8 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     let requested_by = arguments.change.requested_by(client.user())?;
     if arguments.change.dry_run {
         let (group, groups) = (arguments.group.as_deref(), arguments.groups.as_slice());
-        let creation = Creation { stream, group, groups, shards: arguments.shards };
+        let creation =
+            Creation { stream, group, groups, shards: arguments.shards, ordered: arguments.ordered };
         let requester =
             Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
         let plan = dry_run::preflight(client, &requester, dry_run::plan_creation(client, &creation));
@@ -166,6 +171,9 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     });
     if let Some(shards) = arguments.shards {
         body["initialShardCount"] = json!(shards);
+    }
+    if let Some(ordered) = arguments.ordered {
+        body["ordered"] = json!(ordered);
     }
     if let Some(reason) = &arguments.reason {
         body["reason"] = json!(reason);
@@ -260,10 +268,13 @@ pub(crate) async fn roll_back(
         return screen.json(&response.text);
     }
     let row: MigrationResponse = response.parse()?;
+    let effect = match row.kind.ordered() {
+        Some(ordered) => format!("the stream is {} again", mode(!ordered)),
+        None => format!("producers are back at {}", pluralize(row.from_shard_count, "shard")),
+    };
     screen.print(&escaped(&format!(
-        "migration {id} is {}: producers are back at {}; run {} to follow progress",
+        "migration {id} is {}: {effect}; run {} to follow progress",
         migration_state(row.state),
-        pluralize(row.from_shard_count, "shard"),
         shell_command("migrations", &[stream], "")
     )))
 }

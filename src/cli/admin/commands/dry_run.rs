@@ -10,7 +10,7 @@ use rsc_protocol::auth::SessionResponse;
 use rsc_protocol::diagnostics::{Assignments, Members, Reason};
 use rsc_protocol::instance::{Compatibility, Health};
 use rsc_protocol::keys::candidates;
-use rsc_protocol::resharding::{MigrationResponse, MigrationState};
+use rsc_protocol::resharding::{MigrationKind, MigrationResponse, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 use serde_json::json;
 
@@ -18,7 +18,7 @@ use super::migrations::predicted_blockers;
 use super::status::{find_member, has_metadata, warning_suffix};
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
-use crate::cli::admin::output::format::{duration, escaped, migration_state, wire_name};
+use crate::cli::admin::output::format::{duration, escaped, migration_state, mode, wire_name};
 use crate::cli::admin::output::screen::Screen;
 
 pub(crate) const WOULD_BE_REJECTED: &str = "the request would be rejected";
@@ -132,6 +132,7 @@ pub(crate) struct Creation<'a> {
     /// The groups of a new stream.
     pub(crate) groups: &'a [String],
     pub(crate) shards: Option<i64>,
+    pub(crate) ordered: Option<bool>,
 }
 
 pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> CommandResult<Plan> {
@@ -243,6 +244,8 @@ fn creation_conflict(existing: &[GroupResponse], creation: &Creation<'_>, names:
         } else if creation.shards.is_some_and(|count| count != i64::from(group.shard_count)) {
             let count = pluralize(group.shard_count, "shard");
             (ErrorCode::ShardCountMismatch, format!("the stream has {count}: omit --shards"))
+        } else if creation.ordered.is_some_and(|ordered| ordered != group.ordered) {
+            (ErrorCode::InvalidRequest, format!("the stream is {}: omit --ordered", mode(group.ordered)))
         } else {
             continue;
         };
@@ -338,17 +341,23 @@ fn roll_back(row: &MigrationResponse) -> Plan {
         return Plan::Accepted(format!("migration {id} is already {state}: nothing would be changed"));
     }
     if row.state == MigrationState::Deprecated || !row.can_be_rolled_back {
-        let message = format!(
-            "migration {id} is {state} and can no longer be rolled back: scale to {} instead",
-            pluralize(row.from_shard_count, "shard")
-        );
+        let instead = match row.kind.ordered() {
+            Some(ordered) => format!("scale with --ordered {}", !ordered),
+            None => format!("scale to {}", pluralize(row.from_shard_count, "shard")),
+        };
+        let message = match row.kind {
+            MigrationKind::Repair => format!("migration {id} is a repair, which cannot be rolled back"),
+            _ => format!("migration {id} is {state} and can no longer be rolled back: {instead} instead"),
+        };
         return Plan::rejected(ErrorCode::RollbackNotAllowed, &message);
     }
+    let change = match row.kind.ordered() {
+        Some(ordered) => format!("{} to {}", mode(ordered), mode(!ordered)),
+        None => row.kind.describe(row.to_shard_count, row.from_shard_count),
+    };
+    let stream = &row.stream_prefix;
     let mut parts = vec![format!(
-        "migration {id} of stream {} ({state}) would be rolled back from {} to {} in all groups",
-        row.stream_prefix,
-        row.to_shard_count,
-        pluralize(row.from_shard_count, "shard")
+        "migration {id} of stream {stream} ({state}) would be rolled back from {change} in all groups"
     )];
     parts.extend(predicted_blockers(&row.way_back_held_up_by));
     Plan::Accepted(parts.join("; "))

@@ -5,12 +5,14 @@ use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ReasonRow, ShardRow, ShardState};
 use rsc_protocol::lag::{FlowProblem, GroupLag};
 use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
+use rsc_protocol::ordering::{BlockingShard, OrderStatus};
 use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::{Value, json};
 
 use super::lag::{describe_backlog, describe_problem, describe_sample};
 use super::migrations::{describe_blockers, fetch_related};
+use super::ordering::describe_wait;
 use super::status::find_member;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
@@ -73,6 +75,7 @@ pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &Explai
             "explanation": lines,
             "reasons": assignments.reasons,
             "flow": details.lag,
+            "ordering": details.ordering,
             "history": events,
         });
         return screen.json(&document.to_string());
@@ -91,6 +94,8 @@ struct GroupDetails {
     members: Members,
     /// `None` if the coordinator is too old to sample lag.
     lag: Option<GroupLag>,
+    /// `None` if it could not be read.
+    ordering: Option<OrderStatus>,
     migration: Option<MigrationResponse>,
     /// The running migration's status in the other groups that it is waiting for.
     related: Vec<MigrationResponse>,
@@ -102,11 +107,20 @@ impl GroupDetails {
         let assignments = client.fetch(&path("assignments")).await?;
         let members = client.fetch(&path("members")).await?;
         let lag = client.fetch(&path("lag")).await.ok();
+        let ordering = client.fetch(&path("ordering")).await.ok();
         let list: MigrationsResponse = client.fetch(&path("migrations")).await?;
         let active = list.active_resharding_id.as_ref();
         let migration = list.migrations.into_iter().find(|row| Some(&row.resharding_id) == active);
         let related = fetch_related(client, migration.as_slice()).await;
-        Ok(GroupDetails { name: format!("{stream}/{group}"), assignments, members, lag, migration, related })
+        Ok(GroupDetails {
+            name: format!("{stream}/{group}"),
+            assignments,
+            members,
+            lag,
+            ordering,
+            migration,
+            related,
+        })
     }
 
     fn find_shard(&self, index: u32) -> CommandResult<&ShardRow> {
@@ -139,6 +153,24 @@ impl GroupDetails {
         problems.map(describe_problem).flat_map(|[message, hint]| [format!("- {message}"), hint]).collect()
     }
 
+    /// Formats the blocking shards that match `filter`, and the command that skips the wait.
+    fn waits(&self, filter: impl Fn(&BlockingShard) -> bool) -> Vec<String> {
+        let Some(status @ OrderStatus { next_epoch: Some(epoch), .. }) = &self.ordering else {
+            return Vec::new();
+        };
+        let mut lines: Vec<_> =
+            describe_wait(status, filter).iter().map(|line| format!("- {line}")).collect();
+        if !lines.is_empty() {
+            let names = [self.assignments.stream_prefix.as_str(), &self.assignments.consumer_group];
+            let skip = shell_command("skip-wait", &names, &format!("--epoch {epoch} --reason TEXT"));
+            lines.extend([
+                "  hint: to give up key order for this resize, run:".to_owned(),
+                format!("  {skip}"),
+            ]);
+        }
+        lines
+    }
+
     fn explain_group(&self) -> Vec<String> {
         let GroupDetails { name, assignments, .. } = self;
         let live = self.members.live().count() as u64;
@@ -153,6 +185,7 @@ impl GroupDetails {
             let attention = match assignments.warnings().next() {
                 _ if self.lag.as_ref().is_some_and(|lag| lag.status.is_degraded()) => " but degraded",
                 Some(_) => " but needs attention",
+                None if self.ordering.as_ref().is_some_and(|it| !it.waiting_for.is_empty()) => " but waiting",
                 None => "",
             };
             let read = if live == 1 { "reads" } else { "read" };
@@ -167,12 +200,14 @@ impl GroupDetails {
         lines.extend(behind.map(|lag| format!("- backlog: {}", describe_sample(lag))));
         lines.extend(self.problems(|_| true));
         lines.extend(self.reasons(|_| true));
+        lines.extend(self.waits(|_| true));
+        let replaying = self.ordering.iter().map(|it| &it.replaying).filter(|shards| !shards.is_empty());
+        lines.extend(replaying.map(|shards| format!("- replaying removed {}", shards.describe())));
         if let Some(migration) = &self.migration {
             lines.push(format!(
-                "migration {} from {} to {} is {}",
+                "migration {} ({}) is {}",
                 migration.resharding_id,
-                migration.from_shard_count,
-                pluralize(migration.to_shard_count, "shard"),
+                migration.kind.describe(migration.from_shard_count, migration.to_shard_count),
                 migration_state(migration.state)
             ));
             lines.extend(describe_blockers(self.migration.as_slice(), &self.related, assignments.read_at));
@@ -205,7 +240,13 @@ impl GroupDetails {
             row.shard_indexes.contains(&index)
                 || (row.reason.is_warning() && involved.contains(&&row.member_id))
         }));
-        if index >= self.assignments.shard_count {
+        // A shard that does not block the group waits for those that do.
+        let is_blocking =
+            self.ordering.iter().flat_map(|it| &it.waiting_for).any(|row| row.shard_index == index);
+        lines.extend(self.waits(|row| !is_blocking || row.shard_index == index));
+        if self.ordering.as_ref().is_some_and(|it| it.replaying.contains(index)) {
+            lines.push("- the shard was removed and is replayed until the group has finished it".to_owned());
+        } else if index >= self.assignments.shard_count {
             lines.push("- the shard is being removed and is read until it is drained".to_owned());
         }
         let only_this_shard = |migration: &MigrationResponse| {
@@ -255,6 +296,7 @@ impl GroupDetails {
             lines.push(format!("- it {}{age}; it may rejoin", describe_termination(member.termination)));
         }
         lines.extend(self.problems(|problem| problem.member_id.as_ref() == Some(id)));
+        lines.extend(self.waits(|row| row.owner.as_ref() == Some(id)));
         lines.extend(self.reasons(|row| {
             row.is_about(id) || row.shard_indexes.iter().any(|shard| target.contains(*shard))
         }));

@@ -119,7 +119,11 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
             .abbreviated(&["OWNER"])
             .optional(&["LENGTH", "PENDING"]);
     for shard in &group.shards {
-        let note = shard.paused.then_some("paused").or(shard.hot.then_some("hot"));
+        let note = shard
+            .paused
+            .then_some("paused")
+            .or(shard.waiting.then_some("waiting"))
+            .or(shard.hot.then_some("hot"));
         let note = shard.problem.map(wire_name).or(note.map(str::to_owned));
         let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
         let note = note.map_or_else(|| plain(NONE), |note| state(&note));

@@ -76,7 +76,7 @@ pub(crate) async fn migrations(
             table.row([
                 field(group),
                 field(&row.resharding_id),
-                plain(format!("{} -> {}", row.from_shard_count, row.to_shard_count)),
+                plain(describe_change(row)),
                 state(migration_state(row.state)),
                 plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
@@ -97,6 +97,12 @@ pub(crate) async fn migrations(
     let warnings = warnings(client, all.iter().chain(&related)).await;
     let blockers = describe_blockers(&all, &related, local_time());
     warnings.iter().chain(&blockers).try_for_each(|note| screen.print(note))
+}
+
+/// Returns `4 -> 6` for a resize, and otherwise the purpose of the migration.
+pub(crate) fn describe_change(row: &MigrationResponse) -> String {
+    let (from, to) = (row.from_shard_count, row.to_shard_count);
+    row.kind.label(to).unwrap_or_else(|| format!("{from} -> {to}"))
 }
 
 /// Returns the local time, for migration responses, which do not carry Redis time.

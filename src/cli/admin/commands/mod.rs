@@ -12,6 +12,7 @@ pub(crate) mod lag;
 pub(crate) mod login;
 pub(crate) mod migrations;
 mod mutation;
+pub(crate) mod ordering;
 pub(crate) mod scale;
 pub(crate) mod status;
 pub(crate) mod streams;

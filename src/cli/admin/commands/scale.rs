@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use reqwest::Method;
 use rsc_core::ShardSet;
+use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
 };
@@ -17,10 +18,11 @@ use super::dry_run;
 use super::migrations::{
     Blockers, awaits_release, describe_blockers, local_time, predicted_blockers, warnings,
 };
-use crate::cli::admin::api::client::Client;
+use super::ordering::describe_wait;
+use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
-use crate::cli::admin::output::format::{duration, escaped, field, or_none, plain, ranges, wrapped};
+use crate::cli::admin::output::format::{duration, escaped, field, mode, or_none, plain, ranges, wrapped};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
 use crate::cli::admin::prompt::confirm;
@@ -32,18 +34,22 @@ const MAX_LINES: usize = 8;
 /// `--wait` fails after all coordinators have been unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Change a stream's shard count.
+/// Change a stream's shard count, or whether a resize keeps key order.
 ///
 /// Returns once the new count is published to producers; removed shards drain in the background.
-/// With --wait, reports progress on standard error until the migration completes in every group.
+/// With --wait, reports progress on standard error until the migration completes in every group,
+/// and every group that has consumers has finished the messages from before the resize.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ScaleArguments {
     /// The stream prefix
     #[arg(value_name = "STREAM")]
     stream: String,
     /// The new shard count
-    #[arg(value_name = "COUNT", allow_negative_numbers = true)]
-    count: i64,
+    #[arg(value_name = "COUNT", allow_negative_numbers = true, required_unless_present = "ordered")]
+    count: Option<i64>,
+    /// Switch key order across resizes on or off, instead of changing the count
+    #[arg(long, value_name = "BOOL")]
+    ordered: Option<bool>,
     /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
@@ -81,7 +87,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     let path = ["streams", arguments.stream.as_str(), "scale"];
     let request = |dry_run| -> CommandResult<serde_json::Value> {
         let request = ScaleRequest {
-            ordered: None,
+            ordered: arguments.ordered,
             target_shard_count: arguments.count,
             requested_by: arguments.change.requested_by(client.user())?,
             reason: arguments.reason.clone(),
@@ -122,29 +128,30 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     }
     let response = client.mutate(Method::POST, &path, &request(false)?).await?;
     let accepted: ScaleResponse = response.parse()?;
+    let (stream, id) = (&arguments.stream, &accepted.resharding_id);
+    let count = pluralize(accepted.target_shard_count, "shard");
+    let outcome = match arguments.ordered {
+        Some(ordered) => format!("has {count} and is {}", mode(ordered)),
+        None => format!("has {count}"),
+    };
     if screen.is_json() {
         screen.json(&response.text)?;
-    } else if accepted.resharding_id == NOOP {
-        let (stream, count) = (&arguments.stream, pluralize(accepted.target_shard_count, "shard"));
-        screen.print(&escaped(&format!("stream {stream} already has {count}: nothing was changed")))?;
+    } else if id == NOOP {
+        screen.print(&escaped(&format!("stream {stream} already {outcome}: nothing was changed")))?;
     } else {
-        screen.print(&escaped(&format!(
-            "migration {} to {} is in progress for groups: {}",
-            accepted.resharding_id,
-            pluralize(accepted.target_shard_count, "shard"),
-            accepted.affected_consumer_groups.join(", ")
-        )))?;
+        let label = accepted.migrations.first().and_then(|row| row.kind.label(row.to_shard_count));
+        let goal = label.map_or(format!("to {count}"), |label| format!("({label})"));
+        let groups = accepted.affected_consumer_groups.join(", ");
+        screen.print(&escaped(&format!("migration {id} {goal} is in progress for groups: {groups}")))?;
     }
     warn(&response.text);
-    if accepted.target_shard_count == 0 && accepted.resharding_id != NOOP {
+    if accepted.target_shard_count == 0 && id != NOOP {
         print_line("warning: publishing will fail because the stream has no shards");
     }
-    if arguments.wait && accepted.resharding_id != NOOP {
-        let waiter = MigrationWaiter { client, arguments, accepted: &accepted };
-        waiter.wait().await?;
-        if !screen.is_json() {
-            let (id, count) = (&accepted.resharding_id, pluralize(accepted.target_shard_count, "shard"));
-            screen.print(&escaped(&format!("migration {id} completed: {} has {count}", arguments.stream)))?;
+    if arguments.wait {
+        MigrationWaiter { client, arguments, accepted: &accepted }.wait().await?;
+        if !screen.is_json() && id != NOOP {
+            screen.print(&escaped(&format!("migration {id} completed: {stream} {outcome}")))?;
         }
     }
     Ok(())
@@ -172,6 +179,9 @@ fn summary(plan: &ScalePlan) -> String {
     let blockers =
         no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by)).chain(plan.warnings.clone());
     let blockers: String = blockers.map(|message| format!("; {message}")).collect();
+    if plan.kind.ordered().is_some() {
+        return format!("{rejected}stream {} becomes {}{blockers}", plan.stream_prefix, mode(plan.ordered));
+    }
     format!(
         "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to \
          another shard{blockers}",
@@ -191,7 +201,13 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     })?;
     let title = escaped(&plan.stream_prefix);
     let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[(&title, 0)]);
-    table.row([plain("shards"), plain(format!("{} -> {}", plan.from_shard_count, plan.target_shard_count))]);
+    let (from, to) = (plan.from_shard_count, plan.target_shard_count);
+    table.row([
+        plain("shards"),
+        plain(if from == to { format!("{to}, unchanged") } else { format!("{from} -> {to}") }),
+    ]);
+    let former = plan.kind.ordered().map(|ordered| format!("{} -> ", mode(!ordered))).unwrap_or_default();
+    table.row([plain("mode"), plain(former + mode(plan.ordered))]);
     table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
     table.row([plain("added"), plain(shards(&plan.added_shards))]);
     table.row([plain("to be drained"), plain(shards(&plan.shards_to_drain))]);
@@ -218,6 +234,10 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     if let Some(message) = zero_shards_warning(plan.from_shard_count, plan.target_shard_count) {
         screen.print(message)?;
     }
+    if plan.ordered && plan.groups.iter().all(|group| group.unordered_members.is_empty()) {
+        screen
+            .print("all live members keep key order; producers cannot be listed, so check their clients")?;
+    }
     predicted_blockers(&plan.held_up_by)
         .iter()
         .chain(&plan.warnings)
@@ -237,10 +257,10 @@ impl MigrationWaiter<'_> {
         let mut last_response = Instant::now();
         let mut progress = Progress::new();
         let mut rows = self.accepted.migrations.clone();
-        let mut warned = Vec::new();
+        let (mut warned, mut waits) = (Vec::new(), Vec::new());
         loop {
             match self.poll().await {
-                Ok(found) => {
+                Ok((found, waiting)) => {
                     last_response = Instant::now();
                     rows = found;
                     if let Some(row) = rows.iter().find(|row| row.state.is_rollback()) {
@@ -254,12 +274,16 @@ impl MigrationWaiter<'_> {
                             format!("migration {} is being rolled back ({reason})", row.resharding_id);
                         return Err(CommandError::new(Exit::Conflict, message));
                     }
-                    if rows.iter().all(|row| row.state == MigrationState::Deprecated) {
+                    let is_finished = rows.iter().all(|row| row.state == MigrationState::Deprecated);
+                    if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
                         progress.end();
+                        describe_waits(&waiting)
+                            .iter()
+                            .for_each(|line| print_line(&format!("warning: {line}")));
                         return Ok(());
                     }
-                    warned = warnings(self.client, &rows).await;
-                    progress.show(&rows, &warned);
+                    (warned, waits) = (warnings(self.client, &rows).await, describe_waits(&waiting));
+                    progress.show(&rows, &[warned.as_slice(), &waits].concat());
                 }
                 Err(error)
                     if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
@@ -274,34 +298,57 @@ impl MigrationWaiter<'_> {
             let remaining = self.arguments.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
             if remaining.is_some_and(|remaining| remaining.is_zero()) {
                 progress.end();
-                return Err(self.timeout_error(&rows, &warned));
+                return Err(self.timeout_error(&rows, &warned, &waits));
             }
             tokio::time::sleep(remaining.map_or(POLL_INTERVAL, |remaining| remaining.min(POLL_INTERVAL)))
                 .await;
         }
     }
 
-    async fn poll(&self) -> CommandResult<Vec<MigrationResponse>> {
-        let mut rows = Vec::new();
+    /// Returns each group's copy of the migration, and the groups that wait for their watermark.
+    async fn poll(&self) -> CommandResult<(Vec<MigrationResponse>, Vec<(&str, OrderStatus)>)> {
+        let (stream, id) = (self.arguments.stream.as_str(), self.accepted.resharding_id.as_str());
+        let (mut rows, mut waiting) = (Vec::new(), Vec::new());
         for group in &self.accepted.affected_consumer_groups {
-            let id = self.accepted.resharding_id.as_str();
-            let path = ["streams", &self.arguments.stream, "groups", group, "migrations", id];
-            rows.push(self.client.fetch(&path).await?);
+            if id != NOOP {
+                rows.push(self.client.fetch(&["streams", stream, "groups", group, "migrations", id]).await?);
+            }
+            let status: OrderStatus =
+                self.client.fetch(&monitoring_path(stream, group, &["ordering"])).await?;
+            waiting.extend(status.next_epoch.map(|_| (group.as_str(), status)));
         }
-        Ok(rows)
+        Ok((rows, waiting))
     }
 
-    fn timeout_error(&self, rows: &[MigrationResponse], warnings: &[String]) -> CommandError {
+    fn timeout_error(
+        &self,
+        rows: &[MigrationResponse],
+        warnings: &[String],
+        waits: &[String],
+    ) -> CommandError {
+        let subject = match self.accepted.resharding_id.as_str() {
+            NOOP => "the last resize".to_owned(),
+            id => format!("migration {id}"),
+        };
         let mut lines = vec![format!(
-            "migration {} did not complete within {}; {}",
-            self.accepted.resharding_id,
+            "{subject} did not complete within {}; {}",
             humantime::format_duration(self.arguments.timeout.unwrap_or_default()),
             Blockers::of(rows).outlook(!warnings.is_empty())
         )];
-        lines.extend_from_slice(warnings);
+        lines.extend([warnings, waits].concat());
         lines.extend(describe_blockers(rows, &[], local_time()));
         CommandError::failed(lines.join("\n"))
     }
+}
+
+/// Describes the shards that each group is waiting for, as escaped lines.
+fn describe_waits(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
+    let of_group = |(group, status): &(&str, OrderStatus)| {
+        let note = if status.has_consumers { "" } else { " has no consumers" };
+        let lines = describe_wait(status, |_| true);
+        lines.iter().map(|line| escaped(&format!("group {group}{note}: {line}"))).collect::<Vec<_>>()
+    };
+    waiting.iter().flat_map(of_group).collect()
 }
 
 /// Returns `(done, total)` for removed shards. A shard is done once drained and released.
@@ -366,7 +413,7 @@ impl Progress {
         let more = lines.len().saturating_sub(MAX_LINES);
         let mut shown: Vec<String> = lines.into_iter().take(MAX_LINES).collect();
         if more > 0 {
-            shown.push(format!("and {more} more: see rsc migrations"));
+            shown.push(format!("and {more} more: see rsc migrations and rsc explain"));
         }
         bar.set_message(self.wrapped(&shown));
     }

@@ -19,8 +19,8 @@ use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::cli::admin::output::format::{
-    NONE, UNKNOWN, duration, escaped, field, migration_state, or_none, or_unknown, plain, ranges, state,
-    wire_name,
+    NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain, ranges,
+    state, wire_name,
 };
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
@@ -144,6 +144,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         }
     };
     table.row([plain("shards"), plain(shards)]);
+    table.row([plain("mode"), plain(mode(group.ordered))]);
     table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
     let own = &group.controls;
     for (name, millis) in
@@ -167,7 +168,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
     let migration = running.map(|row| {
         let state = migration_state(row.state);
-        format!("{}: {} -> {}, {state}", row.resharding_id, row.from_shard_count, row.to_shard_count)
+        format!("{}: {}, {state}", row.resharding_id, super::migrations::describe_change(row))
     });
     table.row([plain("migration"), or_none(migration)]);
     table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
@@ -179,6 +180,12 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         let kind = if row.reason.is_warning() { "warning" } else { "waiting" };
         let hint = row.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
         screen.print(&escaped(&format!("{kind}: {}{hint}", row.message)))?;
+    }
+    if let Some(flow) = flow.filter(|flow| !flow.waiting_for.is_empty()) {
+        let shards = flow.waiting_for.describe();
+        screen.print(&format!(
+            "waiting: to keep key order, newer messages wait for {shards}; see rsc explain"
+        ))?;
     }
     if let Some(message) = &group.message {
         screen.print(&escaped(&format!("unhealthy: {message}")))?;

@@ -13,7 +13,7 @@ use super::mutation::{Mutation, Outcome};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
 use crate::cli::admin::error::{CommandError, CommandResult};
-use crate::cli::admin::output::format::{escaped, field, or_none, or_unknown};
+use crate::cli::admin::output::format::{escaped, field, mode, or_none, or_unknown};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
 
@@ -83,13 +83,14 @@ pub(crate) async fn streams(client: &Client, screen: &Screen) -> CommandResult {
     if list.streams.is_empty() {
         return screen.print("no streams; create one with rsc create");
     }
-    let mut table =
-        TableBuilder::new(screen, &["STREAM", "SHARDS", "RETENTION", "GROUPS"]).wrappable(&[("GROUPS", 40)]);
+    let mut table = TableBuilder::new(screen, &["STREAM", "SHARDS", "MODE", "RETENTION", "GROUPS"])
+        .wrappable(&[("GROUPS", 40)]);
     for stream in list.streams {
         let groups = Some(stream.consumer_groups.join(", ")).filter(|groups| !groups.is_empty());
         table.row([
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
             or_unknown(stream.shard_count),
+            or_unknown(stream.ordered.map(mode)),
             field(stream.retention_window_ms.map_or_else(|| "off".to_owned(), window)),
             or_none(groups),
         ]);

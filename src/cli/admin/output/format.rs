@@ -145,6 +145,11 @@ pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
     lines
 }
 
+/// Names a stream's mode.
+pub(crate) fn mode(ordered: bool) -> &'static str {
+    if ordered { "ordered" } else { "unordered" }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

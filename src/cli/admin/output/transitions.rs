@@ -67,6 +67,10 @@ fn describe_transition(transition: &Value) -> String {
             text("step"),
             count_of("shardCount", "shard")
         ),
+        "WATERMARK_RAISED" if transition["overridden"] == true => {
+            format!("an operator gave up key order for the resize with epoch {}", number("watermark"))
+        }
+        "WATERMARK_RAISED" => format!("messages before epoch {} are finished", number("watermark")),
         "CONTROLS_CHANGED" => text("message").to_owned(),
         "GROUP_STABLE" => "rebalance completed".to_owned(),
         "WARNING" => format!("warning: {}", text("message")),

@@ -47,7 +47,7 @@ pub(super) async fn check(
             }
         }
         errors.extend(probe_write(redis, prefix, groups, budget).await);
-        let denied = match budget.run(denied_commands(redis, prefix)).await {
+        let denied = match budget.run(denied_commands(redis, prefix, groups)).await {
             Ok(denied) => denied,
             Err(error) => {
                 errors.push(error);
@@ -124,10 +124,16 @@ impl UncheckedStreams {
     }
 }
 
-/// The commands that the user may not run on a stream's shards.
-async fn denied_commands(redis: &RedisContext, prefix: &str) -> Result<Vec<String>, StoreError> {
+/// The commands that the user may not run on a stream's shards and fences.
+async fn denied_commands(
+    redis: &RedisContext,
+    prefix: &str,
+    groups: &[&Group],
+) -> Result<Vec<String>, StoreError> {
     let provisions = redis.config.streams.provisioning_enabled;
-    let denied = redis.store.missing_shard_permissions(&BTreeSet::from([prefix]), provisions).await?;
+    let ordered = groups.iter().filter(|group| group.ordering.is_some()).map(|_| prefix).collect();
+    let denied =
+        redis.store.missing_shard_permissions(&BTreeSet::from([prefix]), &ordered, provisions).await?;
     Ok(denied.into_iter().flat_map(|denied| denied.commands).collect())
 }
 
@@ -199,7 +205,12 @@ async fn inspect_stream(
         let read = group.read_set().to_set();
         let retired: ShardSet = shards.iter().filter(|shard| !read.contains(*shard)).collect();
         let name = group.key.consumer_group();
-        for (shard, view) in redis.store.shard_views(prefix, name, &shards, &retired).await? {
+        for (shard, mut view) in redis.store.shard_views(prefix, name, &shards, &retired).await? {
+            if let ShardView::Stream(view) = &mut view {
+                for replaying in groups.iter().filter(|group| group.is_replaying(shard)) {
+                    view.backlog.retain(|blocker| blocker.consumer_group != replaying.key.consumer_group());
+                }
+            }
             findings.shards.insert(shard);
             findings.add_shard(group, shard, read.contains(shard), view);
         }

@@ -1,8 +1,8 @@
 -- Measures the backlog of consumer groups in one shard (protocol: "Lag and message flow").
--- KEYS: 1 shard stream
--- ARGV: the groups to measure, or none for all
+-- KEYS: 1 shard stream, optionally 2 its fence
+-- ARGV: 1 the last ID that counts as lag, or '', then the groups to measure, or none for all
 -- Returns { 'absent' }, { 'wrong_type', type } or { 'stream', time, length, last generated ID,
--- entries added, has deletions, rows, cost, deferred groups }. Each row is:
+-- entries added, has deletions, fence epoch, rows, cost, deferred groups }. Each row is:
 -- { name, cursor, lag, is estimate, pending, next ID, oldest pending ID, is at start, skipped,
 -- trimmed pending }
 
@@ -86,21 +86,24 @@ local function count_slice(id, stop, pauses)
   return counted + rest, true, left
 end
 
--- Returns the number of messages after `id`, and whether that is an estimate.
-local function extrapolate(id, slices)
-  local from, to = parts(id), parts(stream['last-entry'][1])
+-- Returns the number of messages in (id, last], and whether that is an estimate. `counted` messages
+-- fitted into one count.
+local function extrapolate(id, last, counted)
+  -- Counting stops early at large messages, which are expensive to read.
+  local slices = counted < MAX_COUNT and 1 or SLICES
+  local from, to = parts(id), parts(last)
   local pauses = slices > 1 and MAX_PAUSES or 0
   if to - from < slices or to > MAX_EXACT_TIME then
     slices = 1
   end
   local total, is_estimate = 0, false
   for slice = 1, slices do
-    local stop = '+'
+    local stop = last
     if slice < slices then
       stop = string.format('%.0f-18446744073709551615', from + math.floor((to - from) * slice / slices))
     end
-    local counted, is_extrapolated, left = count_slice(id, stop, pauses)
-    total, is_estimate, id, pauses = total + counted, is_estimate or is_extrapolated, stop, left
+    local found, is_extrapolated, left = count_slice(id, stop, pauses)
+    total, is_estimate, id, pauses = total + found, is_estimate or is_extrapolated, stop, left
   end
   return math.floor(total), is_estimate
 end
@@ -134,9 +137,21 @@ local function measure_lag(cursor, reported)
   if is_plausible then
     return reported, true, next_id
   end
-  -- Counting stops early at large messages, which are expensive to read.
-  local rest, is_estimate = extrapolate(newest, counted < MAX_COUNT and 1 or SLICES)
+  local rest, is_estimate = extrapolate(newest, stream['last-entry'][1], counted)
   return math.min(counted + rest, length - before), is_estimate, next_id
+end
+
+-- Returns the part of `lag` up to the ID `last`, and whether that is an estimate.
+local function limit_lag(cursor, last, lag, is_estimate)
+  local counted, is_partial, _, newest = count(cursor, last)
+  if not is_partial then
+    return counted, false
+  end
+  local later, has_more_later = count(last)
+  if not has_more_later then
+    return math.max(lag - later, counted), is_estimate
+  end
+  return math.max(math.min(counted + extrapolate(newest, last, counted), lag - later), counted), true
 end
 
 local function oldest_pending(name)
@@ -176,19 +191,23 @@ local function measure(group)
   if not skipped or skipped < 0 or skipped > added - length then
     skipped = false
   end
+  local is_at_start = lag == length
+  if ARGV[1] ~= '' then
+    lag, is_estimate = limit_lag(cursor, ARGV[1], lag, is_estimate)
+  end
   return { group.name, cursor, lag, is_estimate and 1 or 0, group.pending, next_id,
-    group.pending > 0 and oldest_pending(group.name), lag == length and 1 or 0, skipped,
+    group.pending > 0 and oldest_pending(group.name), is_at_start and 1 or 0, skipped,
     trimmed_pending(group) }
 end
 
 local wanted, rows, deferred = {}, {}, {}
-for _, name in ipairs(ARGV) do
-  wanted[name] = true
+for i = 2, #ARGV do
+  wanted[ARGV[i]] = true
 end
 local limit = cost + math.max(MAX_COST, cost)
 for _, info in ipairs(all_groups) do
   local group = to_table(info)
-  if #ARGV == 0 or wanted[group.name] then
+  if #ARGV == 1 or wanted[group.name] then
     if cost < limit then
       rows[#rows + 1] = measure(group)
     else
@@ -197,5 +216,6 @@ for _, info in ipairs(all_groups) do
   end
 end
 local has_deletions = (stream['max-deleted-entry-id'] or '0-0') ~= '0-0'
+local epoch = KEYS[2] and (redis.call('HMGET', KEYS[2], 'epoch')[1] or '0')
 return { 'stream', time_ms(), length, stream['last-generated-id'],
-  added or false, has_deletions and 1 or 0, rows, math.floor(cost), deferred }
+  added or false, has_deletions and 1 or 0, epoch or false, rows, math.floor(cost), deferred }

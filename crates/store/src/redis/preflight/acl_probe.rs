@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use redis::{Cmd, Value};
-use rsc_protocol::keys::shard_key;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::{CommandError, ConnectionRole, ServerError, SettingNameStyle, text, unexpected};
 
 use crate::api::types::{MissingPermissions, StoreError};
@@ -111,27 +111,30 @@ impl RedisStore {
     }
 
     /// Returns the permissions missing on shard 0 of each stream, which represents all its shards.
+    /// For `ordered_streams`, also checks its fence.
     ///
     /// # Errors
     /// Fails if Redis is unavailable.
     pub async fn missing_shard_permissions(
         &self,
         stream_prefixes: &BTreeSet<&str>,
+        ordered_streams: &BTreeSet<&str>,
         provisioning: bool,
     ) -> Result<Vec<MissingPermissions>, StoreError> {
         let (mut labels, mut commands) = (Vec::new(), Vec::new());
         for prefix in stream_prefixes {
-            let key = shard_key(prefix, 0);
-            for (name, command) in shard_probes(&key, provisioning) {
+            let fence = ordered_streams.contains(prefix).then(|| fence_key(prefix, 0));
+            for (name, key, command) in shard_probes(&shard_key(prefix, 0), fence.as_deref(), provisioning) {
                 labels.push((*prefix, name));
-                commands.push((key.clone(), command));
+                commands.push((key, command));
             }
         }
         let mut missing = BTreeMap::new();
-        for ((prefix, name), reply) in labels.into_iter().zip(self.send_probes(&commands).await?) {
+        let replies = self.send_probes(&commands).await?;
+        for (((prefix, name), (key, _)), reply) in labels.into_iter().zip(commands).zip(replies) {
             let Some(error) = reply.err().filter(ServerError::is_permission_denied) else { continue };
             let entry = missing.entry(prefix).or_insert_with(|| MissingPermissions {
-                key: shard_key(prefix, 0),
+                key,
                 pattern: format!("{prefix}:*"),
                 stream_prefix: Some(prefix.to_owned()),
                 commands: Vec::new(),
@@ -145,16 +148,17 @@ impl RedisStore {
     }
 }
 
-/// Returns a no-op form of each command that the coordinator runs on shards.
+/// Returns a no-op form of each command that the coordinator runs on a shard and its fence.
 ///
 /// `UNLINK` has no such form. It is only needed for `retire: DELETE`.
-fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
-    let call = |name: &'static str, before: &[&str], after: &[&str]| {
+fn shard_probes(key: &str, fence: Option<&str>, provisioning: bool) -> Vec<(&'static str, String, Cmd)> {
+    let call_on = |key: &str, name: &'static str, before: &[&str], after: &[&str]| {
         let mut parts = name.split('|');
         let mut command = redis::cmd(parts.next().unwrap_or_default());
         command.arg(parts.collect::<Vec<_>>()).arg(before).arg(key).arg(after);
-        (name, command)
+        (name, key.to_owned(), command)
     };
+    let call = |name, before: &[&str], after: &[&str]| call_on(key, name, before, after);
     let mut calls = vec![
         call("EVALSHA", &["0000000000000000000000000000000000000000", "1"], &[]),
         call("TYPE", &[], &[]),
@@ -168,6 +172,12 @@ fn shard_probes(key: &str, provisioning: bool) -> Vec<(&'static str, Cmd)> {
     if provisioning {
         // The invalid ID and the lack of `MKSTREAM` make this a no-op.
         calls.push(call("XGROUP|CREATE", &[], &["", "x"]));
+    }
+    if let Some(fence) = fence {
+        // `HSET` rejects the field without a value, but only after the permission check.
+        let probes: [(_, &[&str]); 4] =
+            [("HGETALL", &[]), ("HMGET", &[""]), ("HSET", &["", "", ""]), ("HDEL", &[""])];
+        calls.extend(probes.map(|(name, after)| call_on(fence, name, &[], after)));
     }
     calls
 }

@@ -4,6 +4,7 @@ pub(crate) mod acl_probe;
 pub(crate) mod commands;
 pub(crate) mod key_acl;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use rsc_protocol::GroupKey;
@@ -59,6 +60,7 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
 pub(super) async fn check_access(
     store: &RedisStore,
     groups: &[GroupKey],
+    ordered_streams: &BTreeSet<&str>,
     provisioning: bool,
 ) -> Result<AccessCheck, StoreError> {
     let mut check = AccessCheck {
@@ -86,7 +88,9 @@ pub(super) async fn check_access(
         check.missing_permissions = store.missing_metadata_permissions(groups).await?;
     }
     let streams = groups.iter().map(GroupKey::stream_prefix).collect();
-    check.missing_permissions.extend(store.missing_shard_permissions(&streams, provisioning).await?);
+    check
+        .missing_permissions
+        .extend(store.missing_shard_permissions(&streams, ordered_streams, provisioning).await?);
     Ok(check)
 }
 

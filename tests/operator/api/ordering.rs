@@ -1,0 +1,277 @@
+//! The operator's view of ordered streams: the mode, waiting groups, the override and repairs.
+
+use rsc_protocol::keys::{Keys, fence_key};
+use rsc_protocol::lag::{FlowProblemKind, GroupLag};
+use rsc_protocol::ordering::OrderStatus;
+use rsc_protocol::resharding::MigrationKind;
+use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest};
+use rsc_testkit::{
+    Api, Cli, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, group_path, heartbeat_until_stable,
+    monitoring_path, wait_until,
+};
+use serde_json::{Value, json};
+
+fn daemon(redis: &RedisServer) -> DaemonBuilder {
+    let daemon = Daemon::redis(redis).long_lease().short_routing_ttl();
+    daemon.set("lag", "sample-interval", "50ms").set("lag", "stall-timeout", "1s")
+}
+
+/// Runs `rsc` and checks its exit code and parts of its output, which it returns.
+async fn expect(cli: &Cli, line: &str, code: i32, parts: &[&str]) -> String {
+    let run = cli.run(&line.split(' ').collect::<Vec<_>>()).await;
+    let text = format!("{}{}", run.stdout, run.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(run.code == code && parts.iter().all(|part| text.contains(part)), "{line}: {parts:?}: {run:?}");
+    text
+}
+
+/// Adds messages with consecutive IDs, one per millisecond.
+fn add(redis: &RedisServer, key: &str, ids: std::ops::RangeInclusive<u32>) {
+    let script = "for i = ARGV[1], ARGV[2] do redis.call('XADD', KEYS[1], i .. '-0', 'n', i) end";
+    redis.exec(&["EVAL", script, "1", key, &ids.start().to_string(), &ids.end().to_string()]);
+}
+
+fn fence_epoch(redis: &RedisServer, shard: u32) -> Option<u64> {
+    redis.query(&["HGET", &fence_key("orders", shard), "epoch"])
+}
+
+async fn status(api: &Api, group: &GroupKey) -> OrderStatus {
+    api.get(&format!("{}/ordering", monitoring_path(group))).await.parse()
+}
+
+async fn resize(stream: &Stream, count: u32) {
+    stream.scale(count.into()).await;
+    stream.settle_at(count).await;
+}
+
+async fn last_audit_entry(api: &Api) -> Value {
+    api.get("/coord/v1/monitoring/audit").await.success()["entries"][0]["entry"].clone()
+}
+
+#[tokio::test]
+async fn switches_the_mode_without_a_shard_count() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).lease(2_000, 4_000).short_routing_ttl().start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    expect(&cli, "create orders g --shards 2 --ordered false", 0, &[]).await;
+    expect(&cli, "create orders h --ordered true --dry-run", 2, &["the stream is unordered"]).await;
+    expect(&cli, "streams", 0, &["orders 2 unordered"]).await;
+    let warning = ["can reorder", "rsc scale orders --ordered true"];
+    expect(&cli, "scale orders 3 --reason r --dry-run", 0, &warning).await;
+    expect(&cli, "scale orders 3 --reason r --wait", 0, &warning).await;
+    assert_eq!(fence_epoch(&redis, 0), None);
+
+    expect(&cli, "scale orders 4 --ordered true --reason r", 2, &["cannot change in one request"]).await;
+    let plan = ["3, unchanged", "unordered -> ordered", "producers cannot be listed"];
+    expect(&cli, "scale orders --ordered true --reason r --dry-run", 0, &plan).await;
+    let done = ["(switch to ordered) is in progress", "completed: orders has 3 shards and is ordered"];
+    expect(&cli, "scale orders --ordered true --reason r --wait", 0, &done).await;
+    let entry = last_audit_entry(&api).await;
+    assert_eq!((&entry["before"]["ordered"], &entry["after"]["ordered"]), (&json!(false), &json!(true)));
+    expect(&cli, "scale orders --ordered true --reason r", 0, &["is ordered: nothing was changed"]).await;
+    expect(&cli, "migrations orders", 0, &["2 -> 3", "switch to ordered"]).await;
+    expect(&cli, "group orders g", 0, &["mode ordered"]).await;
+
+    add(&redis, "orders:0", 1..=2);
+    let idle = ["warning: group g has no consumers", "shard 0 (no owner, 2 messages left)", "completed"];
+    expect(&cli, "scale orders 4 --reason r --wait", 0, &idle).await;
+    let off = ["(switch to unordered)", "gives up their order"];
+    expect(&cli, "scale orders --ordered false --reason r", 0, &off).await;
+    expect(&cli, "skip-wait orders g --reason r", 4, &["GROUP_NOT_WAITING"]).await;
+}
+
+#[tokio::test]
+async fn names_members_that_ignore_the_watermark() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    let [mut old, mut new] = ["old", "new"].map(|id| Member::new(&api, stream.group(), id));
+    let beat = async |member: &mut Member, watermark| {
+        let request = HeartbeatRequest { watermark, ..member.request() };
+        member.send(&request).await;
+    };
+    beat(&mut old, None).await;
+    beat(&mut new, Some(0)).await;
+    assert_eq!(stream.plan(3).await.groups[0].unordered_members, ["old"]);
+    beat(&mut old, None).await;
+    beat(&mut old, Some(0)).await;
+    assert_eq!(stream.plan(3).await.warnings, [""; 0]);
+    beat(&mut new, None).await;
+    let planned = stream.plan(3).await.warnings;
+    assert!(planned[0].contains(": \"new\"; producers cannot be listed"), "{planned:?}");
+    assert_eq!(stream.scale_with(3, &json!({})).await.warnings, planned);
+}
+
+#[tokio::test]
+async fn shows_the_wait_and_skips_one_resize_at_a_time() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    let group = stream.group();
+    add(&redis, "orders:0", 1..=5);
+    resize(&stream, 3).await;
+    let first = fence_epoch(&redis, 0).unwrap();
+    add(&redis, "orders:0", 6..=9);
+    add(&redis, "orders:2", 1..=4);
+    resize(&stream, 4).await;
+    heartbeat_until_stable(&api, group, &mut [Member::new(&api, group, "m")]).await;
+    redis.exec(&["XREADGROUP", "GROUP", "g", "m", "STREAMS", "orders:0", ">"]);
+    redis.exec(&["XACK", "orders:0", "g", "1-0", "2-0"]);
+
+    let wait = "wait for shard 0 of member \"m\" (3 messages left)";
+    expect(&cli, "explain orders g", 0, &[wait, &format!("skip-wait orders g --epoch {first}")]).await;
+    expect(&cli, "scale orders 4 --reason r --wait --timeout 1ms", 1, &[wait]).await;
+    wait_until("only the blocking shard is stalled", async || {
+        let lag: GroupLag = api.get(&format!("{}/lag", monitoring_path(group))).await.parse();
+        let kinds: Vec<_> = lag.problems.iter().map(|it| (it.kind, it.shards.to_string())).collect();
+        kinds == [(FlowProblemKind::MessageStuck, "0".to_owned())]
+            || kinds == [(FlowProblemKind::Stalled, "0".to_owned())]
+    })
+    .await;
+    expect(&cli, "lag orders g", 0, &["waiting", "blocks the group", "rsc skip-wait"]).await;
+    wait_until("the wait is scraped", async || api.metric("rsc_group_order_wait_shards").await == 1.0).await;
+
+    let path = format!("{}/skip-wait", group_path(group));
+    api.post(&path, &json!({"requestedBy": "a", "reason": " "}))
+        .await
+        .expect_error(ErrorCode::InvalidRequest);
+    expect(&cli, "skip-wait orders g --reason r --dry-run", 0, &["would give up", "3 messages left"]).await;
+    assert_eq!(status(&api, group).await.next_epoch, Some(first));
+    // Of two identical requests, exactly one has an effect.
+    let body = json!({"requestedBy": "a", "reason": "r", "epoch": first});
+    let (one, other) = tokio::join!(api.post(&path, &body), api.post(&path, &body));
+    let (won, lost) = if one.status.is_success() { (one, other) } else { (other, one) };
+    assert_eq!(won.success()["hasLaterResize"], true);
+    lost.expect_error(ErrorCode::GroupNotWaiting);
+    api.post(&path, &body).await.expect_error(ErrorCode::GroupNotWaiting);
+    expect(&cli, "explain orders g", 0, &["shards 0, 2 of member \"m\" (11 messages left)"]).await;
+
+    expect(&cli, "skip-wait orders g --reason r", 0, &["gave up key order"]).await;
+    let entry = last_audit_entry(&api).await;
+    assert_eq!(entry["before"], json!({"watermark": first, "waitingFor": [0, 2]}));
+    assert_eq!(entry["after"], json!({"watermark": fence_epoch(&redis, 0)}));
+    expect(&cli, "history orders g", 0, &["an operator gave up key order", "step fenced"]).await;
+    expect(&cli, "scale orders 4 --reason r --wait", 0, &[]).await;
+}
+
+#[tokio::test]
+async fn counts_only_older_messages_of_a_large_backlog() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
+    let api = daemon.api();
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    add(&redis, "orders:0", 1..=30_000);
+    add(&redis, "orders:1", 1..=300);
+    resize(&stream, 3).await;
+    add(&redis, "orders:0", 30_001..=50_000);
+    add(&redis, "orders:1", 301..=900);
+    let rows = status(&api, stream.group()).await.waiting_for;
+    assert!(rows[0].remaining.abs_diff(30_000) < 300 && rows[0].remaining_is_estimate, "{rows:?}");
+    assert_eq!((rows[1].remaining, rows.len()), (300, 2));
+}
+
+#[tokio::test]
+async fn replayed_shard_is_not_stranded() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 2, &["g"]).await;
+    add(&redis, "orders:1", 1..=3);
+    redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
+    resize(&stream, 1).await;
+    expect(&cli, "create orders late", 0, &[]).await;
+    expect(&cli, "explain orders late --shard 1", 0, &["is replayed", "3 messages left"]).await;
+    let offsets = api.get(&format!("{}/offsets", monitoring_path(stream.group()))).await.success();
+    assert_eq!(offsets["unreadDeprecatedShards"], json!([]));
+    assert_eq!(Tool::on(&redis).doctor().await.level("shard.unread"), None);
+    let plan = stream.plan(1).await;
+    assert!(plan.shards_to_drain.is_empty() && plan.held_up_by.is_empty(), "{plan:?}");
+}
+
+#[tokio::test]
+async fn sampler_restores_a_lost_fence() {
+    let redis = RedisServer::start();
+    let start = || daemon(&redis).start();
+    let first = start();
+    let stream = Stream::create(&first.api(), "orders", 2, &["g"]).await;
+    resize(&stream, 3).await;
+    wait_until("the wait ends", async || status(&stream.api, stream.group()).await.next_epoch.is_none())
+        .await;
+    // A new coordinator has no pass of the migration left that could raise the fence.
+    drop(first);
+    let epoch = fence_epoch(&redis, 1);
+    redis.exec(&["DEL", &fence_key("orders", 1)]);
+    let _second = start();
+    wait_until("the fence is restored", async || fence_epoch(&redis, 1) == epoch).await;
+}
+
+#[tokio::test]
+async fn sampler_repairs_a_resize_that_the_metadata_lost() {
+    let redis = RedisServer::start();
+    let start = || daemon(&redis).start();
+    let first = start();
+    let mut stream = Stream::create(&first.api(), "orders", 2, &["g"]).await;
+    let key = Keys::default().metadata(stream.group());
+    let dump = redis.dump(&key).await.unwrap();
+    resize(&stream, 4).await;
+    add(&redis, "orders:3", 1..=2);
+    drop(first);
+    redis.restore(&key, &dump).await;
+
+    let second = start();
+    stream.connect_to(&second.api());
+    wait_until("a repair drains the extra shard", async || {
+        let rows = stream.migrations_of(stream.group()).await.migrations;
+        rows.iter().any(|row| {
+            row.kind == MigrationKind::Repair && row.drain.iter().any(|it| it.shard_index == 3 && !it.empty)
+        })
+    })
+    .await;
+    let cli = Cli::for_daemon(&second);
+    expect(&cli, "migrations orders", 0, &["repair to 2 shards", "Redis lost a resize to 4 shards"]).await;
+    redis.exec(&["XGROUP", "SETID", "orders:3", "g", "$"]);
+    stream.settle_at(2).await;
+}
+
+#[tokio::test]
+async fn only_ordered_streams_need_fence_permissions() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    expect(&cli, "create plain g --shards 1 --ordered false", 0, &[]).await;
+    expect(&cli, "create orders g --shards 1", 0, &[]).await;
+    assert!(
+        Tool::on(&redis).doctor().await.level("shard.rights").is_none()
+            && !redis.exists(&fence_key("orders", 0))
+    );
+    // These patterns include the shards but not their fences.
+    redis.exec(&["ACL", "SETUSER", "default", "resetkeys", "~redis-stream:*", "~*:[0-9]", "~*:[0-9][0-9]*"]);
+    wait_until("health names the fence", async || {
+        let health = api.get("/coord/v1/monitoring/health").await.success().to_string();
+        health.contains("orders:fence:{orders:0}") && !health.contains("more like this")
+    })
+    .await;
+    let report = Tool::on(&redis).doctor().await;
+    assert_eq!(report.expect("shard.rights", "error", "HGETALL, HMGET, HSET, HDEL").subject, "orders");
+    add(&redis, "orders:0", 1..=2);
+    wait_until("lag is still sampled", async || api.metric("rsc_group_lag").await == 2.0).await;
+}
+
+#[tokio::test]
+async fn backup_keeps_the_watermark() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    add(&redis, "orders:0", 1..=1);
+    resize(&stream, 2).await;
+    drop(daemon);
+    let before = redis.snapshot(stream.group()).await.unwrap()["ordering"].clone();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("backup").to_str().unwrap().to_owned();
+    Tool::on(&redis).run(&["backup", &file]).await.expect_success();
+    redis.exec(&["DEL", &Keys::default().metadata(stream.group())]);
+    Tool::on(&redis).run(&["restore", &file]).await.expect_success();
+    assert!(before["watermark"].as_u64() < before["layout"]["epoch"].as_u64(), "{before}");
+    assert_eq!(redis.snapshot(stream.group()).await.unwrap()["ordering"], before);
+}
