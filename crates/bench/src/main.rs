@@ -53,7 +53,7 @@ enum Command {
         #[arg(long, default_value_t = 10_000)]
         groups: usize,
     },
-    /// Compare the consumer's throughput and latency with a plain Redis loop.
+    /// Compare the consumer and the producer with plain Redis loops.
     Messages {
         #[command(flatten)]
         program: Program,

@@ -3,17 +3,21 @@
 //! Both read the same messages and only count them. The coordinator has its own Redis, so that the
 //! measured servers see nothing but messages.
 
+mod publishing;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use redis::aio::MultiplexedConnection;
 use rsc_client::consumer::{BoxError, Consumer, Message};
-use rsc_client::producer::{self, Producer};
+use rsc_client::producer::Producer;
 use rsc_client::{ConnectionSettings, RedisMode};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::routing::ProducerRouting;
 use rsc_testkit::{RedisCluster, RedisServer};
 use tokio::task::JoinSet;
 
@@ -43,9 +47,10 @@ struct Recorder {
     latencies_us: Mutex<Vec<u64>>,
 }
 
-/// A stream on one deployment.
+/// An ordered stream on one deployment.
 struct Target {
     stream: String,
+    layout: ShardLayout,
     redis: ConnectionSettings,
     /// The server and keys of each plain loop: one loop for a single server, one per shard in a
     /// cluster.
@@ -68,6 +73,7 @@ pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
          | Plain p50, p99 | Client p50, p99 |\n| --- |{}",
         " ---: |".repeat(7)
     );
+    let mut publishing_rows = Vec::new();
     for (name, is_cluster) in [("single", false), ("cluster", true)] {
         let (server, cluster) = (RedisServer::start(), is_cluster.then(RedisCluster::start));
         let mut redis = ConnectionSettings::new(server.url());
@@ -87,15 +93,17 @@ pub(crate) fn run(program: &Program, messages: u64) -> Result<()> {
                     .1
                     .push(key);
             }
-            let row = runtime.block_on(async {
+            let (row, publishing) = runtime.block_on(async {
                 let loops = loops.into_values().collect();
                 let target =
                     Target::create(deployment.ports[0], stream, shards, redis.clone(), loops).await?;
-                target.measure(messages).await
+                anyhow::Ok((target.measure(messages).await?, publishing::measure(&target, messages).await?))
             })?;
             println!("| {name} | {shards} | {row} |");
+            publishing_rows.extend(publishing.iter().map(|row| format!("| {name} | {shards} | {row} |")));
         }
     }
+    println!("\n{}\n{}", publishing::HEADER, publishing_rows.join("\n"));
     Ok(())
 }
 
@@ -112,10 +120,13 @@ impl Target {
         admin
             .post::<serde_json::Value>(&format!("/coord/v1/streams/{stream}"), serde_json::to_vec(&body)?)
             .await?;
+        let routing = admin.get(&format!("/coord/v1/streams/{stream}/producer-routing"), None).await?;
+        let routing: ProducerRouting = serde_json::from_slice(routing.body())?;
+        let layout = routing.layout.context("the stream is not ordered")?;
         let coordinator = format!("http://127.0.0.1:{port}");
         let producer = Producer::builder().coordinator(&coordinator).basic_auth("bench", "bench");
         let producer = producer.redis_settings(redis.clone()).stream(&stream).start().await?;
-        Ok(Target { stream, redis, loops, coordinator, producer })
+        Ok(Target { stream, layout, redis, loops, coordinator, producer })
     }
 
     /// Returns the table cells for this target.
@@ -172,13 +183,7 @@ impl Target {
     }
 
     async fn publish(&self, messages: u64) -> Result<()> {
-        for first in (0..messages).step_by(PUBLISH_BATCH as usize) {
-            let message =
-                |number: u64| producer::Message::new((number % KEYS).to_string()).field("value", [b'x'; 100]);
-            let batch = (first..messages.min(first + PUBLISH_BATCH)).map(message).collect();
-            self.producer.publish_batch(batch).await.into_iter().try_for_each(|result| result.map(|_| ()))?;
-        }
-        Ok(())
+        publishing::publish_batches(&self.producer, messages).await
     }
 
     async fn start(&self, is_plain: bool, recorder: &Arc<Recorder>) -> Result<Reader> {
@@ -205,6 +210,10 @@ impl Target {
             consumer.stop().await;
         }
         drop(reader);
+        self.reset().await
+    }
+
+    async fn reset(&self) -> Result<()> {
         for (url, keys) in &self.loops {
             let mut reset = redis::pipe();
             for key in keys {
