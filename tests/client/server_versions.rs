@@ -232,7 +232,7 @@ async fn documented_permissions_are_sufficient() {
     assert_eq!(fixture.denied().await, [""; 0]);
     // Repeat for the producer.
     let permissions = documented(include_str!("../../docs/guides/producing.md"));
-    for (more, capacity) in [("", None), (" +eval +exists +xlen", Some(1_000))] {
+    for (more, capacity) in [("", None), (" +xlen", Some(1_000))] {
         let url = fixture.user(&format!("reset on >pw {permissions}{more}")).await;
         let mut builder =
             Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
@@ -249,7 +249,7 @@ async fn documented_permissions_are_sufficient() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permission_errors_link_to_client_guides() {
     let fixture = Fixture::new().await;
-    let url = fixture.user("~* +@all -xadd").await;
+    let url = fixture.user("~* +@all -xadd -evalsha").await;
     let builder =
         Producer::builder().coordinator(fixture.daemon.url()).redis(url).stream("orders").group("g");
     let producer = builder.start().await.unwrap();

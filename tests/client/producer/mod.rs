@@ -1,5 +1,6 @@
 //! Tests of the library producer.
 
+mod ordering;
 mod publishing;
 mod redis_failures;
 mod topologies;

@@ -2,11 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Trim};
 use rsc_client::{ConnectionSettings, RedisMode, StartError};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisCluster, RedisServer, Stream, wait_until};
+use serde_json::json;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -307,7 +309,22 @@ async fn follows_slot_migration() {
     let daemon = Daemon::builder(&["--redis-mode", "cluster"])
         .set("redis", "urls", &cluster.urls()[..2].join(","))
         .start();
-    Stream::create(&daemon.api(), "orders", 6, &["billing"]).await;
+    for (stream, ordered, has_fence) in
+        [("plain", false, false), ("orders", true, true), ("lost", true, false)]
+    {
+        let body = json!({"initialShardCount": 6, "requestedBy": "test", "ordered": ordered});
+        daemon.api().post(&format!("/coord/v1/streams/{stream}"), &body).await.success();
+        publish_during_slot_migration(&cluster, &daemon, stream, ordered, has_fence).await;
+    }
+}
+
+async fn publish_during_slot_migration(
+    cluster: &RedisCluster,
+    daemon: &Daemon,
+    stream: &str,
+    ordered: bool,
+    has_fence: bool,
+) {
     let settings = ConnectionSettings {
         mode: RedisMode::Cluster,
         urls: cluster.urls()[..1].to_vec(),
@@ -317,8 +334,7 @@ async fn follows_slot_migration() {
         Producer::builder()
             .coordinator(daemon.url())
             .redis_settings(settings.clone())
-            .stream("orders")
-            .group("billing")
+            .stream(stream)
             .publish_timeout(DEADLINE)
     };
     let (producer, limited) =
@@ -339,26 +355,35 @@ async fn follows_slot_migration() {
         }
     };
     batches(2).await;
-    let key = shard_key("orders", 3);
+    let key = shard_key(stream, 3);
     let from = cluster.master_of(&key);
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let moving = tokio::task::block_in_place(|| cluster.start_slot_move(cluster.slot_of(&key), to));
     batches(2).await;
-    // The reply is `TRYAGAIN` while the shard and its fence are on different nodes, and then `ASK`.
-    tokio::task::block_in_place(|| moving.move_key(&key));
-    let move_fence = async {
-        wait_until("a publish is rejected", async || {
-            let stats = |node| cluster.node(node).query::<String>(&["INFO", "errorstats"]);
-            tokio::task::block_in_place(|| (stats(from) + &stats(to)).contains("TRYAGAIN"))
-        })
-        .await;
-        tokio::task::block_in_place(|| moving.move_key(&fence_key("orders", 3)));
-    };
-    tokio::join!(batches(2), move_fence);
-    tokio::task::block_in_place(|| moving.finish());
+    let fence = fence_key(stream, 3);
+    tokio::task::block_in_place(|| {
+        for node in [from, to] {
+            cluster.command::<()>(node, &["CONFIG", "RESETSTAT"]);
+        }
+        if ordered && !has_fence {
+            cluster.command::<u64>(from, &["DEL", &fence]);
+        }
+        moving.move_key(&key);
+    });
+    // The script gets `TRYAGAIN` until the shard and its fence are on one node. `XADD` gets `ASK`.
+    let rejected = wait_until("a publish is rejected", async || {
+        let stats = |node| cluster.command::<String>(node, &["INFO", "errorstats"]);
+        !ordered || tokio::task::block_in_place(|| (stats(from) + &stats(to)).contains("TRYAGAIN"))
+    });
+    if ordered && !has_fence {
+        tokio::join!(batches(2), rejected.map(|_| tokio::task::block_in_place(|| moving.finish())));
+    } else {
+        tokio::join!(batches(2), rejected.map(|_| tokio::task::block_in_place(|| moving.move_keys())));
+        tokio::task::block_in_place(|| moving.finish());
+    }
     batches(2).await;
     for (shard, published) in (0..).zip(published) {
-        let key = shard_key("orders", shard);
+        let key = shard_key(stream, shard);
         let length = tokio::task::block_in_place(|| cluster.command_for::<u64>(&key, &["XLEN", &key]));
         assert_eq!(length, published, "{key}");
     }

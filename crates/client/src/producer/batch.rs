@@ -8,7 +8,7 @@ use ::redis::{Cmd, Value, from_redis_value};
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::shell_quote;
-use rsc_redis::{CommandError, RedisClientError, ServerError, SettingNameStyle, text, unexpected};
+use rsc_redis::{CommandError, Hint, RedisClientError, ServerError, SettingNameStyle, text, unexpected};
 use thiserror::Error;
 
 use super::command::with_source;
@@ -60,7 +60,10 @@ pub(super) enum Stop {
 /// Explains an error of the publish script.
 #[derive(Debug, Error)]
 enum Diagnosis {
-    #[error("publishing to an ordered stream needs +evalsha +eval +type +hmget +hset +xadd on {0} and {1}")]
+    #[error(
+        "publishing to an ordered stream needs +evalsha +eval +type +hmget +hset +xadd on {} and {}; {}",
+        .0, .1, Hint::GrantPermission.render(SettingNameStyle::default())
+    )]
     Permissions(String, String),
     #[error("find out what wrote the key, then DEL {}; the next publish restores it", shell_quote(.0))]
     DamagedFence(String),

@@ -1,0 +1,318 @@
+//! Batching and the publish script on real Redis (protocol: "Key order across resizes").
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use redis::streams::StreamRangeReply;
+use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published, Trim};
+use rsc_protocol::hash::shard_of;
+use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};
+use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{GroupKey, MetadataVersion, envelope};
+use rsc_testkit::{DEADLINE, Proxy, RedisServer, wait_until};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
+
+const SINGLE: ShardLayout = ShardLayout { epoch: 5, shard_count: 1, previous_shard_count: 0 };
+const OLD: ShardLayout = ShardLayout { epoch: 10, shard_count: 2, previous_shard_count: 1 };
+const NEW: ShardLayout = ShardLayout { epoch: 20, shard_count: 3, previous_shard_count: 2 };
+const FENCE: &str = "orders:fence:{orders:0}";
+
+/// Starts a Redis with three shards and no fences.
+fn start_redis() -> RedisServer {
+    let redis = RedisServer::start();
+    for shard in 0..3 {
+        redis.exec(&["XGROUP", "CREATE", &shard_key("orders", shard), "g", "0", "MKSTREAM"]);
+    }
+    redis
+}
+
+/// Returns a builder whose coordinator dies after one routing response. The layout is not yet
+/// `fenced`, and an unordered stream has one shard.
+async fn builder(redis: &RedisServer, layout: Option<ShardLayout>) -> ProducerBuilder {
+    let (group, count) = (GroupKey::new("orders", "g").unwrap(), layout.map_or(1, |it| it.shard_count));
+    let routing = ProducerRouting::new(&group, count, MetadataVersion(1), "a", 3_600_000);
+    let body = serde_json::to_string(&ProducerRouting { layout, ..routing }).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
+        while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+        lines.get_mut().write_all(response.as_bytes()).await.unwrap();
+    });
+    let builder = Producer::builder().coordinator(url).redis(redis.url()).stream("orders");
+    builder.request_timeout(DEADLINE).command_timeout(DEADLINE).publish_timeout(DEADLINE)
+}
+
+async fn start(redis: &RedisServer, layout: Option<ShardLayout>) -> Producer {
+    builder(redis, layout).await.start().await.unwrap()
+}
+
+async fn publish(producer: &Producer, key: &str, number: u64) -> Result<Published, PublishError> {
+    producer.publish(key, [("number", number.to_string())]).await
+}
+
+fn message(number: u64) -> Message {
+    Message::new("key").field("number", number.to_string())
+}
+
+/// Calls the script as a client in another language would.
+fn run_script(
+    redis: &RedisServer,
+    shard: u32,
+    layout: ShardLayout,
+    messages: &str,
+) -> (String, Vec<String>, Vec<String>) {
+    let ShardLayout { epoch, shard_count, previous_shard_count } = layout;
+    let (key, fence) = (shard_key("orders", shard), fence_key("orders", shard));
+    let arguments = format!("2 {key} {fence} {epoch} {shard_count} {previous_shard_count} 0 {messages}");
+    redis.query(&["EVAL", PUBLISH_LUA].into_iter().chain(arguments.split_whitespace()).collect::<Vec<_>>())
+}
+
+/// Returns the key, epoch and number of each message.
+fn stored(redis: &RedisServer, shard: u32) -> Vec<(String, Option<u64>, u64)> {
+    let range: StreamRangeReply = redis.query(&["XRANGE", &shard_key("orders", shard), "-", "+"]);
+    let row = |entry: redis::streams::StreamId| {
+        (
+            entry.get(envelope::KEY).unwrap_or_default(),
+            entry.get(envelope::EPOCH),
+            entry.get("number").unwrap(),
+        )
+    };
+    range.ids.into_iter().map(row).collect()
+}
+
+fn numbers(redis: &RedisServer) -> Vec<u64> {
+    stored(redis, 0).into_iter().map(|(.., number)| number).collect()
+}
+
+#[tokio::test]
+async fn stale_producer_keeps_order_without_coordinator_at_each_step() {
+    let keys: Vec<String> = (0..24).map(|key| format!("key-{key}")).collect();
+    for raised in [&[][..], &[0], &[1], &[0, 1, 2]] {
+        let redis = start_redis();
+        let (stale, current) = (start(&redis, Some(OLD)).await, start(&redis, Some(NEW)).await);
+        let publish_all = async |producer: &Producer, keys: &[String], numbers: std::ops::Range<u64>| {
+            let calls = numbers.flat_map(|number| keys.iter().map(move |key| publish(producer, key, number)));
+            join_all(calls).await.into_iter().for_each(|outcome| drop(outcome.unwrap()));
+        };
+        publish_all(&stale, &keys, 0..1).await;
+        for shard in raised {
+            assert_eq!(run_script(&redis, *shard, NEW, "").0, "OK");
+        }
+        // Only a raise of its previous shard tells the stale producer that this key has moved.
+        let moved = keys.iter().position(|key| shard_of(key.as_bytes(), 3) == Some(2)).unwrap();
+        let mut others = keys.clone();
+        let moved = [others.remove(moved)];
+        publish_all(&current, &moved, 1..2).await;
+        publish_all(&stale, &moved, 2..5).await;
+        assert_eq!(stale.health().shard_count, Some(3), "{raised:?}");
+        publish_all(&stale, &others, 1..5).await;
+        publish_all(&current, &keys, 5..6).await;
+
+        // A consumer processes a key's messages by epoch, and then in shard order.
+        let mut by_key = BTreeMap::<String, Vec<(u64, u64)>>::new();
+        for shard in 0..3 {
+            for (key, epoch, number) in stored(&redis, shard) {
+                let layout = if number == 0 { OLD } else { NEW };
+                assert_eq!(
+                    (epoch, shard_of(key.as_bytes(), layout.shard_count)),
+                    (Some(layout.epoch), Some(shard))
+                );
+                by_key.entry(key).or_default().push((layout.epoch, number));
+            }
+        }
+        assert_eq!(by_key.len(), keys.len());
+        for (key, mut messages) in by_key {
+            messages.sort_by_key(|(epoch, _)| *epoch);
+            assert!(messages.iter().map(|(_, number)| *number).eq(0..6), "{raised:?} {key} {messages:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn batches_concurrent_calls_in_submission_order() {
+    for layout in [None, Some(SINGLE)] {
+        let redis = start_redis();
+        let producer = start(&redis, layout).await;
+        publish(&producer, "key", 0).await.unwrap();
+        // The script has to be loaded again, as after a restart.
+        redis.exec(&["SCRIPT", "FLUSH"]);
+        redis.exec(&["CONFIG", "RESETSTAT"]);
+        redis.pause();
+        let clones = [producer.clone(), producer];
+        let mut calls: Vec<_> =
+            (1..=500).map(|n| publish(&clones[n as usize % 2], "key", n).boxed()).collect();
+        calls.iter_mut().for_each(|call| assert!(call.now_or_never().is_none()));
+        redis.resume();
+        let ids: Vec<String> = join_all(calls).await.into_iter().map(|outcome| outcome.unwrap().id).collect();
+        assert!(numbers(&redis).into_iter().eq(0..=500));
+        let range: StreamRangeReply = redis.query(&["XRANGE", "orders:0", "-", "+"]);
+        assert!(range.ids.iter().skip(1).map(|entry| &entry.id).eq(&ids), "each call gets its own ID");
+        let (by_hash, by_source) = (redis.call_count("evalsha"), redis.call_count("eval"));
+        match layout {
+            Some(_) => assert!((1..=3).contains(&by_hash) && by_source == 1, "{by_hash} {by_source}"),
+            None => assert_eq!((by_hash, by_source, stored(&redis, 0)[1].1), (0, 0, None)),
+        }
+    }
+}
+
+#[tokio::test]
+async fn cancelled_and_unknown_messages_are_not_sent_again() {
+    let redis = start_redis();
+    let proxy = Proxy::start(redis.port());
+    let producer = builder(&redis, Some(SINGLE)).await.redis(proxy.redis_url()).start().await.unwrap();
+    publish(&producer, "key", 0).await.unwrap();
+    redis.pause();
+    proxy.disconnect_on_next_reply();
+    // This message fills a batch, so that the others wait behind it.
+    let mut unknown = producer.publish_batch(vec![message(1).field("large", vec![0; 1 << 20])]).boxed();
+    assert!((&mut unknown).now_or_never().is_none());
+    assert!(publish(&producer, "key", 2).now_or_never().is_none());
+    let mut last = publish(&producer, "key", 3).boxed();
+    assert!((&mut last).now_or_never().is_none());
+    redis.resume();
+    // Closing waits for the queued message.
+    let (unknown, last, ()) = tokio::join!(unknown, last, producer.close());
+    assert!(matches!(unknown[..], [Err(PublishError::Indeterminate { .. })]), "{unknown:?}");
+    last.unwrap();
+    assert_eq!(numbers(&redis), [0, 1, 3]);
+}
+
+#[tokio::test]
+async fn bad_message_does_not_fail_its_neighbours() {
+    let redis = start_redis();
+    let wide = |number, fields| (1..fields).fold(message(number), |message, _| message.field("f", "v"));
+    let producer = builder(&redis, Some(SINGLE)).await.trim(Trim::max_len(100)).start().await.unwrap();
+    let messages = vec![message(0), wide(1, 3_901), message(2).field(envelope::EPOCH, "1"), wide(3, 3_900)];
+    let outcomes = producer.publish_batch(messages).await;
+    assert!(
+        matches!(
+            outcomes[..],
+            [
+                Ok(_),
+                Err(PublishError::TooLarge { unit: "fields", .. }),
+                Err(PublishError::ReservedField { .. }),
+                Ok(_)
+            ]
+        ),
+        "{outcomes:?}"
+    );
+    assert_eq!(numbers(&redis), [0, 3]);
+    // A plain `XADD` has no such limit.
+    start(&redis, None).await.publish_batch(vec![wide(4, 5_000)]).await.remove(0).unwrap();
+}
+
+#[tokio::test]
+async fn reports_which_messages_a_failed_script_wrote() {
+    let redis = start_redis();
+    let (status, ids, _) = run_script(&redis, 1, SINGLE, "3 * number 1 9 * number");
+    assert_eq!((status.as_str(), ids.len()), ("ERROR", 1));
+    // Only two more IDs exist.
+    redis.exec(&["XADD", "orders:0", &format!("{}-{}", u64::MAX, u64::MAX - 2), "number", "0"]);
+    let outcomes = start(&redis, Some(SINGLE)).await.publish_batch((1..=4).map(message).collect()).await;
+    assert!(
+        matches!(
+            outcomes[..],
+            [Ok(_), Ok(_), Err(PublishError::Rejected { .. }), Err(PublishError::Rejected { .. })]
+        ),
+        "{outcomes:?}"
+    );
+    assert_eq!(numbers(&redis), [0, 1, 2]);
+}
+
+#[tokio::test]
+async fn explains_damaged_fence() {
+    let redis = start_redis();
+    let producer = start(&redis, Some(SINGLE)).await;
+    for damage in [
+        &["SET", FENCE, "x"][..],
+        &["HSET", FENCE, "epoch", "99"],
+        &["HSET", FENCE, "epoch", "99", "shardCount", "4000000000", "previousShardCount", "1"],
+        &["HSET", FENCE, "epoch", "1e30", "shardCount", "1", "previousShardCount", "1"],
+    ] {
+        redis.exec(damage);
+        let error = publish(&producer, "key", 0).await.unwrap_err();
+        assert!(error.to_string().contains(&format!("DEL {FENCE}")), "{error}");
+        assert!(!error.is_retryable() && !error.may_be_published(), "{error}");
+        redis.exec(&["DEL", FENCE]);
+    }
+    publish(&producer, "key", 1).await.unwrap();
+    assert_eq!((numbers(&redis), redis.query(&["HGET", FENCE, "epoch"])), (vec![1], SINGLE.epoch));
+}
+
+#[tokio::test]
+async fn only_ordered_streams_need_script_permissions() {
+    let redis = start_redis();
+    let url = format!("redis://app:pw@127.0.0.1:{}", redis.port());
+    let needed = ["+xadd", "+evalsha", "+eval", "+type", "+hmget", "+hset"];
+    let attempt = async |layout, permissions: &[&str]| {
+        redis.exec(&[&["ACL", "SETUSER", "app", "reset", "on", ">pw", "~orders:*"], permissions].concat());
+        redis.exec(&["SCRIPT", "FLUSH"]);
+        redis.exec(&["DEL", FENCE]);
+        let producer = builder(&redis, layout).await.redis(&url).start().await.unwrap();
+        publish(&producer, "key", 0).await
+    };
+    for missing in needed {
+        let permissions: Vec<&str> = needed.into_iter().filter(|name| *name != missing).collect();
+        let error = attempt(Some(SINGLE), &permissions).await.unwrap_err();
+        assert!(
+            error.to_string().contains("needs +evalsha") && !error.may_be_published(),
+            "{missing}: {error}"
+        );
+    }
+    attempt(Some(SINGLE), &needed).await.unwrap();
+    attempt(None, &["+xadd"]).await.unwrap();
+    assert_eq!(numbers(&redis).len(), 2);
+}
+
+#[tokio::test]
+async fn reports_full_shard_and_full_memory_on_both_kinds_of_stream() {
+    for layout in [None, Some(SINGLE)] {
+        let redis = start_redis();
+        let producer = builder(&redis, layout).await.capacity(2).start().await.unwrap();
+        let outcomes = producer.publish_batch((0..3).map(message).collect()).await;
+        assert!(
+            matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { length: 2, .. })]),
+            "{outcomes:?}"
+        );
+        redis.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+        let error = publish(&start(&redis, layout).await, "key", 3).await.unwrap_err();
+        assert!(matches!(error, PublishError::OutOfMemory { .. }), "{error}");
+        let epoch = layout.map(|layout| layout.epoch);
+        assert_eq!(stored(&redis, 0), [0, 1].map(|number| ("key".to_owned(), epoch, number)));
+    }
+}
+
+/// Redis 6.2.6 compares the IDs within a node by a 32-bit difference in an exact `MINID` trim.
+#[tokio::test]
+async fn exact_trim_by_age_keeps_newer_messages() {
+    for layout in [None, Some(SINGLE)] {
+        let redis = start_redis();
+        let (seconds, _): (u64, u64) = redis.query(&["TIME"]);
+        for (number, age) in [("0", 30 * 24 * 3_600), ("1", 60)] {
+            redis.exec(&["XADD", "orders:0", &format!("{}000-0", seconds - age), "number", number]);
+        }
+        let trim = Trim::older_than(Duration::from_secs(3_600)).exactly();
+        let producer = builder(&redis, layout).await.trim(trim).start().await.unwrap();
+        publish(&producer, "key", 2).await.unwrap();
+        assert_eq!(numbers(&redis), [1, 2]);
+    }
+}
+
+#[tokio::test]
+async fn message_that_timed_out_is_not_sent_later() {
+    let redis = start_redis();
+    let builder = builder(&redis, Some(SINGLE)).await;
+    let producer = builder.publish_timeout(Duration::from_millis(500)).start().await.unwrap();
+    redis.exec(&["REPLICAOF", "127.0.0.1", "1"]);
+    let error = publish(&producer, "key", 0).await.unwrap_err();
+    assert!(error.is_retryable() && !error.may_be_published(), "{error}");
+    redis.exec(&["REPLICAOF", "NO", "ONE"]);
+    wait_until("the producer publishes again", async || publish(&producer, "key", 1).await.is_ok()).await;
+    assert_eq!(numbers(&redis), [1]);
+}
