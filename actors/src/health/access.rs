@@ -114,8 +114,12 @@ impl AccessChecker {
                 of_stream.take(MAX_GROUPS_PER_STREAM).cloned()
             })
             .collect();
-        let is_ordered =
-            |group: &&GroupKey| self.registry.get(group).is_some_and(|it| it.status.stats().is_ordered);
+        // A stream whose creation was denied has no metadata yet, and is ordered by default.
+        let is_ordered = |group: &&GroupKey| {
+            self.registry
+                .get(group)
+                .map_or(provision_denials.contains(group), |it| it.status.stats().is_ordered)
+        };
         let ordered = sample.iter().filter(is_ordered).map(GroupKey::stream_prefix).collect();
         let check = self.store.check_access(&sample, &ordered, self.provisioning_enabled);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {

@@ -256,6 +256,11 @@ async fn only_ordered_streams_need_fence_permissions() {
     assert_eq!(report.expect("shard.rights", "error", "HGETALL, HMGET, HSET, HDEL").subject, "orders");
     add(&redis, "orders:0", 1..=2);
     wait_until("lag is still sampled", async || api.metric("rsc_group_lag").await == 2.0).await;
+    expect(&cli, "create denied g --shards 1", 5, &["the health report shows"]).await;
+    wait_until("health names the fence of the denied stream", async || {
+        api.get("/coord/v1/monitoring/health").await.success().to_string().contains("denied:fence:")
+    })
+    .await;
 }
 
 #[tokio::test]
