@@ -296,7 +296,9 @@ async fn declined_confirmation_changes_nothing() {
         assert!(shown.contains(expected) && shown.contains("nothing was changed"), "{shown}");
     }
     assert_eq!(redis.dump_all().await, before);
-    // Scaling out needs no confirmation, and --yes skips it.
+    // Scaling out needs no confirmation if all members keep key order, and --yes skips it.
+    let request = rsc_protocol::HeartbeatRequest { watermark: Some(0), ..members[0].request() };
+    members[0].send(&request).await;
     let (shown, status) =
         PtyCommand::run(&cli, &["scale", "orders", "5", "--reason", "r", "--wait"], 200).end();
     assert!(status.success() && !shown.contains("[y/N]"), "{shown}");
