@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use rsc_protocol::keys::shard_key;
 use rsc_redis::{Cause, ErrorDetail};
 use tokio::sync::{mpsc, watch};
@@ -43,8 +43,8 @@ pub(super) async fn run(
         calls: BTreeMap::new(),
         next_publish_id: 0,
         errors: HashMap::new(),
+        events: Vec::new(),
         requests: Vec::new(),
-        wakes_in: Duration::ZERO,
     };
     let (mut inputs, mut in_flight) = (Vec::new(), FuturesUnordered::new());
     let mut timer = pin!(sleep(Duration::ZERO));
@@ -53,29 +53,37 @@ pub(super) async fn run(
         let mut has_fired = false;
         tokio::select! {
             Some(reply) = in_flight.next() => sender.on_reply(reply),
-            count = inbox.recv_many(&mut inputs, MAX_INPUTS), if is_open => {
-                let mut submissions = Vec::with_capacity(count);
-                for input in inputs.drain(..) {
-                    match input {
-                        Input::Publish(call) => sender.admit(call, &mut submissions),
-                        Input::Response(event, error) => {
-                            shared.set_refresh_error(error);
-                            sender.apply(event);
-                            shared.notify_changed();
-                        }
-                        Input::Close => inbox.close(),
-                    }
-                }
-                is_open = count > 0;
-                sender.apply(if is_open { ProducerEvent::Publish(submissions) } else { ProducerEvent::Close });
+            input = inbox.recv(), if is_open => {
+                is_open = input.is_some();
+                inputs.extend(input);
             }
-            () = &mut timer => {
-                has_fired = true;
-                sender.apply(ProducerEvent::Tick);
+            () = &mut timer => has_fired = true,
+        }
+        // Take everything else that is ready, so that it shares the next batches.
+        while let Some(Some(reply)) = in_flight.next().now_or_never() {
+            sender.on_reply(reply);
+        }
+        inputs.extend(std::iter::from_fn(|| inbox.try_recv().ok()).take(MAX_INPUTS));
+        let mut submissions = Vec::with_capacity(inputs.len());
+        let mut has_response = false;
+        for input in inputs.drain(..) {
+            match input {
+                Input::Publish(call) => sender.admit(call, &mut submissions),
+                Input::Response(event, error) => {
+                    shared.set_refresh_error(error);
+                    sender.events.push(event);
+                    has_response = true;
+                }
+                Input::Close => inbox.close(),
             }
         }
+        sender.events.push(if is_open { ProducerEvent::Publish(submissions) } else { ProducerEvent::Close });
+        let wakes_in = sender.apply_events();
+        if has_response {
+            shared.notify_changed();
+        }
         in_flight.extend(sender.requests.drain(..).map(|request| request.send(&shared, &redis)));
-        let wakeup = Instant::now() + sender.wakes_in.clamp(MIN_SLEEP, MAX_SLEEP);
+        let wakeup = Instant::now() + wakes_in.clamp(MIN_SLEEP, MAX_SLEEP);
         if has_fired || wakeup < timer.deadline() {
             timer.as_mut().reset(wakeup);
         }
@@ -97,9 +105,10 @@ struct Sender<'a> {
     next_publish_id: u64,
     /// The error of each shard that is waiting for a retry, or whose fence could not be raised.
     errors: HashMap<u32, PublishError>,
+    /// The events that the state machine has not seen yet.
+    events: Vec<ProducerEvent>,
     /// The batches to start.
     requests: Vec<Request>,
-    wakes_in: Duration,
 }
 
 impl Sender<'_> {
@@ -133,9 +142,9 @@ impl Sender<'_> {
         }
     }
 
-    fn apply(&mut self, event: ProducerEvent) {
-        let (actions, wakes_in) = self.shared.handle(event);
-        self.wakes_in = wakes_in;
+    /// Executes the actions for `events`, and returns the time until the next tick.
+    fn apply_events(&mut self) -> Duration {
+        let (actions, wakes_in) = self.shared.handle(self.events.drain(..));
         for action in actions {
             match action {
                 ProducerAction::Fetch { request, etag } => drop(self.fetch.send(Fetch { request, etag })),
@@ -145,6 +154,7 @@ impl Sender<'_> {
                 }
             }
         }
+        wakes_in
     }
 
     /// Builds the commands for a batch, without the messages of cancelled calls.
@@ -186,7 +196,7 @@ impl Sender<'_> {
                 BatchOutcome::Failed
             }
         };
-        self.apply(ProducerEvent::Replied { shard, unsent, outcome });
+        self.events.push(ProducerEvent::Replied { shard, unsent, outcome });
     }
 
     fn error(&self, reason: RouteError) -> PublishError {

@@ -76,11 +76,14 @@ impl Shared {
         }
     }
 
-    /// Applies an event. Returns the actions and the time until the next tick.
-    pub(super) fn handle(&self, event: ProducerEvent) -> (Vec<ProducerAction>, Duration) {
+    /// Applies events. Returns the actions and the time until the next tick.
+    pub(super) fn handle(
+        &self,
+        events: impl Iterator<Item = ProducerEvent>,
+    ) -> (Vec<ProducerAction>, Duration) {
         let machine = &mut self.state.lock().machine;
         let now = self.clock.now();
-        let actions = machine.handle(now, event);
+        let actions = machine.handle_all(now, events);
         let (sent_at, until) = machine.lease().unwrap_or((now, now));
         self.metrics.age.set(now.saturating_sub(sent_at).as_secs_f64());
         self.metrics.valid_for.set(until.saturating_sub(now).as_secs_f64());

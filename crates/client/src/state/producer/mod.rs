@@ -209,39 +209,19 @@ impl ProducerState {
     /// Applies an event. `now` must never decrease between calls.
     #[must_use = "the actions must be executed"]
     pub fn handle(&mut self, now: Duration, event: ProducerEvent) -> Vec<ProducerAction> {
+        self.handle_all(now, [event])
+    }
+
+    /// Applies several events before it starts any batch, which gives larger batches for less work.
+    #[must_use = "the actions must be executed"]
+    pub fn handle_all(
+        &mut self,
+        now: Duration,
+        events: impl IntoIterator<Item = ProducerEvent>,
+    ) -> Vec<ProducerAction> {
         let mut actions = Vec::new();
-        match event {
-            ProducerEvent::Tick => {}
-            ProducerEvent::Publish(messages) => {
-                self.queues.push(messages, now.saturating_add(self.settings.publish_timeout));
-            }
-            ProducerEvent::Routing { request, routing, etag } => {
-                if let Some(sent_at) = self.refresh.on_response(request) {
-                    self.update_cache(request, sent_at, *routing, etag);
-                    self.on_refreshed(now, sent_at, &mut actions);
-                }
-            }
-            ProducerEvent::Unchanged { request } => {
-                if let Some(sent_at) = self.refresh.on_response(request) {
-                    if let Some(cached) = &mut self.cached {
-                        cached.extend(sent_at);
-                    }
-                    self.review_adoption(request);
-                    self.on_refreshed(now, sent_at, &mut actions);
-                }
-            }
-            ProducerEvent::Failed { request, retry_after } => {
-                if self.refresh.on_response(request).is_some() {
-                    self.on_refresh_failed(now, retry_after, &mut actions);
-                }
-            }
-            ProducerEvent::Replied { shard, unsent, outcome } => {
-                if let BatchOutcome::Fenced(layout) = outcome {
-                    self.adopt(layout);
-                }
-                self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff, &mut actions);
-            }
-            ProducerEvent::Close => self.queues.is_closed = true,
+        for event in events {
+            self.apply(now, event, &mut actions);
         }
         if self.refresh.take_timed_out(self.settings.request_timeout, now) {
             self.on_refresh_failed(now, None, &mut actions);
@@ -279,6 +259,42 @@ impl ProducerState {
     #[must_use]
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         self.cached.as_ref().map(|cached| (cached.sent_at, cached.until))
+    }
+
+    fn apply(&mut self, now: Duration, event: ProducerEvent, actions: &mut Vec<ProducerAction>) {
+        match event {
+            ProducerEvent::Tick => {}
+            ProducerEvent::Publish(messages) => {
+                self.queues.push(messages, now.saturating_add(self.settings.publish_timeout));
+            }
+            ProducerEvent::Routing { request, routing, etag } => {
+                if let Some(sent_at) = self.refresh.on_response(request) {
+                    self.update_cache(request, sent_at, *routing, etag);
+                    self.on_refreshed(now, sent_at, actions);
+                }
+            }
+            ProducerEvent::Unchanged { request } => {
+                if let Some(sent_at) = self.refresh.on_response(request) {
+                    if let Some(cached) = &mut self.cached {
+                        cached.extend(sent_at);
+                    }
+                    self.review_adoption(request);
+                    self.on_refreshed(now, sent_at, actions);
+                }
+            }
+            ProducerEvent::Failed { request, retry_after } => {
+                if self.refresh.on_response(request).is_some() {
+                    self.on_refresh_failed(now, retry_after, actions);
+                }
+            }
+            ProducerEvent::Replied { shard, unsent, outcome } => {
+                if let BatchOutcome::Fenced(layout) = outcome {
+                    self.adopt(layout);
+                }
+                self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff, actions);
+            }
+            ProducerEvent::Close => self.queues.is_closed = true,
+        }
     }
 
     fn current_lease(&self, now: Duration) -> Option<Lease> {
