@@ -9,7 +9,7 @@ use rsc_client::producer::Producer;
 use rsc_protocol::admin::GroupState;
 use tokio::task::JoinSet;
 
-use crate::delivery::harness::{Deployment, ProcessHistory, Published, check, count, now_us};
+use crate::delivery::harness::{Deployment, ProcessHistory, Published, Status, check, count, now_us};
 use rsc_testkit::{DaemonBuilder, wait_until};
 
 const COORDINATORS: usize = 10;
@@ -102,7 +102,7 @@ async fn moves_no_shard_and_delivers_exactly_once() {
     let histories = deployment.consumers.end().await;
     assert_eq!(moved(&histories, started_us, ended_us), BTreeSet::new());
     let messages = usize::try_from(next.load(Ordering::Relaxed)).unwrap();
-    let published = Published { accepted: vec![true; messages], ..Published::default() };
+    let published = Published { statuses: vec![Status::Confirmed; messages], ..Published::default() };
     let findings = check(&histories, &published);
     findings.assert_no_violations();
     assert_eq!(findings.deliveries, u64::try_from(messages).unwrap(), "each message exactly once");

@@ -2,21 +2,24 @@
 //!
 //! The harness's `check` module lists the invariants.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::delivery::harness::{Deployment, FaultInjector, Load, Report, check};
+use crate::delivery::harness::{Deployment, FaultInjector, Load, Report, Resizer, Servers, Status, check};
 use rsc_testkit::{DaemonBuilder, seed, wait_until};
 
 /// The members' lease.
 const LEASE: Duration = Duration::from_secs(2);
 /// The coordinators' `publish-margin`.
-const MARGIN: Duration = Duration::from_secs(1);
+const MARGIN: Duration = Duration::from_millis(300);
 
 struct Plan {
     seed: u64,
     /// The run lasts until this many messages are published and every fault has been injected.
     messages: u32,
+    /// It also lasts until the routing has changed this many times.
+    resizes: usize,
     backlog: u64,
     batch: u32,
     /// The range of delays between faults.
@@ -28,16 +31,19 @@ struct Plan {
     python: Option<String>,
 }
 
+/// A migration lasts for at least the routing TTL plus the margin, so both are short. Producers
+/// refresh their routing at most every 500 ms, so they use it for almost the whole TTL.
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
-    daemon.lease(2_000, 20_000).set("producer", "routing-cache-ttl", "500ms").set(
+    let margin = format!("{}ms", MARGIN.as_millis());
+    daemon.lease(2_000, 20_000).set("producer", "routing-cache-ttl", "600ms").set(
         "producer",
         "publish-margin",
-        "1s",
+        &margin,
     )
 }
 
-async fn run(plan: &Plan, report: Option<&Path>) {
-    let mut deployment = Deployment::start(2, 4, timing, plan.arguments).await;
+async fn run(redis: Servers, plan: &Plan, report: Option<&Path>) {
+    let mut deployment = Deployment::start_on(redis, true, 2, 4, timing, plan.arguments).await;
     if let Some(interpreter) = &plan.python {
         deployment.consumers.mix_in_python(interpreter.into());
     }
@@ -45,13 +51,8 @@ async fn run(plan: &Plan, report: Option<&Path>) {
     for _ in 0..3 {
         deployment.consumers.start();
     }
-    let load = Load {
-        max_messages: plan.messages.saturating_mul(10),
-        batch: plan.batch,
-        backlog: plan.backlog,
-        margin: MARGIN,
-    };
-    let publisher = deployment.publish(load).await;
+    let load = Load { max_messages: u32::MAX, batch: plan.batch, backlog: plan.backlog, margin: MARGIN };
+    let publisher = deployment.publish_with_producers(load, plan.seed).await;
     let trimming = plan.trims.then(|| {
         let shards = deployment.shards.clone();
         tokio::spawn(async move {
@@ -62,17 +63,35 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         })
     });
     let mut injector = FaultInjector::new(plan.seed, LEASE);
-    while publisher.accepted() < u64::from(plan.messages) || !injector.faults.is_complete() {
+    let mut resizer = Resizer::new(&deployment, plan.seed).await;
+    while publisher.accepted() < u64::from(plan.messages)
+        || !injector.faults.is_complete()
+        || resizer.resizes.len() < plan.resizes
+        || !resizer.resizes.has_every_kind()
+        || !publisher.has_stale_handoff()
+    {
         assert!(
             started.elapsed() < plan.timeout,
-            "after {:?} {} messages are published, and {:?}",
+            "after {:?} {} messages are published, with {} resizes and {:?}",
             started.elapsed(),
             publisher.accepted(),
+            resizer.resizes.len(),
             injector.faults
         );
         injector.pause(plan.pause_ms).await;
         deployment.consumers.assert_all_running();
-        injector.inject(&mut deployment).await;
+        // Migrations follow each other for as long as the fault lasts.
+        let is_injected = Cell::new(false);
+        let injecting = async {
+            injector.inject(&mut deployment).await;
+            is_injected.set(true);
+        };
+        let resizing = async {
+            while !is_injected.get() {
+                resizer.migrate().await;
+            }
+        };
+        tokio::join!(injecting, resizing);
     }
     let published = publisher.end().await;
     deployment.wait_until_caught_up().await;
@@ -81,25 +100,28 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         trimming.abort();
     }
     deployment.coordinators.assert_clean_logs();
-    let info: String = deployment.redis.command(&["INFO"]).await;
-    let statistic = |name: &str| -> u64 {
-        let line = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        line.unwrap_or("0").trim().parse().unwrap_or(0)
-    };
-    let Deployment { consumers: crowd, coordinators, shards, .. } = deployment;
-    let histories = crowd.end().await;
-    assert!(shards.backlog().await.iter().all(|shard| shard.is_read && shard.pending == 0));
-    let findings = check(&histories, &published);
+    let Deployment { redis, consumers, coordinators, .. } = deployment;
+    let histories = consumers.end().await;
+    let mut findings = check(&histories, &published);
+    let resizes = resizer.resizes;
+    for sequence in &resizes.stranded {
+        if published.status(*sequence).is_some_and(Status::must_be_handled) {
+            findings.violations.push(format!("message {sequence} was left in a removed shard"));
+        }
+    }
+    let over_backlog = resizes.over_backlog(&histories, &published);
     let text = Report {
         seed: plan.seed,
         elapsed,
         findings: &findings,
         published: &published,
         faults: injector.faults,
+        resizes: &resizes,
+        over_backlog,
         histories: &histories,
         coordinators_rss_kb: coordinators.peak_rss_kb,
-        redis_bytes: (statistic("total_net_input_bytes"), statistic("total_net_output_bytes")),
-        redis_peak_bytes: statistic("used_memory_peak"),
+        redis_bytes: (redis.statistic("total_net_input_bytes"), redis.statistic("total_net_output_bytes")),
+        redis_peak_bytes: redis.statistic("used_memory_peak"),
     }
     .text();
     println!("{text}");
@@ -108,42 +130,82 @@ async fn run(plan: &Plan, report: Option<&Path>) {
         std::fs::write(path, &text).unwrap();
     }
     findings.assert_no_violations();
-    assert!(findings.messages >= usize::try_from(plan.messages).unwrap());
-    // Ensure that the faults actually interrupted work.
+    // Ensure that the faults interrupted work, and that the resizes could have reordered keys.
     assert!(findings.in_flight_at_kills > 0 && findings.losses > 0, "{findings:?}");
+    assert!(over_backlog.resizes >= plan.resizes / 2 && over_backlog.back_to_back >= plan.resizes / 10);
+    assert!(findings.key_moves >= plan.resizes);
+    assert!(published.count(Status::Raw) > 0);
+}
+
+fn short_plan() -> Plan {
+    Plan {
+        seed: seed(),
+        messages: 10_000,
+        resizes: 50,
+        backlog: 400,
+        batch: 16,
+        pause_ms: (0, 50),
+        timeout: Duration::from_secs(14 * 60),
+        // The delay keeps a backlog without using up the CPU.
+        arguments: &[
+            "--concurrency",
+            "8",
+            "--handler-delay",
+            "15ms",
+            "--fail-every",
+            "199",
+            "--retry-delay",
+            "20ms",
+        ],
+        trims: false,
+        python: None,
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keeps_key_order_loses_nothing_and_redelivers_only_in_flight_messages() {
-    let plan = Plan {
-        seed: seed(),
-        messages: 100_000,
-        backlog: 3_000,
-        batch: 50,
-        pause_ms: (100, 700),
-        timeout: Duration::from_secs(15 * 60),
-        arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
-        trims: false,
-        python: None,
-    };
-    run(&plan, None).await;
+async fn keeps_key_order_and_loses_nothing_on_one_server() {
+    run(Servers::single(), &short_plan(), None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keeps_key_order_and_loses_nothing_on_cluster() {
+    run(Servers::cluster(), &short_plan(), None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the Python package: scripts/python verify"]
 async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
     let plan = Plan {
-        seed: seed(),
-        messages: 40_000,
-        backlog: 3_000,
+        resizes: 20,
+        // The Python consumer has no handler delay, so it takes more messages to keep it busy.
+        backlog: 2_000,
         batch: 50,
-        pause_ms: (300, 900),
-        timeout: Duration::from_secs(15 * 60),
         arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
-        trims: false,
         python: Some(std::env::var("RSC_TEST_PYTHON").expect("RSC_TEST_PYTHON names an interpreter")),
+        ..short_plan()
     };
-    run(&plan, None).await;
+    run(Servers::single(), &plan, None).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn order_check_fails_if_unordered_stream_is_resized() {
+    let timing = |daemon| timing(daemon).long_lease();
+    let mut deployment =
+        Deployment::start_on(Servers::single(), false, 1, 2, timing, &["--handler-delay", "1ms"]).await;
+    let load = Load { max_messages: u32::MAX, batch: 24, backlog: 1_000, margin: MARGIN };
+    let publisher = deployment.publish_with_producers(load, seed()).await;
+    wait_until("the old shards have a backlog", async || publisher.accepted() > 1_000).await;
+    deployment.stream.scale(6).await;
+    deployment.stream.settle_at(6).await;
+    deployment.consumers.start();
+    wait_until("the new shards have messages", async || publisher.accepted() > 2_000).await;
+    let published = publisher.end().await;
+    deployment.wait_until_caught_up().await;
+    let findings = check(&deployment.consumers.end().await, &published);
+    println!("{} of {} messages overtook another", findings.overtaking, published.count(Status::Confirmed));
+    assert!(findings.overtaking > 0);
+    assert_eq!((findings.lost, findings.reordered), (0, 0));
+    assert_eq!(findings.violations.len(), findings.overtaking);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,6 +230,7 @@ async fn long_run() {
     let plan = Plan {
         seed: seed(),
         messages,
+        resizes: 50,
         backlog: 100_000,
         batch: 500,
         pause_ms: (1_000, 8_000),
@@ -177,5 +240,5 @@ async fn long_run() {
         python: None,
     };
     let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/delivery-report.md");
-    run(&plan, Some(&report)).await;
+    run(Servers::single(), &plan, Some(&report)).await;
 }

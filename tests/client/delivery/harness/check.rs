@@ -2,7 +2,7 @@
 //!
 //! These invariants must hold under any injected fault:
 //!
-//! 1. Every message that Redis accepted was handled.
+//! 1. Every message that Redis accepted was handled, and none whose publish failed.
 //! 2. Within a shard, the messages of a key are handled one at a time, in ID order. Each is
 //!    delivered directly after its predecessor succeeded. A new owner may go back, but then repeats
 //!    all later messages too.
@@ -15,13 +15,19 @@
 //! 5. A shard's sessions do not overlap and have increasing fencing tokens. A paused process may
 //!    log one more delivery per handler after losing the shard. A shard may return to the same member with the
 //!    same token if the coordinator cancelled the revocation.
+//! 6. Across all shards, the confirmed messages of a key are handled in the order of publishing.
+//!    Once the key is handled in another shard, no earlier message is repeated. See
+//!    [`find_overtaking`].
+//!
+//! A message whose publish had an unknown outcome is exempt from invariants 1 and 6.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::history::{
     HandlerCall, Id, MAX_CONCURRENCY, Outcome, ProcessExit, ProcessHistory, Session, SessionEnd,
 };
-use super::publisher::Published;
+use super::publish_order::{Delivery, find_overtaking};
+use super::publisher::{Published, Status};
 
 /// The maximum number of violations printed.
 const MAX_SHOWN: usize = 20;
@@ -50,6 +56,10 @@ pub(crate) struct Findings {
     pub(crate) counted_again: u64,
     /// Deliveries that violate invariant 2.
     pub(crate) reordered: usize,
+    /// Messages that violate invariant 6.
+    pub(crate) overtaking: usize,
+    /// Consecutive confirmed messages of a key that are in different shards.
+    pub(crate) key_moves: usize,
     pub(crate) violations: Vec<String>,
 }
 
@@ -78,22 +88,36 @@ struct Ownership<'l> {
     process: usize,
     history: &'l ProcessHistory,
     session: &'l Session,
+    /// Whether the next owner started before the process logged the loss or was killed.
+    is_superseded: bool,
 }
 
 impl Ownership<'_> {
     fn describe(&self) -> String {
-        let Session { member, shard, tokens, .. } = self.session;
-        format!("shard {shard} at {member} (process {}, tokens {tokens:?})", self.process)
+        let Session { member, shard, tokens, end, .. } = self.session;
+        format!("shard {shard} at {member} (process {}, tokens {tokens:?}, end {end:?})", self.process)
     }
 
     /// Returns the last time the shard was known to be in use.
-    fn until_us(&self) -> u64 {
+    ///
+    /// If leases can expire, only handler calls prove that. A paused process runs its callbacks late.
+    fn until_us(&self, leases_expire: bool) -> u64 {
         match (self.session.end, &self.history.end) {
-            (Some((SessionEnd::Revoked, at_us)), _) => at_us,
-            (None, ProcessExit::Killed { at_us, .. }) => *at_us,
+            (Some((SessionEnd::Revoked, at_us)), _) if !leases_expire => at_us,
+            (Some((SessionEnd::Revoked, _)), _) => {
+                self.session.calls.iter().map(HandlerCall::ended_us).max().unwrap_or(0)
+            }
             // Ignore each handler's last delivery: the process may have paused between checking its
             // lease and logging it.
             _ => self.session.delivered_us[0],
+        }
+    }
+
+    /// Returns when the process gave up the shard without draining it, if it did.
+    fn abandoned_us(&self) -> Option<u64> {
+        match (self.session.end, &self.history.end) {
+            (Some((SessionEnd::Lost, at_us)), _) | (None, &ProcessExit::Killed { at_us, .. }) => Some(at_us),
+            _ => None,
         }
     }
 }
@@ -109,8 +133,8 @@ struct Redeliveries {
 /// Checks all invariants.
 pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Findings {
     let mut findings = Findings {
-        messages: published.accepted.iter().filter(|accepted| **accepted).count(),
-        late: published.late.len(),
+        messages: published.statuses.iter().filter(|status| status.is_accepted()).count(),
+        late: published.count(Status::Late),
         ..Findings::default()
     };
     for (process, history) in histories.iter().enumerate() {
@@ -125,21 +149,32 @@ pub(crate) fn check(histories: &[ProcessHistory], published: &Published) -> Find
     let counts = count(histories, published, &mut findings);
     let mut ownerships: Vec<Ownership<'_>> = Vec::new();
     for (process, history) in histories.iter().enumerate() {
-        ownerships.extend(history.sessions.iter().map(|session| Ownership { process, history, session }));
+        ownerships.extend(history.sessions.iter().map(|session| Ownership {
+            process,
+            history,
+            session,
+            is_superseded: false,
+        }));
     }
     ownerships.sort_by_key(|ownership| {
         (ownership.session.shard, ownership.session.tokens, ownership.session.assigned_us)
     });
+    for index in 1..ownerships.len() {
+        let (next, before) = (ownerships[index].session, &mut ownerships[index - 1]);
+        before.is_superseded = before.session.shard == next.shard
+            && before.abandoned_us().is_some_and(|at_us| next.assigned_us < at_us);
+    }
     findings.sessions = ownerships.len();
     check_exclusive_ownership(&ownerships, &mut findings);
     check_key_order(&ownerships, &mut findings);
+    check_publish_order(&ownerships, published, &mut findings);
     check_deliveries(&ownerships, &counts, &mut findings);
     findings
 }
 
 /// Counts each message's deliveries and checks invariant 1.
 fn count(histories: &[ProcessHistory], published: &Published, findings: &mut Findings) -> Vec<Count> {
-    let mut counts = vec![Count::default(); published.accepted.len()];
+    let mut counts = vec![Count::default(); published.statuses.len()];
     for call in histories.iter().flat_map(|history| &history.sessions).flat_map(|session| &session.calls) {
         findings.deliveries += 1;
         findings.counted_again += u64::from(call.deliveries != 1);
@@ -150,10 +185,12 @@ fn count(histories: &[ProcessHistory], published: &Published, findings: &mut Fin
         count.delivered = count.delivered.saturating_add(1);
         count.handled = count.handled.saturating_add(u8::from(call.outcome == Outcome::Handled));
     }
-    let late: BTreeSet<usize> = published.late.iter().map(|number| at(*number)).collect();
-    for (number, (count, accepted)) in counts.iter().zip(&published.accepted).enumerate() {
+    for (number, (count, status)) in counts.iter().zip(&published.statuses).enumerate() {
         findings.handled_again += usize::from(count.handled > 1);
-        if *accepted && count.handled == 0 && !late.contains(&number) {
+        if *status == Status::Failed && count.delivered > 0 {
+            findings.violations.push(format!("message {number} was delivered, but its publish failed"));
+        }
+        if status.must_be_handled() && count.handled == 0 {
             findings.lost += 1;
             findings
                 .violations
@@ -185,8 +222,8 @@ fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findin
             && before.session.end.is_some();
         let is_higher = after.session.tokens.0 > before.session.tokens.1
             || (returns && after.session.tokens.0 == before.session.tokens.1);
-        if !is_higher || after.session.assigned_us < before.until_us() {
-            let overlap_us = before.until_us().saturating_sub(after.session.assigned_us);
+        let overlap_us = before.until_us(findings.losses > 0).saturating_sub(after.session.assigned_us);
+        if !is_higher || overlap_us > 0 {
             let (before, after) = (before.describe(), after.describe());
             findings.violations.push(format!("two readers for {overlap_us} µs: {before}, {after}"));
         }
@@ -224,6 +261,33 @@ fn check_key_order(ownerships: &[Ownership<'_>], findings: &mut Findings) {
     }
 }
 
+/// Checks invariant 6.
+fn check_publish_order(ownerships: &[Ownership<'_>], published: &Published, findings: &mut Findings) {
+    let mut by_key: HashMap<u64, Vec<Delivery>> = HashMap::new();
+    for Ownership { session, is_superseded, .. } in ownerships {
+        for call in &session.calls {
+            if published.status(call.sequence) == Some(Status::Confirmed) {
+                by_key.entry(call.key).or_default().push(Delivery {
+                    sequence: call.sequence,
+                    shard: session.shard,
+                    started_us: call.started_us,
+                    ended_us: call.ended_us(),
+                    is_handled: call.outcome == Outcome::Handled,
+                    is_from_paused_owner: *is_superseded,
+                });
+            }
+        }
+    }
+    for deliveries in by_key.values_mut() {
+        deliveries.sort_unstable_by_key(|delivery| delivery.sequence);
+        findings.key_moves += deliveries.windows(2).filter(|pair| pair[0].shard != pair[1].shard).count();
+        for (early, overtaken) in find_overtaking(deliveries) {
+            findings.overtaking += 1;
+            findings.violations.push(format!("{early:?} overtook {overtaken:?}"));
+        }
+    }
+}
+
 /// Checks invariants 3 and 4.
 fn check_deliveries(ownerships: &[Ownership<'_>], counts: &[Count], findings: &mut Findings) {
     let mut redeliveries = Redeliveries::default();
@@ -256,7 +320,7 @@ fn check_redelivery(
     (before, outcome): (usize, Outcome),
     now: usize,
 ) {
-    let Ownership { history, session, .. } = ownerships[before];
+    let Ownership { history, session, is_superseded, .. } = ownerships[before];
     let is_elsewhere = before != now;
     match (&history.end, session.end) {
         _ if outcome == Outcome::Failed => findings.after_failure += 1,
@@ -264,8 +328,9 @@ fn check_redelivery(
             findings.after_loss += 1;
             redeliveries.lost.entry(before).or_default().insert(call.id());
         }
+        // An owner that took over before the kill has already claimed the pending messages.
         (ProcessExit::Killed { in_flight, .. }, None)
-            if is_elsewhere && in_flight.contains(&(session.shard, call.id())) =>
+            if is_elsewhere && (is_superseded || in_flight.contains(&(session.shard, call.id()))) =>
         {
             findings.after_kill += 1;
         }

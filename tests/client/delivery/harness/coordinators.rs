@@ -3,7 +3,8 @@
 use tokio::task::spawn_blocking;
 
 use super::consumers::peak_rss_kb;
-use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, RedisServer, wait_until};
+use super::servers::Servers;
+use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, wait_until};
 
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "group actor crashed"];
 
@@ -11,28 +12,35 @@ const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked",
 pub(crate) struct Coordinators {
     configure: fn(DaemonBuilder) -> DaemonBuilder,
     redis_url: String,
+    redis_flags: &'static [&'static str],
     instances: Vec<(Proxy, Daemon)>,
     pub(crate) peak_rss_kb: u64,
 }
 
-async fn start(configure: fn(DaemonBuilder) -> DaemonBuilder, url: &str) -> Daemon {
+async fn start(
+    configure: fn(DaemonBuilder) -> DaemonBuilder,
+    url: &str,
+    flags: &'static [&'static str],
+) -> Daemon {
     let url = url.to_owned();
-    spawn_blocking(move || configure(Daemon::builder(&["--redis-url", &url])).start()).await.unwrap()
+    spawn_blocking(move || configure(Daemon::builder(&[&["--redis-url", &url], flags].concat())).start())
+        .await
+        .unwrap()
 }
 
 impl Coordinators {
     pub(crate) async fn start(
-        redis: &RedisServer,
+        redis: &Servers,
         count: usize,
         configure: fn(DaemonBuilder) -> DaemonBuilder,
     ) -> Self {
-        let redis_url = redis.url();
+        let (redis_url, redis_flags) = (redis.url(), redis.flags());
         let mut instances = Vec::new();
         for _ in 0..count {
-            let daemon = start(configure, &redis_url).await;
+            let daemon = start(configure, &redis_url, redis_flags).await;
             instances.push((Proxy::start(daemon.port()), daemon));
         }
-        Coordinators { configure, redis_url, instances, peak_rss_kb: 0 }
+        Coordinators { configure, redis_url, redis_flags, instances, peak_rss_kb: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -47,6 +55,10 @@ impl Coordinators {
         Api::new(&format!("127.0.0.1:{}", self.instances[index].0.port()))
     }
 
+    pub(crate) fn apis(&self) -> Vec<Api> {
+        (0..self.len()).map(|index| self.api(index)).collect()
+    }
+
     /// Sends SIGKILL.
     pub(crate) fn kill(&mut self, index: usize) {
         self.inspect(index);
@@ -57,7 +69,7 @@ impl Coordinators {
 
     /// Restarts a killed coordinator.
     pub(crate) async fn start_again(&mut self, index: usize) {
-        let daemon = start(self.configure, &self.redis_url).await;
+        let daemon = start(self.configure, &self.redis_url, self.redis_flags).await;
         let (proxy, killed) = &mut self.instances[index];
         proxy.set_upstream(Some(daemon.port()));
         *killed = daemon;
@@ -65,7 +77,7 @@ impl Coordinators {
 
     /// Starts a successor, stops the old coordinator gracefully, then switches the address over.
     pub(crate) async fn replace(&mut self, index: usize) {
-        let successor = start(self.configure, &self.redis_url).await;
+        let successor = start(self.configure, &self.redis_url, self.redis_flags).await;
         let (proxy, leaving) = &mut self.instances[index];
         leaving.terminate();
         wait_until("the replaced coordinator has exited", async || leaving.has_exited()).await;

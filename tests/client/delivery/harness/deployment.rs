@@ -2,21 +2,30 @@
 
 use std::time::{Duration, Instant};
 
+use rsc_protocol::GroupKey;
+use serde_json::json;
+use tokio::sync::watch;
+
 use super::consumers::{ConsumerConfig, Consumers};
 use super::coordinators::Coordinators;
+use super::producers;
 use super::publisher::{Load, Publisher};
+use super::raw_producer::RawProducer;
+use super::servers::Servers;
 use super::shards::Shards;
-use rsc_testkit::{DaemonBuilder, RedisServer, Stream};
+use rsc_testkit::{DaemonBuilder, Stream};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// Redis, coordinators, and the consumers of group `g` on stream `orders`.
 pub(crate) struct Deployment {
-    pub(crate) redis: RedisServer,
+    pub(crate) redis: Servers,
     pub(crate) coordinators: Coordinators,
     pub(crate) stream: Stream,
     pub(crate) shards: Shards,
     pub(crate) consumers: Consumers,
+    /// While a resize is being requested, the index of the coordinator that got the request.
+    pub(super) resize_request: watch::Sender<Option<usize>>,
 }
 
 impl Deployment {
@@ -27,30 +36,66 @@ impl Deployment {
         configure: fn(DaemonBuilder) -> DaemonBuilder,
         arguments: &[&str],
     ) -> Self {
-        let redis = RedisServer::start();
+        Self::start_on(Servers::single(), true, count, shards, configure, arguments).await
+    }
+
+    /// Like [`Self::start`], with a choice of Redis deployment and of whether the stream is ordered.
+    pub(crate) async fn start_on(
+        redis: Servers,
+        ordered: bool,
+        count: usize,
+        shards: u32,
+        configure: fn(DaemonBuilder) -> DaemonBuilder,
+        arguments: &[&str],
+    ) -> Self {
         let coordinators = Coordinators::start(&redis, count, configure).await;
-        let stream = Stream::create(&coordinators.api(0), "orders", shards, &["g"]).await;
+        let (api, groups) = (coordinators.api(0), vec![GroupKey::new("orders", "g").unwrap()]);
+        let body = json!({
+            "initialShardCount": shards, "ordered": ordered, "consumerGroups": ["g"], "requestedBy": "test",
+        });
+        api.post("/coord/v1/streams/orders", &body).await.success();
+        let stream = Stream { api, prefix: "orders".to_owned(), groups };
         let shards = Shards::of(&redis, "orders", "g").await;
         let config = ConsumerConfig {
             coordinators: coordinators.urls(),
             redis_url: redis.url(),
-            arguments: arguments.iter().map(|&argument| argument.to_owned()).collect(),
+            arguments: arguments.iter().chain(redis.flags()).map(|&argument| argument.to_owned()).collect(),
         };
         let consumers = Consumers::new(config, &shards);
-        Deployment { redis, coordinators, stream, shards, consumers }
+        Deployment {
+            redis,
+            coordinators,
+            stream,
+            shards,
+            consumers,
+            resize_request: watch::Sender::new(None),
+        }
     }
 
+    /// Starts publishing with plain `XADD`.
     pub(crate) async fn publish(&self, load: Load) -> Publisher {
-        let apis = (0..self.coordinators.len()).map(|index| self.coordinators.api(index)).collect();
-        Publisher::start(&self.redis, self.stream.group(), apis, load, self.consumers.handled()).await
+        let mut publisher = Publisher::new(load, self.consumers.handled(), self.resize_request.subscribe());
+        publisher.spawn(|ledger| RawProducer::new(self, ledger).run());
+        publisher
+    }
+
+    /// Like [`Self::publish`], and also publishes other keys through several library producers.
+    pub(crate) async fn publish_with_producers(&self, load: Load, seed: u64) -> Publisher {
+        let mut publisher = self.publish(load).await;
+        producers::start(self, &mut publisher, seed).await;
+        publisher
     }
 
     /// Waits until Redis shows every message as delivered and acknowledged.
+    ///
+    /// No migration may be running. Removed shards are skipped, because they have no reader.
     pub(crate) async fn wait_until_caught_up(&mut self) {
+        let shard_count = self.stream.api.group(self.stream.group()).await.shard_count;
         let started = Instant::now();
         loop {
             self.consumers.assert_all_running();
-            let backlog = self.shards.backlog().await;
+            let mut backlog = self.shards.backlog().await;
+            backlog.retain(|backlog| backlog.shard < shard_count);
             if backlog.iter().all(|shard| shard.is_read && shard.pending == 0) {
                 return;
             }

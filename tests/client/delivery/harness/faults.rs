@@ -1,15 +1,14 @@
-//! Injects random membership changes, crashes and resharding.
+//! Injects random membership changes, crashes and disconnections.
 
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::seq::{IndexedRandom, SliceRandom};
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use reqwest::StatusCode;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::deployment::Deployment;
-use rsc_testkit::scale_body;
+use super::producers;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -24,12 +23,12 @@ enum Fault {
     Pause,
     /// Stops all coordinators for longer than a lease, so every shard is lost.
     Outage,
-    ScaleOut,
-    ScaleIn,
+    /// Closes the producers' Redis connections, which can leave a publish without a reply.
+    Disconnect,
 }
 
 /// Each round injects every fault once, in random order.
-const ROUND: [Fault; 9] = [
+const ROUND: [Fault; 8] = [
     Fault::Join,
     Fault::Leave,
     Fault::KillAndRestart,
@@ -37,15 +36,13 @@ const ROUND: [Fault; 9] = [
     Fault::KillCoordinator,
     Fault::Pause,
     Fault::Outage,
-    Fault::ScaleOut,
-    Fault::ScaleIn,
+    Fault::Disconnect,
 ];
 
 /// The minimum and maximum number of consumers.
 const CONSUMERS: (usize, usize) = (2, 5);
-/// Target shard counts for scaling in (`FEW`) and out (`MANY`).
-const FEW: [i64; 4] = [2, 3, 4, 5];
-const MANY: [i64; 4] = [6, 7, 8, 10];
+/// How long a fault that is aimed at a resize waits for one.
+const MAX_RESIZE_WAIT: Duration = Duration::from_millis(1_500);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct FaultCounts {
@@ -55,18 +52,14 @@ pub(crate) struct FaultCounts {
     pub(crate) coordinator_kills: usize,
     pub(crate) pauses: usize,
     pub(crate) outages: usize,
-    pub(crate) scale_outs: usize,
-    pub(crate) scale_ins: usize,
+    pub(crate) disconnects: usize,
 }
 
 impl FaultCounts {
     /// Returns whether every kind of fault has been injected.
     pub(crate) fn is_complete(&self) -> bool {
-        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins } =
-            *self;
-        [joins, leaves, kills, coordinator_kills, pauses, outages, scale_outs, scale_ins]
-            .iter()
-            .all(|count| *count > 0)
+        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, disconnects } = *self;
+        [joins, leaves, kills, coordinator_kills, pauses, outages, disconnects].iter().all(|count| *count > 0)
     }
 }
 
@@ -101,6 +94,9 @@ impl FaultInjector {
         let fault = self.round.pop().unwrap();
         let running = deployment.consumers.len();
         let victim = self.rng.random_range(0..running);
+        let is_aimed = matches!(fault, Fault::KillCoordinator | Fault::Outage | Fault::Disconnect);
+        let resizing = if is_aimed { wait_for_resize(deployment).await } else { None };
+        self.pause((0, if is_aimed { 20 } else { 500 })).await;
         match fault {
             Fault::Join if running < CONSUMERS.1 => {
                 deployment.consumers.start();
@@ -122,7 +118,8 @@ impl FaultInjector {
                 self.faults.kills += 1;
             }
             Fault::KillCoordinator => {
-                let index = self.rng.random_range(0..deployment.coordinators.len());
+                let any = self.rng.random_range(0..deployment.coordinators.len());
+                let index = resizing.unwrap_or(any);
                 deployment.coordinators.kill(index);
                 self.pause((0, 300)).await;
                 deployment.coordinators.start_again(index).await;
@@ -144,20 +141,18 @@ impl FaultInjector {
                 }
                 self.faults.outages += 1;
             }
-            Fault::ScaleOut | Fault::ScaleIn => self.scale(deployment, fault).await,
+            Fault::Disconnect => {
+                deployment.redis.disconnect(producers::CLIENT_NAME).await;
+                self.faults.disconnects += 1;
+            }
         }
     }
+}
 
-    /// Changes the shard count, unless resharding is already in progress.
-    async fn scale(&mut self, deployment: &Deployment, fault: Fault) {
-        let targets = if fault == Fault::ScaleOut { MANY } else { FEW };
-        let target = *targets.choose(&mut self.rng).unwrap();
-        let group = deployment.stream.group();
-        let before = i64::from(deployment.stream.api.group(group).await.shard_count);
-        let response = deployment.stream.try_scale(&scale_body(target)).await;
-        if response.status == StatusCode::ACCEPTED {
-            self.faults.scale_outs += usize::from(target > before);
-            self.faults.scale_ins += usize::from(target < before);
-        }
-    }
+/// Waits until a resize is being requested, and returns the index of the coordinator that runs it.
+///
+/// A fault at a random time would almost never hit the few steps that change the routing.
+async fn wait_for_resize(deployment: &Deployment) -> Option<usize> {
+    let mut request = deployment.resize_request.subscribe();
+    *timeout(MAX_RESIZE_WAIT, request.wait_for(Option::is_some)).await.ok()?.ok()?
 }

@@ -63,11 +63,18 @@ pub(crate) struct HandlerCall {
     pub(crate) sequence: u32,
     pub(crate) deliveries: u8,
     pub(crate) outcome: Outcome,
+    pub(crate) started_us: u64,
+    /// The time until the outcome was logged, or 0 without one.
+    duration_us: u32,
 }
 
 impl HandlerCall {
     pub(crate) fn id(&self) -> Id {
         (self.ms, u64::from(self.number))
+    }
+
+    pub(crate) fn ended_us(&self) -> u64 {
+        self.started_us + u64::from(self.duration_us)
     }
 }
 
@@ -86,7 +93,7 @@ pub(crate) struct Session {
     /// The first and last fencing token. They differ if the shard was regranted while draining.
     pub(crate) tokens: (u64, u64),
     pub(crate) assigned_us: u64,
-    /// The times of the last [`MAX_CONCURRENCY`] deliveries and of the event before them.
+    /// The times of the last [`MAX_CONCURRENCY`] deliveries and of the one before them, or 0.
     pub(crate) delivered_us: VecDeque<u64>,
     pub(crate) end: Option<(SessionEnd, u64)>,
     pub(crate) calls: Vec<HandlerCall>,
@@ -156,7 +163,7 @@ impl ParsedLog {
                 shard: line.shard,
                 tokens: (token, token),
                 assigned_us: line.at_us,
-                delivered_us: [line.at_us; MAX_CONCURRENCY + 1].into(),
+                delivered_us: [0; MAX_CONCURRENCY + 1].into(),
                 end: None,
                 calls: Vec::new(),
                 running: BTreeMap::new(),
@@ -190,8 +197,17 @@ impl ParsedLog {
                         return Err("another message with this key is running");
                     }
                     let deliveries = u8::try_from(line.deliveries.unwrap_or(0)).unwrap_or(u8::MAX);
-                    let outcome = Outcome::Open;
-                    session.calls.push(HandlerCall { ms, number, key, sequence, deliveries, outcome });
+                    let (outcome, started_us, duration_us) = (Outcome::Open, line.at_us, 0);
+                    session.calls.push(HandlerCall {
+                        ms,
+                        number,
+                        key,
+                        sequence,
+                        deliveries,
+                        outcome,
+                        started_us,
+                        duration_us,
+                    });
                     return Ok(());
                 }
                 let last = &mut session.calls[session.running.remove(&key).ok_or("never delivered")?];
@@ -199,6 +215,8 @@ impl ParsedLog {
                     return Err("outcome does not match the last delivery");
                 }
                 last.outcome = if line.event == Event::Failed { Outcome::Failed } else { Outcome::Handled };
+                let duration_us = line.at_us.checked_sub(last.started_us).ok_or("the clock went back")?;
+                last.duration_us = u32::try_from(duration_us).map_err(|_| "duration out of range")?;
             }
         }
         Ok(())

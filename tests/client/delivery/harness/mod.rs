@@ -9,16 +9,23 @@ mod coordinators;
 mod deployment;
 mod faults;
 mod history;
+mod producers;
+mod publish_order;
 mod publisher;
+mod raw_producer;
 mod report;
+mod resizer;
+mod servers;
 mod shards;
 
 pub(crate) use check::check;
 
 pub(crate) use consumers::{count, now_us};
 pub(crate) use history::{ProcessExit, ProcessHistory};
-pub(crate) use publisher::{Load, Published};
+pub(crate) use publisher::{Load, Published, Status};
 pub(crate) use report::Report;
 
 pub(crate) use deployment::Deployment;
 pub(crate) use faults::FaultInjector;
+pub(crate) use resizer::Resizer;
+pub(crate) use servers::Servers;

@@ -1,202 +1,166 @@
-//! A producer, independent of the client library, that tracks which messages Redis accepted.
+//! Numbers and paces the messages of all publishing tasks, and tracks the result of each.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
-use reqwest::{Method, StatusCode};
-use rsc_protocol::hash::shard_of;
-use rsc_protocol::keys::shard_key;
-use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, envelope};
-use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::consumers::count;
-use rsc_testkit::{Api, RedisServer, group_path};
 
-/// Few enough that every read contains several messages with the same key.
-const KEYS: u32 = 97;
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer than any injected coordinator outage.
-const MAX_ROUTING_OUTAGE: Duration = Duration::from_secs(60);
+/// The batches that a task publishes at the start and at the end of a resize request, even if the
+/// backlog is full. Otherwise a resize would see no traffic while the consumers are stalled.
+const BATCHES_PER_RESIZE: u32 = 2;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     pub(crate) max_messages: u32,
-    /// Messages per pipeline.
+    /// The number of messages that a task publishes at a time.
     pub(crate) batch: u32,
-    /// The maximum number of unhandled messages, which paces the publisher.
+    /// The number of unhandled messages at which publishing waits.
     pub(crate) backlog: u64,
     /// The coordinators' `publish-margin`.
     pub(crate) margin: Duration,
 }
 
+/// The result of publishing one message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    /// Confirmed by a library producer. It follows all confirmed messages of its key that have a
+    /// lower sequence number.
+    Confirmed,
+    /// Written with plain `XADD`, so a resize may reorder it.
+    Raw,
+    /// Written with plain `XADD` after the routing TTL and margin had passed, so it may be lost.
+    Late,
+    /// It may or may not have been written.
+    Unknown,
+    /// Reported as not written.
+    Failed,
+}
+
+impl Status {
+    /// Returns whether Redis is known to have stored the message.
+    pub(crate) fn is_accepted(self) -> bool {
+        matches!(self, Status::Confirmed | Status::Raw | Status::Late)
+    }
+
+    pub(crate) fn must_be_handled(self) -> bool {
+        matches!(self, Status::Confirmed | Status::Raw)
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Published {
-    /// Whether Redis accepted each message, by sequence number.
-    pub(crate) accepted: Vec<bool>,
-    /// Messages written after the routing TTL and margin had passed. They may be lost.
-    pub(crate) late: Vec<u32>,
-    /// The number of writes rejected by `NOMKSTREAM` and then rerouted.
+    /// The result of each message, by sequence number.
+    pub(crate) statuses: Vec<Status>,
+    /// The number of plain writes rejected by `NOMKSTREAM` and then rerouted.
     pub(crate) rejected: u64,
+    /// How often keys passed from one library producer to another.
+    pub(crate) handoffs: u64,
+    /// The handoffs to a producer that still had an older shard count.
+    pub(crate) stale_handoffs: u64,
 }
 
-/// A handle to the publishing task.
+impl Published {
+    pub(crate) fn status(&self, sequence: u32) -> Option<Status> {
+        self.statuses.get(usize::try_from(sequence).unwrap()).copied()
+    }
+
+    pub(crate) fn count(&self, status: Status) -> usize {
+        self.statuses.iter().filter(|other| **other == status).count()
+    }
+}
+
+/// A handle to the publishing tasks.
 pub(crate) struct Publisher {
-    stop: Arc<AtomicBool>,
-    accepted: Arc<AtomicU64>,
-    task: JoinHandle<Published>,
+    ledger: Ledger,
+    tasks: JoinSet<()>,
 }
 
-struct Publishing {
-    group: GroupKey,
-    apis: Vec<Api>,
-    redis: MultiplexedConnection,
-    load: Load,
+/// A publishing task's access to the shared results.
+#[derive(Clone)]
+pub(super) struct Ledger {
+    pub(super) load: Load,
+    shared: Arc<Shared>,
     handled: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
-    accepted: Arc<AtomicU64>,
-    cached: Option<Cached>,
-    requests: usize,
-    published: Published,
+    resize_request: watch::Receiver<Option<usize>>,
+    extra_batches: u32,
 }
 
-struct Cached {
-    routing: ProducerRouting,
-    refresh_at: Instant,
-    until: Instant,
+#[derive(Default)]
+struct Shared {
+    published: Mutex<Published>,
+    accepted: AtomicU64,
+    stop: AtomicBool,
 }
 
 impl Publisher {
-    /// Starts publishing. `handled` is the consumers' progress counter.
-    pub(crate) async fn start(
-        redis: &RedisServer,
-        group: &GroupKey,
-        apis: Vec<Api>,
+    /// Creates a publisher without tasks. `handled` is the consumers' progress counter.
+    pub(super) fn new(
         load: Load,
         handled: Arc<AtomicU64>,
+        resize_request: watch::Receiver<Option<usize>>,
     ) -> Self {
-        let (stop, accepted) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
-        let publishing = Publishing {
-            group: group.clone(),
-            apis,
-            redis: redis.connection().await,
-            load,
-            handled,
-            stop: Arc::clone(&stop),
-            accepted: Arc::clone(&accepted),
-            cached: None,
-            requests: 0,
-            published: Published::default(),
-        };
-        Publisher { stop, accepted, task: tokio::spawn(publishing.run()) }
+        let ledger = Ledger { load, shared: Arc::default(), handled, resize_request, extra_batches: 0 };
+        Publisher { ledger, tasks: JoinSet::new() }
+    }
+
+    pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(&mut self, task: impl FnOnce(Ledger) -> F) {
+        self.tasks.spawn(task(self.ledger.clone()));
     }
 
     /// Returns how many messages Redis has accepted so far.
     pub(crate) fn accepted(&self) -> u64 {
-        count(&self.accepted)
+        self.ledger.shared.accepted.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_stale_handoff(&self) -> bool {
+        self.ledger.published().stale_handoffs > 0
     }
 
     pub(crate) async fn end(self) -> Published {
-        self.stop.store(true, Ordering::Relaxed);
-        self.task.await.unwrap()
+        self.ledger.shared.stop.store(true, Ordering::Relaxed);
+        self.tasks.join_all().await;
+        std::mem::take(&mut self.ledger.published())
     }
 }
 
-impl Publishing {
-    async fn run(mut self) -> Published {
-        let mut next = 0;
-        let mut batch: Vec<u32> = Vec::new();
-        while !(batch.is_empty() && (self.stop.load(Ordering::Relaxed) || next >= self.load.max_messages)) {
-            if batch.is_empty() {
-                while count(&self.accepted) > count(&self.handled) + self.load.backlog
-                    && !self.stop.load(Ordering::Relaxed)
-                {
-                    sleep(Duration::from_millis(2)).await;
-                }
-                let end = (next + self.load.batch).min(self.load.max_messages);
-                batch.extend(next..end);
-                self.published.accepted.resize(usize::try_from(end).unwrap(), false);
-                next = end;
+impl Ledger {
+    /// Waits until the task may publish, and returns its sequence numbers. Returns `None` at the end.
+    pub(super) async fn next_batch(&mut self) -> Option<Range<u32>> {
+        loop {
+            if self.shared.stop.load(Ordering::Relaxed) {
+                return None;
             }
-            batch = self.publish(batch).await;
+            if self.resize_request.has_changed().unwrap_or(false) {
+                self.resize_request.mark_unchanged();
+                self.extra_batches = BATCHES_PER_RESIZE;
+            }
+            let accepted = self.shared.accepted.load(Ordering::Relaxed);
+            if self.extra_batches > 0 || accepted <= count(&self.handled) + self.load.backlog {
+                break;
+            }
+            sleep(Duration::from_millis(5)).await;
         }
-        self.published
+        self.extra_batches = self.extra_batches.saturating_sub(1);
+        let statuses = &mut self.published().statuses;
+        let start = u32::try_from(statuses.len()).unwrap();
+        let end = (start + self.load.batch).min(self.load.max_messages);
+        statuses.resize(usize::try_from(end).unwrap(), Status::Unknown);
+        (start < end).then_some(start..end)
     }
 
-    /// Publishes a batch and returns the messages that need rerouting.
-    async fn publish(&mut self, numbers: Vec<u32>) -> Vec<u32> {
-        self.route().await;
-        let Some(cached) = &self.cached else { return numbers };
-        let (shards, until) = (cached.routing.shard_count, cached.until);
-        let mut pipeline = redis::pipe();
-        for number in &numbers {
-            let partition_key = (number % KEYS).to_string();
-            let shard = shard_of(partition_key.as_bytes(), shards).unwrap();
-            let key = shard_key(self.group.stream_prefix(), shard);
-            pipeline.cmd("XADD").arg(key).arg("NOMKSTREAM").arg("*").arg("sequence").arg(number);
-            pipeline.arg(envelope::KEY).arg(partition_key);
-        }
-        if Instant::now() >= until {
-            return numbers;
-        }
-        let ids: Vec<Option<String>> = pipeline.query_async(&mut self.redis).await.unwrap();
-        let is_late = Instant::now() >= until + self.load.margin;
-        let mut rejected = Vec::new();
-        for (number, id) in numbers.into_iter().zip(ids) {
-            if id.is_none() {
-                rejected.push(number);
-                continue;
-            }
-            self.published.accepted[usize::try_from(number).unwrap()] = true;
-            self.accepted.fetch_add(1, Ordering::Relaxed);
-            if is_late {
-                self.published.late.push(number);
-            }
-        }
-        if !rejected.is_empty() {
-            self.published.rejected += u64::try_from(rejected.len()).unwrap();
-            self.cached = None;
-        }
-        rejected
+    pub(super) fn record(&self, sequence: u32, status: Status) {
+        self.published().statuses[usize::try_from(sequence).unwrap()] = status;
+        self.shared.accepted.fetch_add(u64::from(status.is_accepted()), Ordering::Relaxed);
     }
 
-    /// Refreshes the routing if due, and waits until it is valid.
-    async fn route(&mut self) {
-        let started = Instant::now();
-        while self.cached.as_ref().is_none_or(|cached| Instant::now() >= cached.refresh_at) {
-            self.fetch_routing().await;
-            let now = Instant::now();
-            if self.cached.as_ref().is_some_and(|cached| now < cached.until) {
-                return;
-            }
-            assert!(started.elapsed() < MAX_ROUTING_OUTAGE, "no routing for {MAX_ROUTING_OUTAGE:?}");
-            sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    async fn fetch_routing(&mut self) {
-        self.requests += 1;
-        let api = &self.apis[self.requests % self.apis.len()];
-        let path = format!("{}/producer-routing", group_path(&self.group));
-        // The TTL starts before the request is sent.
-        let sent = Instant::now();
-        let response = timeout(REQUEST_TIMEOUT, api.try_send(api.request(Method::GET, &path))).await;
-        let response =
-            response.ok().and_then(Result::ok).filter(|response| response.status == StatusCode::OK);
-        let Some(response) = response else { return };
-        let routing: ProducerRouting = response.parse();
-        let before = self.cached.as_ref().map(|cached| &cached.routing);
-        let is_older = before.is_some_and(|before| {
-            routing.metadata_version < before.metadata_version
-                && routing.metadata_token == before.metadata_token
-        });
-        if is_older {
-            return;
-        }
-        let lease = Duration::from_millis(routing.routing_cache_ttl_ms);
-        self.cached = Some(Cached { routing, refresh_at: sent + lease / 2, until: sent + lease });
+    pub(super) fn published(&self) -> MutexGuard<'_, Published> {
+        self.shared.published.lock()
     }
 }

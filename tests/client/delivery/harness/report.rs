@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use rsc_protocol::resharding::Retire;
+
 use super::check::Findings;
 use super::faults::FaultCounts;
 use super::history::ProcessHistory;
-use super::publisher::Published;
+use super::producers::PRODUCERS;
+use super::publisher::{Published, Status};
+use super::resizer::{Kind, OverBacklog, Resizes};
 
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,
@@ -13,6 +17,8 @@ pub(crate) struct Report<'r> {
     pub(crate) findings: &'r Findings,
     pub(crate) published: &'r Published,
     pub(crate) faults: FaultCounts,
+    pub(crate) resizes: &'r Resizes,
+    pub(crate) over_backlog: OverBacklog,
     pub(crate) histories: &'r [ProcessHistory],
     pub(crate) coordinators_rss_kb: u64,
     /// Network bytes received and sent by Redis.
@@ -23,7 +29,8 @@ pub(crate) struct Report<'r> {
 impl Report<'_> {
     /// Renders the report as Markdown.
     pub(crate) fn text(&self) -> String {
-        let Report { seed, elapsed, findings, published, faults, histories, .. } = self;
+        let Report { seed, elapsed, findings, published, faults, resizes, over_backlog, histories, .. } =
+            self;
         let seconds = elapsed.as_secs_f64();
         #[expect(clippy::cast_precision_loss, reason = "for display only")]
         let per_second = findings.messages as f64 / seconds;
@@ -36,7 +43,21 @@ impl Report<'_> {
         let rows = [
             ("messages", findings.messages.to_string()),
             ("lost", findings.lost.to_string()),
-            ("out of key order", findings.reordered.to_string()),
+            (
+                "out of key order: within a shard, across shards",
+                format!("{}, {}", findings.reordered, findings.overtaking),
+            ),
+            ("library producers, disconnections", format!("{PRODUCERS}, {}", faults.disconnects)),
+            (
+                "their messages: confirmed, failed, unknown outcome",
+                [Status::Confirmed, Status::Failed, Status::Unknown]
+                    .map(|status| published.count(status).to_string())
+                    .join(", "),
+            ),
+            (
+                "key handoffs between producers, to stale routing",
+                format!("{}, {}", published.handoffs, published.stale_handoffs),
+            ),
             ("seconds, messages/s", format!("{seconds:.0}, {per_second:.0}")),
             ("MB into Redis, out of it", format!("{}, {}", mb(self.redis_bytes.0), mb(self.redis_bytes.1))),
             ("consumers: processes, killed", format!("{}, {}", histories.len(), findings.kills)),
@@ -45,7 +66,17 @@ impl Report<'_> {
                 format!("{}, {}, {}", faults.joins, faults.leaves, faults.pauses),
             ),
             ("coordinator kills, full outages", format!("{}, {}", faults.coordinator_kills, faults.outages)),
-            ("scaled out, in", format!("{}, {}", faults.scale_outs, faults.scale_ins)),
+            (
+                "resizes, over a backlog, back to back over one",
+                format!("{}, {}, {}", resizes.len(), over_backlog.resizes, over_backlog.back_to_back),
+            ),
+            (
+                "scaled out, in with KEEP, in with DELETE, rolled back",
+                [Kind::ScaleOut, Kind::ScaleIn(Retire::Keep), Kind::ScaleIn(Retire::Delete), Kind::Rollback]
+                    .map(|kind| resizes.count(kind).to_string())
+                    .join(", "),
+            ),
+            ("moves of a key to another shard", findings.key_moves.to_string()),
             ("shard sessions, lost sessions", format!("{}, {}", findings.sessions, findings.losses)),
             (
                 "redelivered after a kill, in flight at kills",
@@ -58,8 +89,8 @@ impl Report<'_> {
             ("redelivered after a handler failure", findings.after_failure.to_string()),
             ("handled twice", findings.handled_again.to_string()),
             (
-                "XADD rejected by NOMKSTREAM, sent too late",
-                format!("{}, {}", published.rejected, findings.late),
+                "plain XADD: written in time, too late, rejected by NOMKSTREAM",
+                format!("{}, {}, {}", published.count(Status::Raw), findings.late, published.rejected),
             ),
             (
                 "peak memory: consumer, coordinator, Redis",

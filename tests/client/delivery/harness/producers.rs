@@ -1,0 +1,111 @@
+//! Publishes through several producers of the client library, which take turns on the same keys.
+//!
+//! Each task has its own keys. It submits a batch through one producer, waits for all results, and
+//! picks another producer. The order of a key's sequence numbers is therefore guaranteed: within a
+//! batch by submission order, and between batches by real time.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use rsc_client::producer::{Message, Producer, PublishError};
+use tokio::time::sleep;
+
+use super::deployment::Deployment;
+use super::publisher::{Ledger, Publisher, Status};
+
+/// The name of the producers' Redis connections.
+pub(super) const CLIENT_NAME: &str = "delivery-producer";
+pub(super) const PRODUCERS: usize = 5;
+const TASKS: u64 = 4;
+/// Few enough that a batch has several messages with each key.
+const KEYS_PER_TASK: u32 = 7;
+/// A batch is submitted in this many parts, so that calls start while earlier ones are in flight.
+const PARTS: u32 = 4;
+
+/// Starts the producers and adds their tasks to `publisher`.
+pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, seed: u64) {
+    let mut producers = Vec::new();
+    for _ in 0..PRODUCERS {
+        let mut builder = Producer::builder()
+            .redis_settings(deployment.redis.settings(CLIENT_NAME))
+            .stream(&deployment.stream.prefix)
+            .publish_timeout(Duration::from_millis(500));
+        for url in deployment.coordinators.urls() {
+            builder = builder.coordinator(url);
+        }
+        producers.push(builder.start().await.unwrap());
+    }
+    for task in 0..TASKS {
+        let rng = StdRng::seed_from_u64(seed ^ task);
+        publisher.spawn(|ledger| run(task, producers.clone(), ledger, rng));
+    }
+}
+
+async fn run(task: u64, producers: Vec<Producer>, mut ledger: Ledger, mut rng: StdRng) {
+    let mut previous = 0;
+    while let Some(sequences) = ledger.next_batch().await {
+        let shard_count = |index: usize| producers[index].health().shard_count;
+        let previous_count = shard_count(previous);
+        let disagrees =
+            |index: usize| shard_count(index).zip(previous_count).is_some_and(|(own, other)| own != other);
+        // Prefer a producer with other routing. Otherwise each is picked half as often as the one
+        // before, so the last ones rarely meet a fence and can fall several layouts behind.
+        let index = (0..PRODUCERS).find(|index| disagrees(*index) && rng.random_bool(0.3));
+        let index = index.unwrap_or_else(|| (0..PRODUCERS - 1).take_while(|_| rng.random_bool(0.5)).count());
+        let disagreed = disagrees(index);
+        let statuses = if rng.random_ratio(1, 5) {
+            publish_batch(&producers[index], task, sequences.clone()).await
+        } else {
+            publish_concurrently(&producers[index], task, sequences.clone()).await
+        };
+        for (sequence, status) in sequences.zip(&statuses) {
+            ledger.record(sequence, *status);
+        }
+        if !statuses.contains(&Status::Confirmed) {
+            sleep(Duration::from_millis(20)).await;
+        } else if std::mem::replace(&mut previous, index) != index {
+            let was_stale = disagreed && shard_count(index) == previous_count;
+            let mut published = ledger.published();
+            published.handoffs += 1;
+            published.stale_handoffs += u64::from(was_stale);
+        }
+    }
+}
+
+fn key(task: u64, sequence: u32) -> String {
+    format!("{task}/{}", sequence % KEYS_PER_TASK)
+}
+
+async fn publish_batch(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<Status> {
+    let message = |sequence: u32| Message::new(key(task, sequence)).field("sequence", sequence.to_string());
+    producer.publish_batch(sequences.map(message).collect()).await.into_iter().map(status).collect()
+}
+
+/// Calls `publish` for each message without waiting for earlier calls. They are first polled in order.
+async fn publish_concurrently(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<Status> {
+    let (start, part) = (sequences.start, (sequences.end - sequences.start).div_ceil(PARTS));
+    let paced = stream::iter(sequences).then(move |sequence| async move {
+        if sequence > start && (sequence - start).is_multiple_of(part) {
+            sleep(Duration::from_millis(1)).await;
+        }
+        sequence
+    });
+    let calls = paced.map(move |sequence| async move {
+        status(producer.publish(key(task, sequence), [("sequence", sequence.to_string())]).await)
+    });
+    calls.buffered(usize::MAX).collect().await
+}
+
+fn status<T>(result: Result<T, PublishError>) -> Status {
+    match result {
+        Ok(_) => Status::Confirmed,
+        Err(error) if error.may_be_published() => Status::Unknown,
+        // A shard was deleted, and no coordinator could supply the new routing.
+        Err(PublishError::StaleRoute { .. }) => Status::Failed,
+        Err(error) if error.is_retryable() => Status::Failed,
+        Err(error) => panic!("{error}"),
+    }
+}
