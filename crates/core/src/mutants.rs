@@ -105,6 +105,12 @@ define_mutants! {
     CacheLeaseIgnored,
     /// Shard counts are not compared once a migration has finished.
     CountsNotCompared,
+    /// A layout is stored as `fenced` without raising the fences.
+    FencesNotRaised,
+    /// The watermark ignores removed shards.
+    RemovedShardsNotMeasured,
+    /// The watermark stays up after a seek.
+    SeekKeepsWatermark,
     /// The actor sends responses before the commit is confirmed.
     RespondsBeforeCommit,
     /// The actor assumes that a timed-out commit succeeded.

@@ -7,7 +7,8 @@
 //! There are two independent scenarios, called worlds. Both build on [`common`]:
 //!
 //! - [`group`] checks shard ownership in one group.
-//! - [`stream`] checks that resharding a stream with several groups loses no messages.
+//! - [`stream`] checks that resharding a stream with several groups loses no messages and keeps
+//!   each key's order.
 
 pub mod common;
 pub mod group;

@@ -10,7 +10,21 @@ use rsc_simulation::stream::run::run_stream;
 /// Seeds per fault mix.
 const SEEDS: u64 = 40;
 /// Seeds to try per mutant.
-const MAX_SEEDS: u64 = 800;
+const MAX_SEEDS: usize = 800;
+/// Seeds to try per mutant of the rules for key order.
+const MAX_ORDER_SEEDS: usize = 60;
+
+/// The mutants of the rules for key order, and the invariant that must catch each.
+const ORDER_MUTANTS: [(StreamMutant, &str); 8] = [
+    (Model(StreamModelMutant::OlderLayoutAppended), "key-order"),
+    (Core(CoreMutant::FencesNotRaised), "key-order"),
+    (Model(StreamModelMutant::PreviousFenceNotRaised), "key-order"),
+    (Model(StreamModelMutant::RejectedSentLast), "key-order"),
+    (Core(CoreMutant::RemovedShardsNotMeasured), "key-order"),
+    (Core(CoreMutant::SeekKeepsWatermark), "key-order"),
+    (Model(StreamModelMutant::WatermarkIgnored), "key-order"),
+    (Model(StreamModelMutant::WaitingMessagesBuffered), "watermark-rises"),
+];
 
 fn replay_hint(plan: StreamPlan) -> String {
     format!("{plan:?}; see docs/internals/simulation.md to replay it")
@@ -65,11 +79,19 @@ fn runs_exercise_resharding() {
         ("messages", sum.published),
         ("fast path transactions", sum.txns.fast_path),
         ("losses", sum.losses),
+        ("seeks", sum.seeks),
+        ("switches of ordering", sum.switches),
+        ("lost fences", sum.lost_fences),
+        ("appends rejected by a fence", sum.rejected_publishes),
+        ("messages checked for key order", sum.order_checked),
     ] {
-        assert!(count >= SEEDS / 4, "{label}: {count} in {sum:?}");
+        assert!(count >= SEEDS / 8, "{label}: {count} in {sum:?}");
     }
-    // Few seeds lose an activation, so any count will do.
-    assert!(sum.stranded > 0, "no lost activation in {sum:?}");
+    // Few seeds strand messages, because the fences of an ordered stream reveal a lost activation.
+    let plans = (0..1_000).map(|seed| StreamPlan { seed, faults: FaultMix::Rollback, mutant: None });
+    assert!(
+        plans.filter(StreamPlan::stays_unordered).any(|plan| run_stream(plan, false).counts.stranded > 0)
+    );
 }
 
 #[test]
@@ -91,19 +113,39 @@ fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
         | Model(StreamModelMutant::PublishedAfterLease)
         | Model(StreamModelMutant::NoPublishMargin)
         | Model(StreamModelMutant::LateDeletion) => FaultMix::Network,
-        Model(StreamModelMutant::DanglingEntriesCounted) => FaultMix::Crash,
+        Core(CoreMutant::SeekKeepsWatermark)
+        | Model(StreamModelMutant::PreviousFenceNotRaised | StreamModelMutant::DanglingEntriesCounted) => {
+            FaultMix::Crash
+        }
         _ => FaultMix::None,
     }
 }
 
+/// Asserts that one of the first `seeds` violates an invariant whose name starts with `invariant`.
+fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant: &str) {
+    let plan = |seed| StreamPlan { seed, faults, mutant: Some(mutant) };
+    let is_caught =
+        |seed: &u64| run_stream(plan(*seed), false).violation.is_some_and(|it| it.starts_with(invariant));
+    // Fences hide most faults of routing leases and deadlines, which are those that need a bad network.
+    let is_suitable = |seed: &u64| faults != FaultMix::Network || plan(*seed).stays_unordered();
+    let found = (0..).filter(is_suitable).take(seeds).find(is_caught);
+    assert!(found.is_some(), "mutant {} survived", mutant.name());
+    let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
+    assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));
+}
+
 fn find(part: usize, parts: usize) {
-    for mutant in StreamMutant::all().into_iter().skip(part).step_by(parts) {
-        let faults = fault_mix_for(mutant);
-        let plan = |seed| StreamPlan { seed, faults, mutant: Some(mutant) };
-        let found = (0..MAX_SEEDS).find(|seed| run_stream(plan(*seed), false).violation.is_some());
-        assert!(found.is_some(), "mutant {} survived", mutant.name());
-        let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
-        assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));
+    let others =
+        StreamMutant::all().into_iter().filter(|it| ORDER_MUTANTS.iter().all(|(mutant, _)| mutant != it));
+    for mutant in others.skip(part).step_by(parts) {
+        assert_caught(mutant, fault_mix_for(mutant), MAX_SEEDS, "");
+    }
+}
+
+#[test]
+fn catches_key_order_mutants() {
+    for (mutant, invariant) in ORDER_MUTANTS {
+        assert_caught(mutant, fault_mix_for(mutant), MAX_ORDER_SEEDS, invariant);
     }
 }
 

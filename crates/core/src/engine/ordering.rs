@@ -38,7 +38,7 @@ pub(crate) fn start_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
 
 /// Lowers the watermark until the new position has been measured.
 pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>) {
-    if let Some(ordering) = &mut txn.group.ordering {
+    if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !mutant!(SeekKeepsWatermark)) {
         (ordering.watermark, ordering.seeks) = (ordering.first_epoch, ordering.seeks.wrapping_add(1));
     }
 }

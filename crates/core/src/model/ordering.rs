@@ -77,7 +77,11 @@ impl KeyOrder {
     /// Returns the progress that the fences of the group's whole read set show, if there is any.
     #[must_use]
     pub fn measure(&self, fences: &BTreeMap<u32, ShardFence>) -> Option<WatermarkRaise> {
-        let epoch = fences.values().filter_map(ShardFence::finished_before).fold(self.layout.epoch, u64::min);
+        let end = if mutant!(RemovedShardsNotMeasured) { self.layout.shard_count } else { u32::MAX };
+        let epoch = fences
+            .range(..end)
+            .filter_map(|(_, fence)| fence.finished_before())
+            .fold(self.layout.epoch, u64::min);
         let is_finished = |shard: &u32| fences.get(shard).is_some_and(|fence| fence.oldest_epoch.is_none());
         let replayed: ShardSet = self.replaying.iter().filter(is_finished).collect();
         (epoch > self.watermark || !replayed.is_empty())

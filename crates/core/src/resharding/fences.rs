@@ -89,7 +89,8 @@ impl NewestLayout {
             view.fences.get(shard).is_none_or(|fence| fence.exists && fence.epoch() < self.layout.epoch)
         };
         let shards: ShardSet = shards.iter().filter(is_behind).collect();
-        (!shards.is_empty()).then_some(Action::RaiseFences { layout: self.layout, shards })
+        (!shards.is_empty() && !mutant!(FencesNotRaised))
+            .then_some(Action::RaiseFences { layout: self.layout, shards })
     }
 
     /// Returns the steps that store `fenced`. Requires that no fence is left to raise.

@@ -201,6 +201,15 @@ impl Process {
         }
     }
 
+    /// Returns the highest epoch that the process may process, or `None` if there is no limit.
+    #[must_use]
+    pub(crate) fn watermark(&self) -> Option<u64> {
+        match &self.machine {
+            Machine::Current(consumer) => consumer.watermark(),
+            Machine::Legacy(_) => None,
+        }
+    }
+
     pub(crate) fn on_timer(&mut self, at: i64) -> Vec<Effect> {
         self.event(at, |_| Event::Tick, |client, now| client.on_timer(now))
     }

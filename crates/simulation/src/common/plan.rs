@@ -12,6 +12,9 @@ pub(crate) const RESHARDING_MUTANTS: &[CoreMutant] = &[
     CoreMutant::ActivatedUnprovisioned,
     CoreMutant::CacheLeaseIgnored,
     CoreMutant::CountsNotCompared,
+    CoreMutant::FencesNotRaised,
+    CoreMutant::RemovedShardsNotMeasured,
+    CoreMutant::SeekKeepsWatermark,
 ];
 
 /// A disabled check in the simulated Lua scripts.

@@ -4,9 +4,10 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use rsc_core::{
-    Command, Context, Group, LEASE_FIELD_PREFIX, Loaded, RawFields, Settings, StoreVersion, Write,
+    Command, Context, Group, KeyOrder, LEASE_FIELD_PREFIX, Loaded, RawFields, Settings, StoreVersion, Write,
     changes_since, decide, lifecycle,
 };
+use rsc_protocol::controls::Controls;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{Conflict, LockResult, MutexToken, RenewOutcome, WriteOutcome};
 
@@ -161,8 +162,16 @@ impl Redis {
     }
 
     /// Stores a new group, with provisioning still pending.
-    pub(crate) fn create(&mut self, at: i64, key: &GroupKey, shards: u32, settings: &Settings) {
-        let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings);
+    pub(crate) fn create(
+        &mut self,
+        at: i64,
+        key: &GroupKey,
+        shards: u32,
+        ordering: Option<KeyOrder>,
+        settings: &Settings,
+    ) {
+        let creation = lifecycle::create(key, shards, self.timestamp(at), "created", None, settings)
+            .with(Controls::default(), ordering);
         self.write(&creation.write, &creation.group);
     }
 

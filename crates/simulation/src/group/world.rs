@@ -122,7 +122,7 @@ impl World {
         if let Some(Mutant::Script(mutant)) = plan.mutant {
             world.redis.mutant = Some(mutant);
         }
-        world.redis.create(0, &world.key, SHARDS, &world.timing.core);
+        world.redis.create(0, &world.key, SHARDS, None, &world.timing.core);
         world.redis.finish_provisioning(&world.timing.core);
         world.populate();
         world

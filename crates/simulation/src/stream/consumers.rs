@@ -7,6 +7,7 @@ use rsc_core::Command;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
 use super::coordinators::Sender;
+use super::plan::StreamModelMutant;
 use super::world::{Event, MEMBERS, StreamWorld};
 use crate::common::actor::ActorWorld;
 use crate::common::consumer::{ClientKind, Effect, Process};
@@ -14,6 +15,8 @@ use crate::common::legacy_client::ClientMutants;
 
 /// Maximum in-flight messages per shard.
 const MAX_IN_FLIGHT: usize = 4;
+/// Maximum in-flight messages of all shards.
+const MAX_BUFFERED: usize = 8;
 /// Maximum processing time per message for a healthy consumer.
 const NORMAL_PROCESSING_MS: i64 = 300;
 
@@ -62,11 +65,7 @@ impl StreamWorld {
             }
             Event::Poll { process } if self.is_running(process) => self.poll(process),
             Event::Processed { process, shard, id } if self.is_running(process) => {
-                self.drop_abandoned(process);
-                if self.readers[process].in_flight.get(&shard).is_some_and(|ids| ids.contains(&id)) {
-                    let delay = self.rng.between(0, 4);
-                    self.schedule(self.now + delay, Event::Acknowledge { process, shard, id });
-                }
+                self.process(process, shard, id)
             }
             Event::Acknowledge { process, shard, id } => self.acknowledge(process, shard, id),
             _ => {}
@@ -158,14 +157,27 @@ impl StreamWorld {
         let group = self.readers[process].group;
         let max_processing_ms =
             if self.faults_enabled { self.readers[process].max_processing_ms } else { NORMAL_PROCESSING_MS };
-        for (shard, is_reading) in self.processes[process].active_shards(self.now) {
-            let in_flight = self.readers[process].in_flight.get(&shard).map_or(0, BTreeSet::len);
-            if !is_reading || in_flight >= MAX_IN_FLIGHT {
+        let mut shards = self.processes[process].active_shards(self.now);
+        let first = self.rng.below(shards.len());
+        shards.rotate_left(first);
+        for (shard, is_reading) in shards {
+            let in_flight = &self.readers[process].in_flight;
+            let (local, buffered) =
+                (in_flight.get(&shard), in_flight.values().map(BTreeSet::len).sum::<usize>());
+            let capacity = (MAX_IN_FLIGHT - local.map_or(0, BTreeSet::len)).min(MAX_BUFFERED - buffered);
+            if !is_reading || capacity == 0 {
                 continue;
             }
-            let local = self.readers[process].in_flight.get(&shard);
+            let is_buffered = self.plan.has_mutant(StreamModelMutant::WaitingMessagesBuffered);
+            let watermark = self.watermark(process).filter(|_| !is_buffered);
             let mut ids = self.streams.claim(shard, group, process, local, self.params.drops_dangling);
-            ids.extend(self.streams.read(shard, group, process, MAX_IN_FLIGHT - in_flight));
+            ids.truncate(capacity);
+            if !ids.iter().any(|id| self.streams.must_wait(shard, *id, watermark)) {
+                ids.extend(self.streams.read(shard, group, process, capacity - ids.len()));
+            }
+            // The first waiting message and all later ones stay pending in Redis.
+            let waiting = ids.iter().position(|id| self.streams.must_wait(shard, *id, watermark));
+            ids.truncate(waiting.unwrap_or(capacity));
             for id in ids {
                 self.readers[process].in_flight.entry(shard).or_default().insert(id);
                 let delay = self.rng.between(1, max_processing_ms);
@@ -174,6 +186,31 @@ impl StreamWorld {
         }
         let delay = self.rng.between(50, self.params.timing.heartbeat / 2);
         self.schedule(self.now + delay, Event::Poll { process });
+    }
+
+    /// Returns the watermark that the process follows.
+    fn watermark(&self, process: usize) -> Option<u64> {
+        let is_ignored = self.params.plain_group == Some(self.readers[process].group)
+            || self.plan.has_mutant(StreamModelMutant::WatermarkIgnored);
+        self.processes[process].watermark().filter(|_| !is_ignored)
+    }
+
+    /// Finishes a message, unless an earlier one of its key and shard is still in flight.
+    fn process(&mut self, process: usize, shard: u32, id: u64) {
+        self.drop_abandoned(process);
+        let Reader { group, in_flight, .. } = &self.readers[process];
+        let Some(ids) = in_flight.get(&shard).filter(|ids| ids.contains(&id)) else { return };
+        let waits = self.plan.has_mutant(StreamModelMutant::WaitingMessagesBuffered)
+            && self.streams.must_wait(shard, id, self.watermark(process));
+        if waits || ids.range(..id).any(|other| self.order.key_of(*other) == self.order.key_of(id)) {
+            let delay = self.rng.between(1, NORMAL_PROCESSING_MS);
+            return self.schedule(self.now + delay, Event::Processed { process, shard, id });
+        }
+        let group = *group;
+        self.log(|world| format!("process {process} of {} processes message {id}", world.name(group)));
+        self.order.processed(group, id, self.streams.stamps.get(&id).copied());
+        let delay = self.rng.between(0, 4);
+        self.schedule(self.now + delay, Event::Acknowledge { process, shard, id });
     }
 
     fn acknowledge(&mut self, process: usize, shard: u32, id: u64) {

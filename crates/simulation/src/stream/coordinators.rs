@@ -1,5 +1,6 @@
 //! The coordinators of the stream world: their faults, and their connections to Redis.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rsc_actors::manual::Response;
@@ -7,6 +8,7 @@ use rsc_core::{Command, Group};
 use rsc_protocol::HeartbeatRequest;
 
 use super::driver::Driver;
+use super::tasks::Task;
 use super::world::{Caller, Event, Op, StreamWorld};
 use crate::common::actor::{Actor, ActorEvent, ActorId, ActorWorld, TxnCounts};
 use crate::common::host::Decided;
@@ -16,8 +18,15 @@ use crate::common::redis::Redis;
 /// The sender of a request to a group actor.
 #[derive(Debug)]
 pub(crate) enum Sender {
-    Consumer { process: usize, request: Arc<HeartbeatRequest> },
-    Driver { call_id: u64 },
+    Consumer {
+        process: usize,
+        request: Arc<HeartbeatRequest>,
+    },
+    Driver {
+        call_id: u64,
+    },
+    /// A sender that ignores the reply.
+    Detached,
 }
 
 /// A coordinator process.
@@ -30,6 +39,8 @@ pub(crate) struct Coordinator {
     /// Indexed by group. Empty after a crash.
     pub(crate) actors: Vec<Actor<Sender>>,
     pub(crate) driver: Driver,
+    /// The running task of each group's actor.
+    pub(crate) tasks: BTreeMap<usize, Task>,
 }
 
 impl StreamWorld {
@@ -52,6 +63,7 @@ impl StreamWorld {
             self.schedule_actor(self.now, id, ActorEvent::Poll);
         }
         self.schedule_drive(index, 1);
+        self.schedule(self.now, Event::RunTasks { coordinator: index, generation: self.generations });
     }
 
     /// Crashes a coordinator, dropping its work, and schedules its restart.
@@ -108,7 +120,11 @@ impl StreamWorld {
         self.schedule(timeout, Event::TimedOut { caller: caller.clone(), coordinator, generation, rpc });
         let Some(mut delay) = self.request_delay() else { return rpc };
         let is_deletion = matches!(op, Op::Delete { .. });
-        if is_deletion && self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.15) {
+        if is_deletion
+            && self.faults_enabled
+            && self.plan.faults.network()
+            && self.rng.chance(self.params.lease_fault(0.15, 0.3))
+        {
             delay += self.rng.between(0, 2 * self.params.timing.lease);
         }
         self.schedule(self.now + delay, Event::RedisRequest { caller, coordinator, generation, rpc, op });
@@ -195,8 +211,9 @@ impl ActorWorld for StreamWorld {
         for message in self.check_steps(group, before, after) {
             self.report_violation(message);
         }
+        self.observe_ordering(group, before, after);
         if !after.provisioning_pending && !self.groups[group].is_admitted {
-            self.admit(group, after.shard_count);
+            self.admit(group);
         }
     }
 
@@ -206,6 +223,7 @@ impl ActorWorld for StreamWorld {
                 self.respond(process, &request.request_id, Some(*response));
             }
             (Sender::Consumer { process, request }, _) => self.respond(process, &request.request_id, None),
+            (Sender::Detached, _) => {}
             (Sender::Driver { call_id }, reply) => {
                 self.on_step_result(id.coordinator, call_id, reply.is_some())
             }

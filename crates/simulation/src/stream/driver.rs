@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use rsc_core::resharding::{self, Action, DrainCheck, Plan, StreamView};
-use rsc_core::{Command, Group, MigrationStep};
+use rsc_core::{Command, Group, MigrationStep, ShardFence};
 use rsc_protocol::Timestamp;
 
 use super::coordinators::Sender;
@@ -45,6 +45,7 @@ pub(crate) struct Driver {
     groups: Vec<Group>,
     now: i64,
     drain_checks: BTreeMap<u32, DrainCheck>,
+    fences: BTreeMap<u32, ShardFence>,
     actions: VecDeque<Action>,
     calls: VecDeque<Call>,
     /// Queued operator requests.
@@ -57,6 +58,8 @@ pub(crate) struct Driver {
     is_first: bool,
     /// A failed preparation is being rolled back. Failures are left to the next pass.
     is_aborting: bool,
+    /// The action only compares the fences, as every pass does. It is neither traced nor interrupted.
+    is_routine: bool,
     pub(crate) timer: u64,
 }
 
@@ -86,6 +89,7 @@ impl StreamWorld {
         }
         let token = format!("d{index}.{}", self.rpc_count);
         self.driver(index).drain_checks.clear();
+        self.driver(index).fences.clear();
         self.driver(index).token.clone_from(&token);
         self.driver_send(index, Phase::Locking, Op::Lock { token });
     }
@@ -150,13 +154,15 @@ impl StreamWorld {
                 }
                 self.read_next(index);
             }
-            (Phase::Executing, RedisReply::StreamLocked(_)) => {
+            (Phase::Executing, RedisReply::TooLate) => {
                 self.log(|_| format!("driver {index}: the deletion missed its deadline"));
                 self.end_pass(index, self.params.tick);
             }
             (Phase::Executing, reply) => {
-                if let RedisReply::DrainCheck(shard, check) = reply {
-                    driver.drain_checks.insert(shard, check);
+                match reply {
+                    RedisReply::DrainCheck(shard, check) => drop(driver.drain_checks.insert(shard, check)),
+                    RedisReply::Fence(shard, fence) => drop(driver.fences.insert(shard, fence)),
+                    _ => {}
                 }
                 self.next_call(index);
             }
@@ -185,13 +191,14 @@ impl StreamWorld {
         groups: &[Group],
         now: i64,
         drain_checks: &BTreeMap<u32, DrainCheck>,
+        fences: &BTreeMap<u32, ShardFence>,
     ) -> Plan {
         resharding::plan_next(&StreamView {
             groups,
             now: Timestamp::from_millis(now),
             settings: &self.params.timing.core,
             checks: drain_checks,
-            fences: &BTreeMap::new(),
+            fences,
             fresh_id: &format!("repair-{}", self.rpc_count),
         })
     }
@@ -202,10 +209,15 @@ impl StreamWorld {
         let driver = self.driver(index);
         let (groups, drain_checks, now) =
             (std::mem::take(&mut driver.groups), std::mem::take(&mut driver.drain_checks), driver.now);
-        let request = driver.requests.pop_front();
-        let next = self.plan_next(&groups, now, &drain_checks);
+        let next = self.plan_next(&groups, now, &drain_checks, &self.coordinators[index].driver.fences);
+        // Only the fences show whether the stream is settled. A rollback does not need to know.
+        let reads_fences =
+            matches!(next.actions.first(), Some(Action::ReadFences(_) | Action::RaiseFences { .. }));
+        let requests = &mut self.driver(index).requests;
+        let is_due = !reads_fences || matches!(requests.front(), Some(Request::Rollback));
+        let request = if is_due { requests.pop_front() } else { None };
         let pending = groups.iter().find(|group| group.provisioning_pending).map(|group| {
-            let shards = (0..group.shard_count).collect();
+            let shards = group.read_set().to_set();
             Action::Provision { group: group.key.clone(), shards }
         });
         let (mut actions, mut wake_at) = (VecDeque::from(next.actions.clone()), next.wake_at);
@@ -215,7 +227,8 @@ impl StreamWorld {
                     actions = of_request.into();
                     if let Request::CreateGroup = request {
                         let (group, count) = (super::world::GROUPS.len() - 1, groups[0].shard_count);
-                        let create = Call::Redis(Op::Create { group, count });
+                        let create =
+                            Call::Redis(Op::Create { group, count, ordering: self.new_ordering(&groups) });
                         self.driver(index).calls.push_back(create);
                         self.next_call(index);
                         return;
@@ -276,10 +289,17 @@ impl StreamWorld {
             }
             return;
         };
-        if !self.crash_point(index, "before a driver action", 0.02) {
-            return;
+        let driver = self.driver(index);
+        let raises_fences = matches!(action, Action::RaiseFences { .. });
+        driver.is_routine = matches!(action, Action::ReadFences(_))
+            || (raises_fences && driver.groups.iter().all(Group::is_fenced));
+        if !driver.is_routine {
+            // Interrupt the time between a layout and its fences most often.
+            if !self.crash_point(index, "before a driver action", if raises_fences { 0.15 } else { 0.02 }) {
+                return;
+            }
+            self.log(|_| format!("driver {index}: {}", format_action(&action)));
         }
-        self.log(|_| format!("driver {index}: {}", format_action(&action)));
         let coordinated: Vec<(usize, String)> = self
             .driver(index)
             .groups
@@ -298,6 +318,7 @@ impl StreamWorld {
             Action::Provision { group, shards } => {
                 let Some(group) = index_of(group.consumer_group()) else { return };
                 driver.calls.extend(shards.iter().map(|shard| Call::Redis(Op::Provision { group, shard })));
+                driver.fences.clear();
                 if is_creation {
                     driver.calls.push_back(Call::Actor { group, command: Command::Provisioned });
                 }
@@ -307,7 +328,13 @@ impl StreamWorld {
                 let command = Command::Migrate { resharding_id, step };
                 driver.calls.push_back(Call::Actor { group, command });
             }
-            Action::ReadFences(_) | Action::RaiseFences { .. } => {}
+            Action::ReadFences(shards) => {
+                driver.calls.extend(shards.iter().map(|shard| Call::Redis(Op::ReadFence { shard })));
+            }
+            Action::RaiseFences { layout, shards } => {
+                let raise = |shard| Call::Redis(Op::Fence { shard, layout, group: None });
+                driver.calls.extend(shards.iter().map(raise));
+            }
             Action::CheckDrained(shards) => {
                 let check_drained =
                     |shard| Call::Redis(Op::CheckDrained { shard, coordinated: coordinated.clone() });
@@ -324,7 +351,7 @@ impl StreamWorld {
     }
 
     fn next_call(&mut self, index: usize) {
-        if !self.crash_point(index, "between two driver calls", 0.01) {
+        if !self.driver(index).is_routine && !self.crash_point(index, "between two driver calls", 0.01) {
             return;
         }
         match self.driver(index).calls.pop_front() {
@@ -403,8 +430,10 @@ fn format_action(action: &Action) -> String {
         Action::Step { group, resharding_id, step } => {
             format!("{} {resharding_id} {}", group.consumer_group(), step.name())
         }
-        Action::ReadFences(_) => "read fences".to_owned(),
-        Action::RaiseFences { layout, .. } => format!("raise fences to {layout:?}"),
+        Action::RaiseFences { layout, shards } => {
+            format!("raise the fences of {} to {layout:?}", shards.describe())
+        }
+        Action::ReadFences(shards) => format!("read the fences of {}", shards.describe()),
         Action::CheckDrained(shards) => format!("check drained {:?}", shards.iter().collect::<Vec<_>>()),
         Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
     }

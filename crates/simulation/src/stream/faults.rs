@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::world::{Event, GROUPS, MEMBERS, StreamWorld};
+use super::world::{Event, GROUPS, MAX_SHARDS, MEMBERS, StreamWorld};
 
 #[derive(Clone, Copy, Debug)]
 enum Disruption {
@@ -23,6 +23,7 @@ enum Disruption {
     OneGroupRolledBack,
     AllGroupsRolledBack,
     KeyLost,
+    FenceLost,
 }
 
 use Disruption as D;
@@ -53,12 +54,40 @@ impl StreamWorld {
             (when(self.params.loses_writes, 5), D::OneGroupRolledBack),
             (when(self.params.loses_writes, 3), D::AllGroupsRolledBack),
             (when(self.params.loses_writes, 2), D::KeyLost),
+            (when(self.params.loses_writes, 2), D::FenceLost),
         ];
         if let Some(disruption) = self.rng.weighted(&choices) {
             self.inject(disruption);
         }
         let pause = self.rng.between(1, self.params.timing.lease);
         self.schedule(self.now + pause, Event::Disrupt);
+    }
+
+    /// Sometimes makes Redis lose the change that was just committed.
+    pub(crate) fn schedule_failover(&mut self) {
+        if self.params.loses_writes && self.rng.chance(0.4) {
+            let max = if self.rng.chance(0.5) { 50 } else { self.params.timing.heartbeat };
+            let at = self.now + self.rng.between(0, max);
+            self.schedule(at, Event::Failover);
+        }
+    }
+
+    /// Rolls back all groups, and sometimes also the fences that are then ahead of them.
+    pub(crate) fn fail_over(&mut self) {
+        if !self.faults_enabled {
+            return;
+        }
+        self.inject(D::AllGroupsRolledBack);
+        if self.rng.chance(0.3) {
+            let stored = self.stored().iter().filter_map(|it| it.group.layout()).map(|it| it.epoch).max();
+            for shard in 0..MAX_SHARDS {
+                if stored.is_some_and(|epoch| self.streams.fence(shard).epoch() > epoch)
+                    && self.rng.chance(0.8)
+                {
+                    self.lose_raise(shard);
+                }
+            }
+        }
     }
 
     fn random_process(&mut self) -> Option<usize> {
@@ -140,6 +169,7 @@ impl StreamWorld {
                     self.lock = None;
                 }
             }
+            D::FenceLost => self.lose_fence(),
             D::KeyLost => {
                 let group = self.rng.below(GROUPS.len());
                 self.inject_loss(|world| world.lose_key(group));
@@ -155,7 +185,10 @@ impl StreamWorld {
     /// Sometimes partitions a group's producers just after the count changes, leaving their routing
     /// stale.
     pub(crate) fn partition_producers(&mut self, group: usize) {
-        if self.plan.faults.network() && self.faults_enabled && self.rng.chance(0.4) {
+        if self.plan.faults.network()
+            && self.faults_enabled
+            && self.rng.chance(self.params.lease_fault(0.4, 0.8))
+        {
             for index in 0..self.producers.len() {
                 if self.producers[index].group == group {
                     self.partition_producer(index);
@@ -277,6 +310,8 @@ impl StreamWorld {
             self.log(|world| format!("group {} of shard {shard} is destroyed", world.name(group)));
             if let Some(stream) = self.streams.keys.get_mut(&shard) {
                 stream.groups.remove(&group);
+                // The recreated group also delivers messages that a seek has skipped.
+                stream.messages.iter().for_each(|id| self.order.exempt(*id));
             }
             self.destroyed.push((shard, group));
         }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use rsc_core::ShardSet;
+
 use super::streams::Streams;
 
 /// A bit set of group indexes.
@@ -45,11 +47,11 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Adds a group, which must also read the messages that exist in its first `count` shards.
-    pub(crate) fn add_group(&mut self, group: usize, count: u32, streams: &Streams) {
+    /// Adds a group, which must also read the messages that exist in `shards`.
+    pub(crate) fn add_group(&mut self, group: usize, shards: &ShardSet, streams: &Streams) {
         self.groups |= bit(group);
         for (id, message) in &mut self.messages {
-            let exists = message.shard < count
+            let exists = shards.contains(message.shard)
                 && streams.keys.get(&message.shard).is_some_and(|stream| stream.messages.contains(id));
             if !exists {
                 message.settled |= bit(group);
@@ -65,6 +67,17 @@ impl Ledger {
         if let Some(message) = self.messages.get_mut(&id) {
             message.settled |= bit(group);
         }
+    }
+
+    /// Requires the group to acknowledge the message again.
+    pub(crate) fn replay(&mut self, id: u64, group: usize) {
+        if let Some(message) = self.messages.get_mut(&id) {
+            message.settled &= !bit(group);
+        }
+    }
+
+    pub(crate) fn is_deleted(&self, id: u64) -> bool {
+        self.messages.get(&id).is_some_and(|message| message.is_deleted)
     }
 
     pub(crate) fn deleted(&mut self, id: u64) {

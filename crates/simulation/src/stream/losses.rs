@@ -1,9 +1,9 @@
-//! Injects rollbacks and key losses, and tracks the migration progress that they erase.
+//! Injects rollbacks and the loss of keys and fences, and tracks the migration progress that they erase.
 
 use std::collections::BTreeSet;
 
 use super::ledger::LostActivation;
-use super::world::{Event, StreamWorld};
+use super::world::{Event, GroupStorage, MAX_SHARDS, StreamWorld};
 
 /// Migration progress stored in at least one group.
 #[derive(Debug, Default)]
@@ -33,10 +33,25 @@ impl StreamWorld {
         progress
     }
 
+    /// Returns, for each ordered group, its first epoch and its numbers of finished and running seeks.
+    fn replay_states(&self) -> Vec<Option<(u64, u64, bool)>> {
+        let state = |storage: &GroupStorage| {
+            let group = &storage.redis.stored.as_ref().or(storage.restored_with.as_ref())?.group;
+            group.ordering.as_ref().map(|it| (it.first_epoch, it.seeks, group.controls.seek.is_some()))
+        };
+        self.groups.iter().map(state).collect()
+    }
+
     /// Applies `loss` and tracks the progress that no group stores afterwards.
     pub(super) fn inject_loss(&mut self, loss: impl FnOnce(&mut Self)) {
-        let before = self.migration_progress();
+        let (before, replays) = (self.migration_progress(), self.replay_states());
         loss(self);
+        // A group that forgets a seek or a switch has a watermark that does not fit its messages.
+        for (group, state) in self.replay_states().into_iter().enumerate() {
+            if state != replays[group] {
+                self.order.disable(group);
+            }
+        }
         self.losses += 1;
         let after = self.migration_progress();
         // Producers may use the lost count until their cached routing expires.
@@ -86,6 +101,27 @@ impl StreamWorld {
         self.log(|world| format!("REDIS LOSES THE KEY of {} for {downtime}", world.name(group)));
         self.groups[group].restored_with = Some(snapshot);
         self.schedule(self.now + downtime, Event::Restore { group });
+    }
+
+    /// Loses the last raise of a fence with the messages after it, or only the fence's key.
+    pub(super) fn lose_fence(&mut self) {
+        let shard = u32::try_from(self.rng.between(0, MAX_SHARDS.into())).unwrap_or(0);
+        if self.rng.chance(0.7) {
+            self.lose_raise(shard);
+        } else if let Some(stream) = self.streams.keys.get_mut(&shard) {
+            self.counts.lost_fences += 1;
+            (stream.fence, stream.before_raise) = Default::default();
+            // Consumers take a stamp above the fence for a copy, and stop waiting.
+            stream.messages.iter().for_each(|id| self.order.exempt(*id));
+            self.log(|_| format!("REDIS LOSES THE KEY of fence {shard}"));
+        }
+    }
+
+    pub(super) fn lose_raise(&mut self, shard: u32) {
+        let Some(ids) = self.streams.undo_raise(shard) else { return };
+        self.counts.lost_fences += 1;
+        ids.iter().for_each(|id| self.ledger.deleted(*id));
+        self.log(|_| format!("REDIS LOSES the last raise of fence {shard}, and messages {ids:?}"));
     }
 
     pub(crate) fn restore(&mut self, group: usize) {

@@ -2,20 +2,24 @@
 //!
 //! The engine, the group transactions, the resharding planner, and the consumer and producer state
 //! machines are production code. Redis (including the shard streams), the resharding driver, the
-//! network and operators are modelled. The main invariants are that no message is lost and that
-//! every migration finishes.
+//! network and operators are modelled. The main invariants are that no message is lost, that
+//! every migration finishes, and that an ordered stream keeps each key's order.
 
 mod consumers;
 mod coordinators;
 mod driver;
 mod faults;
+mod fences;
 mod ledger;
 mod losses;
 mod operator;
+mod order;
 pub mod plan;
 mod producers;
+mod publishing;
 mod redis_ops;
 pub mod report;
 pub mod run;
 mod streams;
+mod tasks;
 mod world;

@@ -1,13 +1,15 @@
-//! Simulated operator requests: scale, roll back and create a group.
+//! Simulated operator requests: scale, switch ordering, roll back, seek and create a group.
 
 use std::collections::VecDeque;
 
 use rsc_core::resharding::{self, Action, Plan};
-use rsc_core::{Command, Group, Migration, MigrationSpec, MigrationStep};
+use rsc_core::{Command, ControlChange, Group, KeyOrder, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::Timestamp;
+use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
 
 use super::coordinators::Sender;
+use super::fences::entry_id;
 use super::plan::StreamModelMutant;
 use super::world::{Event, GROUPS, MAX_SHARDS, StreamWorld};
 use crate::common::actor::ActorWorld;
@@ -20,6 +22,8 @@ pub(crate) enum Request {
         /// The earliest finish time, in milliseconds from now.
         deprecated_after: Option<i64>,
     },
+    /// Turns ordering on or off.
+    Switch,
     Rollback,
     /// Creates the last group in [`GROUPS`].
     CreateGroup,
@@ -49,11 +53,15 @@ impl StreamWorld {
         if !self.faults_enabled {
             return;
         }
+        if self.rng.chance(0.15) {
+            self.request_seek();
+        }
         let request = match self.rng.between(0, 20) {
             0..=1 => Request::Rollback,
+            2..=4 if self.params.switches_ordering => Request::Switch,
             5 if !self.groups[GROUPS.len() - 1].exists => Request::CreateGroup,
             _ => {
-                let target = u32::try_from(self.rng.between(0, MAX_SHARDS)).unwrap_or(0);
+                let target = u32::try_from(self.rng.between(0, MAX_SHARDS.into())).unwrap_or(0);
                 let deletes = self.params.has_static_producer || self.rng.chance(0.5);
                 let retire = if deletes { Retire::Delete } else { Retire::Keep };
                 let latest = self.params.timing.lease * 2;
@@ -75,9 +83,57 @@ impl StreamWorld {
     /// Scales to the maximum, which recreates recently deleted shards.
     pub(crate) fn scale_out(&mut self) {
         if self.faults_enabled {
-            let target = u32::try_from(MAX_SHARDS).unwrap_or(1);
-            self.request(Request::Scale { target, retire: Retire::Delete, deprecated_after: None });
+            self.request(Request::Scale {
+                target: MAX_SHARDS,
+                retire: Retire::Delete,
+                deprecated_after: None,
+            });
         }
+    }
+
+    /// Seeks all shards of an ordered group to the start, or to a random time in the past.
+    fn request_seek(&mut self) {
+        let (group, index) = (self.rng.below(GROUPS.len()), self.rng.below(self.coordinators.len()));
+        let stored = self.groups[group].redis.stored.clone();
+        let Some(stored) = stored.filter(|it| it.group.ordering.is_some() && !it.group.provisioning_pending)
+        else {
+            return;
+        };
+        let id = self.rng.between(0, self.streams.last_id.cast_signed()).cast_unsigned();
+        let to = if self.rng.chance(0.5) { Position::Earliest } else { Position::Id(entry_id(id)) };
+        let cursor = to.cursor(entry_id(self.streams.last_id));
+        let cursors =
+            self.seekable_shards(group, &stored.group).iter().map(|shard| (shard, cursor)).collect();
+        self.log(|world| {
+            format!("operator request to coordinator {index}: seek {} to {to}", world.name(group))
+        });
+        let seek =
+            Seek { seek_id: format!("s{}", self.rpc_count), to, cursors, moved_at: None, cancelled: false };
+        let command = Command::Control(Box::new(ControlChange::StartSeek(seek)));
+        self.submit(self.actor_id(index, group), Sender::Detached, command);
+    }
+
+    /// Returns the group's read set, and the removed shards that still have the group.
+    pub(crate) fn seekable_shards(&self, group: usize, stored: &Group) -> ShardSet {
+        let kept = self.streams.kept_shards(std::slice::from_ref(stored), stored.shard_count);
+        kept.iter()
+            .filter(|shard| self.streams.has_group(*shard, group))
+            .chain(stored.read_set().iter())
+            .collect()
+    }
+
+    /// Returns the state of a group that is added to `others`, if the stream is ordered.
+    pub(crate) fn new_ordering(&self, others: &[Group]) -> Option<KeyOrder> {
+        let newest =
+            others.iter().filter_map(|group| group.ordering.as_ref()).max_by_key(|it| it.layout.epoch)?;
+        let replaying = self.streams.kept_shards(others, newest.layout.shard_count);
+        let first_epoch = newest.first_epoch;
+        Some(KeyOrder {
+            watermark: first_epoch,
+            first_epoch,
+            replaying,
+            ..KeyOrder::starting_at(newest.layout)
+        })
     }
 
     fn request(&mut self, request: Request) {
@@ -96,19 +152,15 @@ impl StreamWorld {
         if !self.faults_enabled || self.groups[group].exists {
             return;
         }
-        let count = self.groups[0].redis.stored.as_ref().map(|stored| stored.group.shard_count);
-        if let (true, Some(count)) =
-            (self.plan.has_mutant(StreamModelMutant::GroupCreatedDuringMigration), count)
+        if self.plan.has_mutant(StreamModelMutant::GroupCreatedDuringMigration)
+            && let Some(first) = self.groups[0].redis.stored.clone()
         {
+            let count = first.group.shard_count;
             self.log(|_| "a group is created without checking for migrations".to_owned());
-            self.create_group(group, count);
+            self.create_group(group, count, self.new_ordering(std::slice::from_ref(&first.group)));
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             let index = self.rng.below(self.coordinators.len());
-            self.submit(
-                self.actor_id(index, group),
-                Sender::Driver { call_id: u64::MAX },
-                Command::Provisioned,
-            );
+            self.submit(self.actor_id(index, group), Sender::Detached, Command::Provisioned);
         } else {
             self.request(Request::CreateGroup);
         }
@@ -126,10 +178,18 @@ impl StreamWorld {
         let running =
             running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()));
         let in_correction = groups.iter().any(|group| group.metadata_correction.is_some());
+        let is_ordered = groups.iter().any(|group| group.ordering.is_some());
         match request {
-            Request::Scale { target, retire, deprecated_after } => {
+            Request::Scale { .. } | Request::Switch => {
+                let Some(first) = groups.first() else { return Err("there is no group") };
+                let (target, retire, deprecated_after, ordered) = match *request {
+                    Request::Scale { target, retire, deprecated_after } => {
+                        (target, retire, deprecated_after, is_ordered)
+                    }
+                    _ => (first.shard_count, Retire::Delete, None, !is_ordered),
+                };
                 if let Some(running) = running {
-                    let same = running.to_shard_count == *target && !running.state.is_rollback();
+                    let same = running.to_shard_count == target && !running.state.is_rollback();
                     return if same { Ok(next.actions.clone()) } else { Err("another migration is running") };
                 }
                 if in_correction {
@@ -138,25 +198,29 @@ impl StreamWorld {
                 if !next.is_settled() {
                     return Err("the groups' shard counts are being reconciled");
                 }
-                let Some(first) = groups.first() else { return Err("there is no group") };
+                if groups.iter().any(|group| group.unmoved_seek().is_some()) {
+                    return Err("a seek is running");
+                }
                 if groups.iter().any(|group| group.provisioning_pending) {
                     return Err("a group is being created");
                 }
-                if first.shard_count == *target {
+                if first.shard_count == target && ordered == is_ordered {
                     return Err("the count is unchanged");
                 }
                 self.counts.scales += 1;
+                let epoch =
+                    resharding::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
                 let spec = MigrationSpec {
                     resharding_id: format!("m{}", self.rpc_count),
                     from_shard_count: first.shard_count,
-                    to_shard_count: *target,
+                    to_shard_count: target,
                     created_at: resharding::creation_time(groups, Timestamp::from_millis(now)),
                     requested_by: "operator".to_owned(),
                     reason: "simulated".to_owned(),
                     deprecated_after: deprecated_after.map(|after| Timestamp::from_millis(now + after)),
-                    retire: *retire,
+                    retire,
                     repairs: false,
-                    layouts: Default::default(),
+                    layouts: resharding::plan_layouts(groups, target, ordered, epoch),
                 };
                 let prepare = |group: &Group| Action::Step {
                     group: group.key.clone(),

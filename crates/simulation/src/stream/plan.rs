@@ -5,7 +5,7 @@ use rsc_core::mutants::Mutant as CoreMutant;
 use crate::common::plan::{FaultMix, RESHARDING_MUTANTS, Timing};
 use crate::common::rng::Rng;
 
-/// A disabled safety rule in the simulated driver, store or producer.
+/// A disabled safety rule in the simulated driver, store or client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamModelMutant {
     /// A shard counts as drained although a coordinated group is missing from it.
@@ -32,6 +32,16 @@ pub enum StreamModelMutant {
     StaleDrainCheckUsed,
     /// The driver ignores a group whose metadata is missing.
     MissingMetadataIgnored,
+    /// The publish script appends although the fence is newer.
+    OlderLayoutAppended,
+    /// A producer does not raise the fence of a key's previous shard.
+    PreviousFenceNotRaised,
+    /// A producer resends rejected messages behind newer ones.
+    RejectedSentLast,
+    /// Consumers process messages above the watermark.
+    WatermarkIgnored,
+    /// Messages that wait for the watermark use the buffer space of other shards.
+    WaitingMessagesBuffered,
 }
 
 impl StreamModelMutant {
@@ -49,6 +59,11 @@ impl StreamModelMutant {
         StreamModelMutant::NoPublishMargin,
         StreamModelMutant::StaleDrainCheckUsed,
         StreamModelMutant::MissingMetadataIgnored,
+        StreamModelMutant::OlderLayoutAppended,
+        StreamModelMutant::PreviousFenceNotRaised,
+        StreamModelMutant::RejectedSentLast,
+        StreamModelMutant::WatermarkIgnored,
+        StreamModelMutant::WaitingMessagesBuffered,
     ];
 }
 
@@ -97,6 +112,16 @@ pub struct StreamPlan {
 }
 
 impl StreamPlan {
+    /// Returns whether the stream is never ordered, so that only routing leases stop stale producers.
+    #[must_use]
+    pub fn stays_unordered(&self) -> bool {
+        Parameters::random(&mut self.rng(), self).stays_unordered()
+    }
+
+    pub(crate) fn rng(&self) -> Rng {
+        Rng::new(self.seed ^ 0x5eed_57e4)
+    }
+
     #[must_use]
     pub(crate) fn has_mutant(&self, mutant: StreamModelMutant) -> bool {
         self.mutant == Some(StreamMutant::Model(mutant))
@@ -127,9 +152,31 @@ pub(crate) struct Parameters {
     /// One producer uses a fixed shard count instead of routing. Scale-ins then delete their
     /// shards.
     pub(crate) has_static_producer: bool,
+    /// Whether the stream is created as an ordered one.
+    pub(crate) is_ordered: bool,
+    /// Whether operators turn ordering on and off.
+    pub(crate) switches_ordering: bool,
+    /// One more producer follows the routing but knows no epochs.
+    pub(crate) has_plain_producer: bool,
+    /// The group whose consumers know no epochs, if any.
+    pub(crate) plain_group: Option<usize>,
+    /// The longest time between two rounds of an actor's tasks. A measurement raises the fences, so
+    /// frequent ones would hide the time in which only some fences are raised.
+    pub(crate) task_interval: i64,
 }
 
 impl Parameters {
+    fn stays_unordered(&self) -> bool {
+        !self.is_ordered && !self.switches_ordering
+    }
+
+    /// Returns the probability of a fault that tests leases and deadlines.
+    ///
+    /// It is `raised` if no fence can hide the effect, and no test of key order needs the time.
+    pub(crate) fn lease_fault(&self, normal: f64, raised: f64) -> f64 {
+        if self.stays_unordered() { raised } else { normal }
+    }
+
     pub(crate) fn random(rng: &mut Rng, plan: &StreamPlan) -> Self {
         let mut timing = Timing::random(rng);
         timing.configure_partial_writes(plan.seed);
@@ -153,6 +200,11 @@ impl Parameters {
             tick: timing.heartbeat * 2 / 3,
             drops_dangling: rng.chance(0.5),
             has_static_producer: !loses_writes && rng.chance(0.3),
+            is_ordered: rng.chance(0.7),
+            switches_ordering: rng.chance(0.3),
+            has_plain_producer: rng.chance(0.3),
+            plain_group: rng.chance(0.15).then_some(1),
+            task_interval: if rng.chance(0.5) { timing.heartbeat / 2 } else { timing.lease * 2 },
             loses_writes,
             timing,
         }

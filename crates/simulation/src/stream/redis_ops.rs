@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use rsc_core::Group;
-use rsc_core::resharding::DrainCheck;
+use rsc_core::resharding::{DrainCheck, stream_routing};
 use rsc_protocol::resharding::MigrationState;
 
 use super::plan::StreamModelMutant;
@@ -36,11 +36,28 @@ impl StreamWorld {
                 }
                 RedisReply::Done
             }
-            Op::Create { group, count } => {
+            Op::Create { group, count, ordering } => {
                 if !self.groups[group].exists {
                     self.log(|world| format!("group {} is created with {count} shards", world.name(group)));
-                    self.create_group(group, count);
+                    self.create_group(group, count, ordering);
                 }
+                RedisReply::Done
+            }
+            Op::ReadRouting { group } => {
+                let states: Vec<_> =
+                    self.stored().iter().map(|stored| stored.group.routing_state()).collect();
+                let routing = stream_routing(&states, self.params.timing.core.routing_cache_ttl_ms);
+                RedisReply::Routing(
+                    routing.filter(|_| self.groups[group].redis.stored.is_some()).map(Box::new),
+                )
+            }
+            Op::ReadFence { shard } => RedisReply::Fence(shard, self.streams.fence(shard)),
+            Op::Fence { shard, layout, group } => {
+                RedisReply::Fence(shard, self.streams.raise_and_read(shard, layout, group))
+            }
+            Op::MoveCursor { before, .. } if now >= before => RedisReply::TooLate,
+            Op::MoveCursor { group, shard, cursor, .. } => {
+                self.move_cursor(group, shard, cursor);
                 RedisReply::Done
             }
             Op::Provision { group, shard } => {
@@ -59,12 +76,64 @@ impl StreamWorld {
             Op::Delete { before, .. }
                 if now >= before && !self.plan.has_mutant(StreamModelMutant::LateDeletion) =>
             {
-                RedisReply::StreamLocked(false)
+                RedisReply::TooLate
             }
             Op::Delete { shard, coordinated, .. } => {
                 RedisReply::DrainCheck(shard, self.delete(shard, &coordinated))
             }
         }
+    }
+
+    fn move_cursor(&mut self, group: usize, shard: u32, cursor: u64) {
+        if !self.streams.move_cursor(shard, group, cursor) {
+            return;
+        }
+        self.log(|world| format!("the cursor of {} in shard {shard} moves to {cursor}", world.name(group)));
+        self.order.cursor_moved(group);
+        for id in &self.streams.keys[&shard].messages {
+            if *id <= cursor {
+                self.ledger.acknowledged(*id, group);
+            } else if !self.params.loses_writes {
+                // Otherwise the group may forget that it has to replay a removed shard.
+                self.ledger.replay(*id, group);
+            }
+        }
+    }
+
+    /// Checks a committed layout, and tells the order check about switches and partial seeks.
+    pub(crate) fn observe_ordering(&mut self, group: usize, before: &Group, after: &Group) {
+        if let Some(layout) = after.layout() {
+            if !self.layouts.contains_key(&layout.epoch) && before.layout() != Some(layout) {
+                self.schedule_failover();
+            }
+            // Routing usually comes from the oldest group.
+            if group == 0 && before.is_fenced() != after.is_fenced() {
+                self.start_early_adopter();
+            }
+            let first = *self.layouts.entry(layout.epoch).or_insert(layout);
+            if first != layout {
+                self.report_violation(format!("one-layout-per-epoch: {first:?} and {layout:?}"));
+            }
+        }
+        if before.ordering.is_some() != after.ordering.is_some() {
+            self.counts.switches += 1;
+            self.restart_order_check(group, after);
+        }
+        if let (None, Some(seek)) = (&before.controls.seek, &after.controls.seek) {
+            self.counts.seeks += 1;
+            self.schedule_failover();
+            // A resize between the request and its commit has made this a seek of only some shards.
+            if seek.shards() != self.seekable_shards(group, after) {
+                self.order.disable(group);
+            }
+        }
+    }
+
+    pub(crate) fn restart_order_check(&mut self, group: usize, stored: &Group) {
+        if self.params.plain_group == Some(group) {
+            self.order.disable(group);
+        }
+        self.order.restart(group, stored.ordering.as_ref().map(|ordering| ordering.first_epoch));
     }
 
     fn delete(&mut self, shard: u32, coordinated: &[(usize, String)]) -> DrainCheck {
@@ -76,7 +145,7 @@ impl StreamWorld {
         self.streams.keys.remove(&shard);
         self.counts.deletions += 1;
         self.log(|_| format!("the key of shard {shard} is deleted"));
-        if self.faults_enabled && self.rng.chance(0.3) {
+        if self.faults_enabled && self.rng.chance(self.params.lease_fault(0.3, 0.7)) {
             let soon = self.now + self.rng.between(100, self.params.timing.lease);
             self.schedule(soon, Event::ScaleOut);
         }

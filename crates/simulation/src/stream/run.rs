@@ -35,6 +35,16 @@ pub struct Counters {
     pub losses: u64,
     /// Messages left unread because every group lost a migration's activation.
     pub stranded: u64,
+    /// Seeks started.
+    pub seeks: u64,
+    /// Times a group became ordered or unordered.
+    pub switches: u64,
+    /// Times Redis lost a fence or its last raise.
+    pub lost_fences: u64,
+    /// Appends that a fence rejected.
+    pub rejected_publishes: u64,
+    /// Processed messages whose key order was checked, counted once per group and seek.
+    pub order_checked: u64,
 }
 
 impl Counters {
@@ -51,6 +61,11 @@ impl Counters {
         self.crashes += other.crashes;
         self.losses += other.losses;
         self.stranded += other.stranded;
+        self.seeks += other.seeks;
+        self.switches += other.switches;
+        self.lost_fences += other.lost_fences;
+        self.rejected_publishes += other.rejected_publishes;
+        self.order_checked += other.order_checked;
     }
 }
 
@@ -87,6 +102,10 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
         convergence_ms = converge(&mut world, runs_at);
     }
     rsc_core::mutants::activate(None);
+    match world.order.verify(|id| world.ledger.is_deleted(id)) {
+        Ok(checked) => world.counts.order_checked = checked,
+        Err(message) => world.report_violation(message),
+    }
     world.counts.losses = u64::try_from(world.losses).unwrap_or(0);
     world.counts.published = u64::try_from(world.ledger.len()).unwrap_or(0);
     StreamOutcome {
@@ -157,6 +176,12 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
     let stored = world.stored();
     let groups: Vec<rsc_core::Group> = stored.iter().map(|stored| stored.group.clone()).collect();
     for group in &groups {
+        if let Some(seek) = &group.controls.seek {
+            return Some(format!("seeks-end: {} is still running in {}", seek.seek_id, group.key));
+        }
+        if let Some(ordering) = group.ordering.as_ref().filter(|ordering| ordering.needs_measuring()) {
+            return Some(format!("watermark-rises: {} still has {ordering:?}", group.key));
+        }
         if let Some(id) = &group.active_resharding_id {
             return Some(format!("migrations-end: {} is still running in {}", id, group.key));
         }
@@ -170,8 +195,9 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             ));
         }
     }
+    let count = groups.first().map_or(0, |group| group.shard_count);
     let now = world.groups[0].redis.time(world.now);
-    if !world.plan_next(&groups, now, &BTreeMap::new()).is_settled() {
+    if !world.plan_next(&groups, now, &BTreeMap::new(), &world.streams.fences(count.max(1))).is_settled() {
         return Some("migrations-end: the planner has actions left".to_owned());
     }
     for group in &groups {
@@ -179,7 +205,6 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             return Some(format!("converges: {} is {:?}", group.key, group.state));
         }
     }
-    let count = groups.first().map_or(0, |group| group.shard_count);
     for shard in 0..count {
         for group in 0..GROUPS.len() {
             if world.groups[group].is_admitted && !world.streams.has_group(shard, group) {
@@ -187,8 +212,10 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             }
         }
     }
-    let lost = world.ledger.unacknowledged().find(|(_, message, _)| {
-        let is_documented = message.shard >= count && world.ledger.in_lost_activation(message);
+    let lost = world.ledger.unacknowledged().find(|(id, message, _)| {
+        // The fences reveal a lost layout, unless they were lost too.
+        let is_hidden = !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0;
+        let is_documented = is_hidden && message.shard >= count && world.ledger.in_lost_activation(message);
         !is_documented
     });
     lost.map(|(id, message, groups)| {

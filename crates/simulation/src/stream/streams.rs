@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use rsc_core::ShardFence;
 use rsc_core::resharding::DrainCheck;
 
 #[derive(Clone, Debug, Default)]
@@ -21,11 +22,24 @@ pub(crate) struct Stream {
     added: u64,
     /// By group index.
     pub(crate) groups: BTreeMap<usize, ConsumerGroup>,
+    pub(crate) fence: ShardFence,
+    /// The fence and the last message ID before the last raise.
+    pub(crate) before_raise: Option<(ShardFence, u64)>,
+    /// The highest epoch that the fence has had. It is above the fence after a lost write.
+    pub(crate) highest_epoch: u64,
 }
 
 impl Stream {
     fn contains(&self, id: u64) -> bool {
         self.messages.binary_search(&id).is_ok()
+    }
+
+    /// Returns the group's oldest pending message, or else its first undelivered one.
+    pub(crate) fn oldest_unacknowledged(&self, group: usize) -> Option<u64> {
+        let cursor = self.groups.get(&group);
+        let pending = cursor.and_then(|cursor| cursor.pending.keys().find(|id| self.contains(**id)));
+        let delivered = cursor.map_or(0, |cursor| cursor.delivered);
+        pending.or(self.messages.get(self.messages.partition_point(|id| *id <= delivered))).copied()
     }
 
     fn has_entries_after(&self, id: u64) -> bool {
@@ -49,16 +63,19 @@ pub(crate) struct DrainCheckRules {
 pub(crate) struct Streams {
     /// By shard; a shard without a key has no entry.
     pub(crate) keys: BTreeMap<u32, Stream>,
-    last_id: u64,
+    /// The `rsc-epoch` of the messages that have one, by ID.
+    pub(crate) stamps: BTreeMap<u64, u64>,
+    pub(crate) last_id: u64,
 }
 
 impl Streams {
     /// `XADD NOMKSTREAM`. The returned ID is unique across all shards.
-    pub(crate) fn add(&mut self, shard: u32) -> Option<u64> {
+    pub(crate) fn add(&mut self, shard: u32, stamp: Option<u64>) -> Option<u64> {
         let stream = self.keys.get_mut(&shard)?;
         self.last_id += 1;
         stream.added += 1;
         stream.messages.push(self.last_id);
+        self.stamps.extend(stamp.map(|stamp| (self.last_id, stamp)));
         Some(self.last_id)
     }
 
@@ -117,6 +134,15 @@ impl Streams {
         if let Some(cursor) = cursor {
             cursor.pending.remove(&id);
         }
+    }
+
+    /// Runs `XGROUP SETID` and acknowledges all pending entries. Returns `false` if the group is missing.
+    pub(crate) fn move_cursor(&mut self, shard: u32, group: usize, to: u64) -> bool {
+        let Some(stream) = self.keys.get_mut(&shard) else { return false };
+        let Some(cursor) = stream.groups.get_mut(&group) else { return false };
+        let unread = stream.messages.iter().filter(|id| **id > to).count() as u64;
+        *cursor = ConsumerGroup { delivered: to, read: stream.added - unread, pending: BTreeMap::new() };
+        true
     }
 
     /// `XDEL`.

@@ -4,13 +4,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use rsc_core::resharding::DrainCheck;
+use rsc_client::state::{Batch, BatchOutcome};
+use rsc_core::resharding::{DrainCheck, next_epoch};
+use rsc_core::{KeyOrder, ShardFence};
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
 
 use super::consumers::Reader;
 use super::coordinators::Coordinator;
 use super::ledger::Ledger;
+use super::order::OrderCheck;
 use super::plan::{Parameters, StreamModelMutant, StreamPlan};
 use super::producers::ProducerProcess;
 use super::streams::{DrainCheckRules, Streams};
@@ -25,7 +29,7 @@ pub(crate) const GROUPS: [&str; 3] = ["billing", "audit", "search"];
 /// The members' ids of each group.
 pub(crate) const MEMBERS: [&str; 3] = ["a", "b", "c"];
 /// The highest shard count that an operator requests.
-pub(crate) const MAX_SHARDS: i64 = 7;
+pub(crate) const MAX_SHARDS: u32 = 7;
 
 /// One group's state in Redis.
 #[derive(Debug)]
@@ -46,6 +50,10 @@ pub(crate) struct GroupStorage {
 #[derive(Clone, Debug)]
 pub(crate) enum Caller {
     Driver,
+    /// A task of this group's actor.
+    Task {
+        group: usize,
+    },
     /// A producer's request for routing.
     Routing {
         producer: usize,
@@ -73,6 +81,27 @@ pub(crate) enum Op {
     Create {
         group: usize,
         count: u32,
+        ordering: Option<KeyOrder>,
+    },
+    /// Reads the routing state of all groups. Fails if that of `group` is missing.
+    ReadRouting {
+        group: usize,
+    },
+    ReadFence {
+        shard: u32,
+    },
+    /// Raises and reads a fence, and finds the oldest unacknowledged message of `group`.
+    Fence {
+        shard: u32,
+        layout: ShardLayout,
+        group: Option<usize>,
+    },
+    /// Runs only if Redis time is earlier than `before`.
+    MoveCursor {
+        group: usize,
+        shard: u32,
+        cursor: u64,
+        before: i64,
     },
     Provision {
         group: usize,
@@ -95,6 +124,10 @@ pub(crate) enum RedisReply {
     Read(Option<Rc<Snapshot>>),
     StreamLocked(bool),
     DrainCheck(u32, DrainCheck),
+    Routing(Option<Box<ProducerRouting>>),
+    Fence(u32, ShardFence),
+    /// The operation missed its deadline.
+    TooLate,
     Done,
 }
 
@@ -107,23 +140,25 @@ pub(crate) enum Event {
     Request { coordinator: usize, process: usize, request: Arc<HeartbeatRequest> },
     Response { process: usize, request_id: String, response: Option<Box<HeartbeatResponse>> },
     Drive { coordinator: usize, generation: u64, timer: u64 },
+    RunTasks { coordinator: usize, generation: u64 },
     Wake { process: usize, timer: u64 },
     Drained { process: usize, shard: u32 },
     Poll { process: usize },
     Processed { process: usize, shard: u32, id: u64 },
     Acknowledge { process: usize, shard: u32, id: u64 },
     Publish { producer: usize },
-    PublishOne { producer: usize },
+    PublishOne { producer: usize, key: usize },
     ProducerWakes { producer: usize, timer: u64 },
     Route { coordinator: usize, producer: usize, request: u64, tag: Option<String>, sent_at: i64 },
     Routed { producer: usize, request: u64, routing: Option<Option<Box<ProducerRouting>>>, sent_at: i64 },
-    SendAdd { producer: usize, publish_ids: Vec<u64>, shard: u32, before: i64 },
-    Add { producer: usize, publish_ids: Vec<u64>, shard: u32 },
-    Added { producer: usize, shard: u32, unsent: Vec<u64>, outcome: rsc_client::state::BatchOutcome },
+    SendBatch { producer: usize, batch: Batch },
+    Append { producer: usize, batch: Batch, is_awaited: bool },
+    Appended { producer: usize, batch: Batch, outcome: BatchOutcome },
     StartCoordinator { coordinator: usize },
     StartMember { group: usize, member: usize },
     Restore { group: usize },
     Disrupt,
+    Failover,
     Operate,
     CreateGroup,
     ScaleOut,
@@ -140,6 +175,9 @@ pub(crate) struct StreamWorld {
     pub(crate) groups: Vec<GroupStorage>,
     pub(crate) streams: Streams,
     pub(crate) ledger: Ledger,
+    pub(crate) order: OrderCheck,
+    /// Every layout that was ever committed, by epoch.
+    pub(crate) layouts: BTreeMap<u64, ShardLayout>,
     /// The stream mutex: token and expiry.
     pub(crate) lock: Option<(String, i64)>,
     pub(crate) coordinators: Vec<Coordinator>,
@@ -169,7 +207,7 @@ pub(crate) struct StreamWorld {
 impl StreamWorld {
     #[must_use]
     pub(crate) fn new(plan: StreamPlan, with_trace: bool) -> Self {
-        let mut rng = Rng::new(plan.seed ^ 0x5eed_57e4);
+        let mut rng = plan.rng();
         let params = Parameters::random(&mut rng, &plan);
         let mut world = StreamWorld {
             plan,
@@ -180,6 +218,8 @@ impl StreamWorld {
             groups: Vec::new(),
             streams: Streams::default(),
             ledger: Ledger::default(),
+            order: OrderCheck::default(),
+            layouts: BTreeMap::new(),
             lock: None,
             coordinators: Vec::new(),
             processes: Vec::new(),
@@ -215,25 +255,29 @@ impl StreamWorld {
             });
         }
         let count = u32::try_from(self.rng.between(1, 5)).unwrap_or(1);
+        let epoch = next_epoch(&[], &BTreeMap::new(), self.groups[0].redis.timestamp(0));
+        let layout = ShardLayout { epoch, shard_count: count, previous_shard_count: count };
         for group in 0..self.params.groups {
-            self.create_group(group, count);
+            self.create_group(group, count, self.params.is_ordered.then(|| KeyOrder::starting_at(layout)));
             (0..count).for_each(|shard| self.streams.create_group(shard, group));
             self.groups[group].redis.finish_provisioning(&self.params.timing.core);
-            self.admit(group, count);
+            self.admit(group);
         }
     }
 
     /// Stores a new group's metadata, with provisioning still pending.
-    pub(crate) fn create_group(&mut self, group: usize, count: u32) {
+    pub(crate) fn create_group(&mut self, group: usize, count: u32, ordering: Option<KeyOrder>) {
         let storage = &mut self.groups[group];
-        storage.redis.create(self.now, &storage.key, count, &self.params.timing.core);
+        storage.redis.create(self.now, &storage.key, count, ordering, &self.params.timing.core);
         storage.exists = true;
     }
 
     /// Marks a group as provisioned. It must read every message published from now on.
-    pub(crate) fn admit(&mut self, group: usize, count: u32) {
+    pub(crate) fn admit(&mut self, group: usize) {
+        let Some(stored) = self.groups[group].redis.stored.clone() else { return };
         self.groups[group].is_admitted = true;
-        self.ledger.add_group(group, count, &self.streams);
+        self.ledger.add_group(group, &stored.group.read_set().to_set(), &self.streams);
+        self.restart_order_check(group, &stored.group);
     }
 
     fn populate(&mut self) {
@@ -311,14 +355,15 @@ impl StreamWorld {
             | Event::TimedOut { coordinator, .. }
             | Event::Request { coordinator, .. }
             | Event::Drive { coordinator, .. }
+            | Event::RunTasks { coordinator, .. }
             | Event::Route { coordinator, .. } => self.coordinators[*coordinator].paused_until,
             Event::Actor(id, event) if event.is_local() => self.coordinators[id.coordinator].paused_until,
             Event::Publish { producer }
-            | Event::PublishOne { producer }
+            | Event::PublishOne { producer, .. }
             | Event::ProducerWakes { producer, .. }
             | Event::Routed { producer, .. }
-            | Event::SendAdd { producer, .. }
-            | Event::Added { producer, .. } => self.producers[*producer].paused_until,
+            | Event::SendBatch { producer, .. }
+            | Event::Appended { producer, .. } => self.producers[*producer].paused_until,
             _ => 0,
         };
         (paused_until > self.now).then_some(paused_until)
@@ -339,6 +384,7 @@ impl StreamWorld {
             Event::RedisReply { coordinator, generation, .. }
             | Event::TimedOut { coordinator, generation, .. }
             | Event::Drive { coordinator, generation, .. }
+            | Event::RunTasks { coordinator, generation }
                 if self.coordinators[coordinator].generation != generation => {}
             Event::RedisReply { caller: Caller::Driver, coordinator, rpc, now, reply, .. } => {
                 self.on_driver_reply(coordinator, rpc, now, reply);
@@ -350,6 +396,13 @@ impl StreamWorld {
                 caller: Caller::Routing { producer, request, tag, sent_at }, reply, ..
             } => self.respond_with_routing(producer, request, tag.as_deref(), sent_at, reply),
             Event::TimedOut { caller: Caller::Routing { .. }, .. } => {}
+            Event::RedisReply { caller: Caller::Task { group }, coordinator, rpc, reply, .. } => {
+                self.on_task_reply(coordinator, group, rpc, Some(reply));
+            }
+            Event::TimedOut { caller: Caller::Task { group }, coordinator, rpc, .. } => {
+                self.on_task_reply(coordinator, group, rpc, None);
+            }
+            Event::RunTasks { coordinator, .. } => self.run_tasks(coordinator),
             Event::Actor(id, event) => self.handle_actor_event(id, event),
             Event::Drive { coordinator, timer, .. } => self.drive(coordinator, timer),
             Event::Request { coordinator, process, request } => {
@@ -358,6 +411,7 @@ impl StreamWorld {
             Event::StartCoordinator { coordinator } => self.start_coordinator(coordinator),
             Event::Restore { group } => self.restore(group),
             Event::Disrupt => self.disrupt(),
+            Event::Failover => self.fail_over(),
             Event::Operate => self.operate(),
             Event::CreateGroup => self.request_group(),
             Event::ScaleOut => self.scale_out(),
@@ -366,9 +420,9 @@ impl StreamWorld {
             | Event::ProducerWakes { .. }
             | Event::Route { .. }
             | Event::Routed { .. }
-            | Event::SendAdd { .. }
-            | Event::Add { .. }
-            | Event::Added { .. } => self.producer_event(event),
+            | Event::SendBatch { .. }
+            | Event::Append { .. }
+            | Event::Appended { .. } => self.producer_event(event),
             event => self.reader_event(event),
         }
     }

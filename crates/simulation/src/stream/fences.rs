@@ -1,0 +1,87 @@
+//! A model of the scripts that use a shard's fence (protocol: "Ordered streams").
+//!
+//! Each script is atomic within its shard. Nothing is atomic across shards.
+
+use std::collections::BTreeMap;
+
+use rsc_core::resharding::used_shard_limit;
+use rsc_core::{Group, ShardFence, ShardSet};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::ShardLayout;
+
+use super::streams::Streams;
+
+pub(crate) fn entry_id(id: u64) -> EntryId {
+    EntryId { milliseconds: id, sequence: 0 }
+}
+
+impl Streams {
+    /// Runs `raise_fence.lua`. Returns the fence's layout if it is newer than `layout`.
+    pub(crate) fn raise_fence(&mut self, shard: u32, layout: ShardLayout) -> Option<ShardLayout> {
+        let stream = self.keys.get_mut(&shard)?;
+        let fence = &mut stream.fence;
+        if fence.epoch() < layout.epoch {
+            stream.before_raise = Some((fence.clone(), stream.messages.last().copied().unwrap_or(0)));
+            stream.highest_epoch = stream.highest_epoch.max(layout.epoch);
+            fence.layout = Some(layout);
+            fence.max_shard_count =
+                fence.max_shard_count.max(layout.shard_count).max(layout.previous_shard_count);
+        }
+        fence.layout.filter(|stored| stored.epoch > layout.epoch)
+    }
+
+    /// Runs `fence.lua` with a layout to raise to.
+    pub(crate) fn raise_and_read(
+        &mut self,
+        shard: u32,
+        layout: ShardLayout,
+        group: Option<usize>,
+    ) -> ShardFence {
+        self.raise_fence(shard, layout);
+        let Some(stream) = self.keys.get_mut(&shard) else { return ShardFence::default() };
+        let epoch = stream.fence.epoch();
+        let boundaries = &mut stream.fence.boundaries;
+        boundaries.entry(epoch).or_insert(entry_id(stream.messages.last().copied().unwrap_or(0)));
+        let first = stream.messages.first().map_or(EntryId::MAX, |id| entry_id(*id));
+        while boundaries.values().nth(1).is_some_and(|last| *last < first) {
+            boundaries.pop_first();
+        }
+        let oldest = group.and_then(|group| stream.oldest_unacknowledged(group));
+        let fence = self.fence(shard);
+        let oldest_epoch = oldest.map(|id| fence.epoch_of(entry_id(id), self.stamps.get(&id).copied()));
+        ShardFence { oldest_epoch, ..fence }
+    }
+
+    /// Reads a fence without raising it.
+    pub(crate) fn fence(&self, shard: u32) -> ShardFence {
+        let stored = self.keys.get(&shard).map(|stream| ShardFence { exists: true, ..stream.fence.clone() });
+        stored.unwrap_or_default()
+    }
+
+    /// Reads the fences of the shards below `end`.
+    pub(crate) fn fences(&self, end: u32) -> BTreeMap<u32, ShardFence> {
+        (0..end).map(|shard| (shard, self.fence(shard))).collect()
+    }
+
+    /// Returns the removed shards that a seek or a new group has to replay.
+    pub(crate) fn kept_shards(&self, groups: &[Group], count: u32) -> ShardSet {
+        let limit = used_shard_limit(groups, &self.fences(1));
+        (count..limit).filter(|shard| self.keys.contains_key(shard)).collect()
+    }
+
+    /// Returns whether the message has a stamp above `watermark` that the shard's fence confirms.
+    pub(crate) fn must_wait(&self, shard: u32, id: u64, watermark: Option<u64>) -> bool {
+        let fence = self.keys.get(&shard).map_or(0, |stream| stream.fence.epoch());
+        let stamp = self.stamps.get(&id).filter(|stamp| **stamp <= fence);
+        stamp.zip(watermark).is_some_and(|(stamp, watermark)| *stamp > watermark)
+    }
+
+    /// Undoes the last raise of the fence, as a failover does. Returns the later messages, which the
+    /// failover also loses.
+    pub(crate) fn undo_raise(&mut self, shard: u32) -> Option<Vec<u64>> {
+        let stream = self.keys.get_mut(&shard)?;
+        let (fence, last) = stream.before_raise.take()?;
+        stream.fence = fence;
+        Some(stream.messages.split_off(stream.messages.partition_point(|id| *id <= last)))
+    }
+}

@@ -1,0 +1,147 @@
+//! Checks that each group processes the messages of a key in order.
+//!
+//! A producer may learn the outcome of a publish after the message was processed, so the check runs
+//! on the recorded history at the end of a run.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::world::GROUPS;
+
+/// One call of `publish`. Its times are values of [`OrderCheck::clock`].
+#[derive(Debug)]
+struct Publish {
+    producer: usize,
+    key: usize,
+    submitted: u64,
+    /// `None` unless the call has returned successfully.
+    confirmed: Option<u64>,
+}
+
+impl Publish {
+    fn precedes(&self, other: &Publish) -> bool {
+        let Some(confirmed) = self.confirmed.filter(|_| other.confirmed.is_some()) else { return false };
+        confirmed < other.submitted || (self.producer == other.producer && self.submitted < other.submitted)
+    }
+}
+
+/// The messages that a group has processed since it became ordered, or since its last seek.
+#[derive(Debug)]
+struct History {
+    group: usize,
+    /// Messages of lower epochs are from before the stream became ordered.
+    first_epoch: u64,
+    seen: BTreeSet<u64>,
+    /// The message IDs of each key, in the order of their first processing.
+    by_key: BTreeMap<usize, Vec<u64>>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct OrderCheck {
+    /// Orders events within one millisecond.
+    clock: u64,
+    /// By publish ID.
+    publishes: BTreeMap<u64, Publish>,
+    /// The publish ID of each message, by message ID.
+    messages: BTreeMap<u64, u64>,
+    /// Messages whose order is not guaranteed.
+    exempt: BTreeSet<u64>,
+    /// By group. A group without an entry does not keep order at the moment.
+    open: BTreeMap<usize, History>,
+    closed: Vec<History>,
+    /// Groups that are not checked for the rest of the run.
+    disabled: BTreeSet<usize>,
+}
+
+impl OrderCheck {
+    /// Records a call of `publish`, and returns its ID.
+    pub(crate) fn submitted(&mut self, producer: usize, key: usize) -> u64 {
+        self.clock += 1;
+        self.publishes.insert(self.clock, Publish { producer, key, submitted: self.clock, confirmed: None });
+        self.clock
+    }
+
+    /// Returns a new ID for the same call of `publish`.
+    pub(crate) fn renumber(&mut self, publish_id: u64) -> u64 {
+        self.clock += 1;
+        if let Some(publish) = self.publishes.remove(&publish_id) {
+            self.publishes.insert(self.clock, publish);
+        }
+        self.clock
+    }
+
+    pub(crate) fn confirmed(&mut self, publish_id: u64) {
+        self.clock += 1;
+        if let Some(publish) = self.publishes.get_mut(&publish_id) {
+            publish.confirmed = Some(self.clock);
+        }
+    }
+
+    pub(crate) fn added(&mut self, id: u64, publish_id: u64) {
+        self.messages.insert(id, publish_id);
+    }
+
+    pub(crate) fn exempt(&mut self, id: u64) {
+        self.exempt.insert(id);
+    }
+
+    pub(crate) fn key_of_publish(&self, publish_id: u64) -> Option<usize> {
+        self.publishes.get(&publish_id).map(|publish| publish.key)
+    }
+
+    pub(crate) fn key_of(&self, id: u64) -> Option<usize> {
+        self.key_of_publish(*self.messages.get(&id)?)
+    }
+
+    /// Ends the group's history, and starts another if `first_epoch` is given.
+    pub(crate) fn restart(&mut self, group: usize, first_epoch: Option<u64>) {
+        self.closed.extend(self.open.remove(&group));
+        if let Some(first_epoch) = first_epoch.filter(|_| !self.disabled.contains(&group)) {
+            let history = History { group, first_epoch, seen: BTreeSet::new(), by_key: BTreeMap::new() };
+            self.open.insert(group, history);
+        }
+    }
+
+    /// Stops checking the group. What it has processed so far still counts.
+    pub(crate) fn disable(&mut self, group: usize) {
+        self.disabled.insert(group);
+        self.restart(group, None);
+    }
+
+    /// Starts another history, in which the group may process messages again.
+    pub(crate) fn cursor_moved(&mut self, group: usize) {
+        self.restart(group, self.open.get(&group).map(|history| history.first_epoch));
+    }
+
+    pub(crate) fn processed(&mut self, group: usize, id: u64, stamp: Option<u64>) {
+        if let Some(key) = self.key_of(id)
+            && let Some(history) = self.open.get_mut(&group)
+            && stamp >= Some(history.first_epoch)
+            && history.seen.insert(id)
+        {
+            history.by_key.entry(key).or_default().push(id);
+        }
+    }
+
+    /// Returns the number of processed messages that the check covers, or the first violation.
+    pub(crate) fn verify(&self, is_deleted: impl Fn(u64) -> bool) -> Result<u64, String> {
+        let mut checked = 0;
+        for history in self.closed.iter().chain(self.open.values()) {
+            for (key, ids) in &history.by_key {
+                let covered = ids.iter().filter(|id| !self.exempt.contains(id) && !is_deleted(**id));
+                let mut earlier: Vec<(u64, &Publish)> = Vec::new();
+                for id in covered {
+                    let publish = &self.publishes[&self.messages[id]];
+                    if let Some((early, _)) = earlier.iter().find(|(_, other)| publish.precedes(other)) {
+                        let group = GROUPS[history.group];
+                        return Err(format!(
+                            "key-order: {group} processed message {early} of key {key} before {id}"
+                        ));
+                    }
+                    earlier.push((*id, publish));
+                    checked += u64::from(publish.confirmed.is_some());
+                }
+            }
+        }
+        Ok(checked)
+    }
+}
