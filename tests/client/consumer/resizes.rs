@@ -75,6 +75,23 @@ async fn failed_message_is_redelivered_while_later_ones_of_its_shard_wait() {
 }
 
 #[tokio::test]
+async fn stops_waiting_with_a_deleted_message() {
+    let (redis, daemon, _stream, log) =
+        setup_with(1, |it| it.long_lease().set("lag", "sample-interval", "0s")).await;
+    publish(&daemon, &redis, 0..1).await;
+    // Without lag samples nothing repairs this fence, so the watermark never reaches it.
+    redis.exec(&["HSET", "orders:fence:{orders:0}", "epoch", "9000000000000"]);
+    redis.exec(&["XADD", "orders:0", "9000000000000-0", "rsc-epoch", "9000000000000", "number", "9"]);
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    let is_waiting = async || pending_entries(&redis, 0).await.iter().any(|(id, ..)| id == "9000000000000-0");
+    wait_until("the message waits", is_waiting).await;
+    redis.exec(&["XADD", "orders:0", "*", "number", "1"]);
+    redis.exec(&["XDEL", "orders:0", "9000000000000-0"]);
+    expect_in_key_order(&log, 2).await;
+}
+
+#[tokio::test]
 async fn ignores_epoch_copied_from_another_stream() {
     let (redis, daemon, _stream, log) = setup_with(1, short_routing).await;
     redis.exec(&["XADD", "orders:0", "*", "rsc-epoch", "9000000000000", "number", "0"]);

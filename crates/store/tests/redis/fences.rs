@@ -66,6 +66,17 @@ async fn finds_the_epoch_of_the_oldest_unacknowledged_message() {
     assert_eq!(oldest().await, Some(10), "a missing group starts at the first message");
 }
 
+/// The consumer waits with the first message, and would never reach the second.
+#[tokio::test]
+async fn ignores_unstamped_message_behind_a_pending_one() {
+    let (server, store) = setup();
+    raise(&store, 10).await;
+    server.exec(&["XADD", KEY, "1-0", "rsc-epoch", "20"]);
+    server.exec(&["XADD", KEY, "2-0", "unstamped", ""]);
+    server.exec(&["XREADGROUP", "GROUP", "g", "c", "COUNT", "1", "STREAMS", KEY, ">"]);
+    assert_eq!(raise(&store, 20).await.oldest_epoch, Some(20));
+}
+
 #[tokio::test]
 async fn drops_the_boundaries_of_epochs_without_messages() {
     let (server, store) = setup();
