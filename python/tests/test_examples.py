@@ -55,13 +55,14 @@ def test_balances_survive_a_kill_and_a_resize(
     expected: Counter[str] = Counter()
     rng = random.Random(1)
 
-    def send(count: int, low: int = -100, high: int = 100) -> None:
+    def send(count: int) -> None:
         for index in range(count):
             account = f"account-{index % 20}"
-            event = {"id": rng.randbytes(8).hex(), "cents": (cents := rng.randint(low, high))}
+            event = {"id": rng.randbytes(8).hex(), "cents": (cents := rng.randint(-100, 100))}
             # Some callers retry.
             for _ in range(rng.choice([1, 1, 2])):
                 http(f"http://127.0.0.1:{port}/accounts/{account}/events", event)
+            # Overdrafts are declined, so the balance depends on the order.
             expected[account] += cents if expected[account] + cents >= 0 else 0
 
     def token() -> int:
@@ -70,7 +71,7 @@ def test_balances_survive_a_kill_and_a_resize(
 
     victim = start_worker()
     wait_until(lambda: is_listening(port))
-    send(20, 50_000, 50_000)
+    send(20)
     wait_until(stream.is_consumed)
     victims_token = token()
     # The lock stops the worker in the middle of a batch, and builds up a backlog for the resize.
