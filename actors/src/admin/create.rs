@@ -289,7 +289,11 @@ async fn initial_ordering(
             (layout, if has_history { 0 } else { epoch })
         }
     };
-    let replaying = fences::kept_shards(services, prefix, others, shard_count).await?;
+    // Without provisioning, the new group would not exist on the removed shards.
+    let replaying = match services.settings.provisioning_enabled {
+        true => fences::kept_shards(services, prefix, others, shard_count).await?,
+        false => ShardSet::new(),
+    };
     Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
 }
 

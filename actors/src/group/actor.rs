@@ -364,11 +364,11 @@ impl GroupActor {
             tokio::time::sleep(TASK_RETRY_DELAY).await;
             true
         };
-        let task = ctx.spawn(task.into_actor(self).map(|has_failed, actor, ctx| {
+        let task = ctx.spawn(task.into_actor(self).map(|should_retry, actor, ctx| {
             actor.measuring = None;
             // A group without members makes no progress. Its next transaction restarts the task.
             let Phase::Idle(state) = &actor.phase else { return };
-            if has_failed || state.cache.last_seen().is_some_and(|it| it.group.state != GroupState::Empty) {
+            if should_retry || state.cache.last_seen().is_some_and(|it| it.group.state != GroupState::Empty) {
                 actor.measure_watermark(ctx);
             }
         }));

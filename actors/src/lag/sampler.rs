@@ -45,7 +45,7 @@ pub(super) struct Entry {
 }
 
 pub(super) struct Sample {
-    pub(super) layout: Arc<Layout>,
+    pub(super) layout: Arc<SampledGroup>,
     pub(super) at: Instant,
     pub(super) redis_time: Option<Timestamp>,
     /// In index order.
@@ -61,7 +61,7 @@ pub(super) struct Sample {
 }
 
 /// The part of a group's metadata that the sampler needs. Reloaded when the revision changes.
-pub(super) struct Layout {
+pub(super) struct SampledGroup {
     revision: StoreRevision,
     created_at: Timestamp,
     pub(super) read_set: ShardSet,
@@ -77,9 +77,9 @@ pub(super) struct Layout {
     ordering: Option<KeyOrder>,
 }
 
-impl Layout {
+impl SampledGroup {
     fn of(group: &Group, defaults: &Settings) -> Self {
-        Layout {
+        SampledGroup {
             revision: group.store_revision,
             created_at: group.created_at,
             read_set: group.read_set().to_set(),
@@ -96,7 +96,7 @@ impl Layout {
     /// Returns the layout of a group in which `member` owns all shards.
     #[cfg(test)]
     pub(super) fn owned_by(member: &str, shard_count: u32) -> Self {
-        Layout {
+        SampledGroup {
             revision: StoreRevision(1),
             created_at: Timestamp::default(),
             read_set: ShardSet::from(0..shard_count),
@@ -218,7 +218,7 @@ impl Sampler {
     }
 
     /// Returns the group's current layout, or `None` while its shards are being created.
-    async fn layout(&self, services: &Services, key: &GroupKey) -> Result<Option<Arc<Layout>>> {
+    async fn layout(&self, services: &Services, key: &GroupKey) -> Result<Option<Arc<SampledGroup>>> {
         let stored =
             services.store.read_version(key).await.map_err(|error| CoordinatorError::store(&error))?;
         let cached = self.groups.get(key).and_then(|entry| Some(Arc::clone(&entry.sample.as_ref()?.layout)));
@@ -228,7 +228,8 @@ impl Sampler {
         }
         let group = group::metadata(services, key).await?;
         self.spend(1 + group.members.len() as u64).await;
-        Ok((!group.provisioning_pending).then(|| Arc::new(Layout::of(&group, &services.settings.timing))))
+        Ok((!group.provisioning_pending)
+            .then(|| Arc::new(SampledGroup::of(&group, &services.settings.timing))))
     }
 
     fn record_failure(&self, group: &GroupKey, error: &CoordinatorError) {
@@ -258,7 +259,7 @@ impl Sample {
     pub(super) fn next(
         previous: Option<&Sample>,
         key: &GroupKey,
-        layout: Arc<Layout>,
+        layout: Arc<SampledGroup>,
         samples: &BTreeMap<u32, ShardSample>,
         (drains, wait): (&[StalledDrain], Wait),
         at: Instant,

@@ -9,7 +9,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
 use super::ordering::Wait;
-use super::sampler::{Layout, Sample};
+use super::sampler::{Sample, SampledGroup};
 use crate::LagSettings;
 
 fn id(milliseconds: u64) -> EntryId {
@@ -33,7 +33,7 @@ fn problems<const N: usize>(
     rounds: u64,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Vec<(FlowProblemKind, String)> {
-    kinds(&last_sample(Layout::owned_by("m", N as u32), rounds, script))
+    kinds(&last_sample(SampledGroup::owned_by("m", N as u32), rounds, script))
 }
 
 fn kinds(sample: &Sample) -> Vec<(FlowProblemKind, String)> {
@@ -41,7 +41,7 @@ fn kinds(sample: &Sample) -> Vec<(FlowProblemKind, String)> {
 }
 
 fn last_sample<const N: usize>(
-    layout: Layout,
+    layout: SampledGroup,
     rounds: u64,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
@@ -49,7 +49,7 @@ fn last_sample<const N: usize>(
 }
 
 fn sample_waiting<const N: usize>(
-    layout: Layout,
+    layout: SampledGroup,
     rounds: u64,
     wait: impl Fn(u64) -> Wait,
     script: impl Fn(u64) -> [GroupSample; N],
@@ -146,7 +146,7 @@ fn reports_trimming_only_of_unread_messages() {
 #[test]
 fn reports_seek_after_rebalance_and_stall_timeouts_but_never_a_pause() {
     let run = |is_seek: bool, rounds| {
-        let mut layout = Layout::owned_by("m", 1);
+        let mut layout = SampledGroup::owned_by("m", 1);
         layout.paused.insert(0);
         layout.seek = is_seek.then(|| ("s".to_owned(), layout.paused.clone()));
         kinds(&last_sample(layout, rounds, |_| [at(5, &[])]))
@@ -158,7 +158,7 @@ fn reports_seek_after_rebalance_and_stall_timeouts_but_never_a_pause() {
 
 #[test]
 fn excludes_paused_shards_from_the_unpaused_age() {
-    let mut layout = Layout::owned_by("m", 2);
+    let mut layout = SampledGroup::owned_by("m", 2);
     layout.paused.insert(0);
     let sample = last_sample(layout, 1, |_| [at(99, &[]), at(899, &[])]);
     assert_eq!((sample.total.oldest_unacked_age_ms, sample.oldest_unpaused_age_ms), (4_900, 4_100));
@@ -171,7 +171,7 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
         false => Wait::default(),
     };
     let script = |round| [if round < 10 { at(5, &[5]) } else { at(1_000, &[]) }, at(7, &[7])];
-    let run = |rounds| sample_waiting(Layout::owned_by("m", 2), rounds, wait, script);
+    let run = |rounds| sample_waiting(SampledGroup::owned_by("m", 2), rounds, wait, script);
     let waiting = run(10);
     assert_eq!(kinds(&waiting), on(Stalled, "0"));
     assert!(waiting.problems[0].message.contains("blocks the group"), "{:?}", waiting.problems);
@@ -184,7 +184,7 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
 #[test]
 fn reports_a_paused_shard_only_if_unpaused_shards_wait_for_it() {
     let run = |paused: std::ops::Range<u32>| {
-        let mut layout = Layout::owned_by("m", 2);
+        let mut layout = SampledGroup::owned_by("m", 2);
         layout.paused = paused.into();
         let wait = |_| Wait { blocking: [0].into(), delayed: [1].into() };
         kinds(&sample_waiting(layout, 7, wait, |_| [at(5, &[]), at(7, &[7])]))

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rsc_core::resharding::{next_epoch, plan_layouts};
+use rsc_core::resharding::{creation_time, next_epoch, plan_layouts};
 use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resharding::{
@@ -148,8 +148,6 @@ async fn prepare(
     request: &ScaleRequest,
 ) -> Result<String> {
     let id = new_migration_id();
-    let newest =
-        groups.iter().flat_map(|group| group.migrations.values()).map(|migration| migration.created_at).max();
     let now = redis_time(services, prefix).await?;
     // A stream that was ordered before still has its fences.
     let fences = if ordered { fences::read_first(services, prefix).await? } else { Default::default() };
@@ -158,8 +156,7 @@ async fn prepare(
         from_shard_count: groups.first().map_or(0, |group| group.shard_count),
         to_shard_count: target,
         layouts: plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now)),
-        // The newest migration wins, so keep timestamps increasing even if the clock goes back.
-        created_at: newest.map_or(now, |newest| now.max(newest.plus(1))),
+        created_at: creation_time(groups, now),
         requested_by: request.requested_by.clone(),
         reason: request.reason.clone(),
         deprecated_after: request.deprecated_after,

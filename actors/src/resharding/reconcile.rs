@@ -61,6 +61,7 @@ async fn run_steps(
     loop {
         let groups = index::load_stream_groups(services, prefix).await?;
         let now = redis_time(services, prefix).await?;
+        fences::check_plausible(services, prefix, &groups, &fences, now)?;
         let view = StreamView {
             groups: &groups,
             now,

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use rsc_core::resharding::used_shard_limit;
 use rsc_core::{Group, KeyOrder, ShardFence, ShardSet, WatermarkRaise};
-use rsc_protocol::GroupKey;
+use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 
 use crate::error::{CoordinatorError, Result};
 use crate::services::Services;
@@ -16,6 +17,8 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// All shards are read again after this time.
 const MAX_WAIT: Duration = Duration::from_secs(5);
+/// Epochs come from the Redis clock, which is assumed to go back by less than a year.
+const MAX_EPOCH_LEAD_MS: u64 = 365 * 24 * 3_600_000;
 
 /// Like [`rsc_store::Fences::fences`], but returns an error for the API.
 pub(crate) async fn read(
@@ -47,9 +50,37 @@ pub(crate) async fn kept_shards(
     shard_count: u32,
 ) -> Result<ShardSet> {
     let first = read_first(services, prefix).await?;
-    let limit = used_shard_limit(groups, &first).max(shard_count);
+    let limit = used_shard_limit(groups, &first).min(max_shard_count(services, groups)).max(shard_count);
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
     services.store.existing_streams(prefix, shard_count..limit).await.map_err(failed)
+}
+
+/// Returns the configured shard limit, or a higher count that the stream had before it was lowered.
+fn max_shard_count(services: &Services, groups: &[Group]) -> u32 {
+    let counts = groups.iter().map(|group| group.shard_count);
+    counts.fold(used_shard_limit(groups, &BTreeMap::new()).max(services.settings.max_shard_count), u32::max)
+}
+
+/// Rejects a fence that is ahead of `groups`, but that no coordinator can have written.
+///
+/// Producers can write fences, and a repair would adopt their epoch and create their shards.
+pub(crate) fn check_plausible(
+    services: &Services,
+    prefix: &str,
+    groups: &[Group],
+    fences: &BTreeMap<u32, ShardFence>,
+    now: Timestamp,
+) -> Result<()> {
+    let stored = groups.iter().filter_map(Group::layout).map(|layout| layout.epoch).max().unwrap_or(0);
+    let max_epoch = stored.max(now.as_millis().unsigned_abs()) + MAX_EPOCH_LEAD_MS;
+    let max_count = max_shard_count(services, groups);
+    let is_damaged = |fence: &ShardFence| {
+        let count = fence.layout.map_or(0, |layout| layout.shard_count).max(fence.max_shard_count);
+        fence.epoch() > stored && (fence.epoch() > max_epoch || count > max_count)
+    };
+    let Some((shard, _)) = fences.iter().find(|(_, fence)| is_damaged(fence)) else { return Ok(()) };
+    let message = format!("fence {} has an impossible epoch or shard count", fence_key(prefix, *shard));
+    Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint("delete the key"))
 }
 
 /// Waits until the group has finished its oldest layout or a replayed shard.

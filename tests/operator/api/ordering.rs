@@ -280,3 +280,19 @@ async fn backup_keeps_the_watermark() {
     assert!(before["watermark"].as_u64() < before["layout"]["epoch"].as_u64(), "{before}");
     assert_eq!(redis.snapshot(stream.group()).await.unwrap()["ordering"], before);
 }
+
+#[tokio::test]
+async fn forged_fence_changes_nothing() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let stream = Stream::create(&daemon.api(), "orders", 1, &["g"]).await;
+    resize(&stream, 2).await;
+    let (key, next) = ("orders:fence:{orders:1}", (fence_epoch(&redis, 1).unwrap() + 2).to_string());
+    for (epoch, max) in [("9007199254740992", "2"), ("4503599627370496", "2"), (&next, "1048576")] {
+        redis.exec(&["HSET", key, "epoch", epoch, "maxShardCount", max]);
+        assert_eq!(stream.try_scale(&rsc_testkit::scale_body(3)).await.status, 503, "{epoch} {max}");
+        stream.expect_settled_at(2).await;
+    }
+    redis.exec(&["DEL", key]);
+    resize(&stream, 3).await;
+}

@@ -6,6 +6,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
 use rsc_core::{ShardFence, ShardSet};
+use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
 use rsc_redis::{CommandError, ConnectionRole};
@@ -69,7 +70,8 @@ fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
     };
     let boundary =
         |(name, id): (&&str, &&str)| Some((name.strip_prefix("after:")?.parse().ok()?, id.parse().ok()?));
-    layout.is_valid().then_some(ShardFence {
+    // Later epochs must be valid too.
+    (layout.is_valid() && layout.epoch <= MAX_COUNTER / 2).then_some(ShardFence {
         layout: Some(layout),
         max_shard_count: count("maxShardCount")?,
         boundaries: fields.iter().filter_map(boundary).collect(),

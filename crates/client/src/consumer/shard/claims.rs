@@ -167,7 +167,7 @@ async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<()
 }
 
 /// Returns whether Redis confirms that a message was deleted or is not pending.
-pub(super) async fn is_gone(session: &ShardSession, id: MessageId) -> bool {
+pub(super) async fn is_no_longer_pending(session: &ShardSession, id: MessageId) -> bool {
     let pending = command("XPENDING", &session.context, session.key()).arg(id).arg(id).arg(1).clone();
     let message = ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let replies = pipeline(session, ConnectionRole::Bulk, &[pending, message]).await;

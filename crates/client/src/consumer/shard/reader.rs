@@ -261,7 +261,7 @@ impl<'a> Reader<'a> {
         if slots.iter().all(|slot| slot.entry.epoch() <= watermark) {
             return Vec::new();
         }
-        let fence = self.fence_epoch().await;
+        let fence = self.fence_epoch().await.unwrap_or(0);
         let Some(first) = slots.iter().position(|slot| (watermark + 1..=fence).contains(&slot.entry.epoch()))
         else {
             return Vec::new();
@@ -280,30 +280,34 @@ impl<'a> Reader<'a> {
         let max = if self.scan.is_some() { Duration::ZERO } else { until_scan.min(MAX_IDLE) };
         let reached = tokio::time::timeout(max, session.lease.member.watermark_reached(epoch));
         let Some(reached) = self.while_reading(reached).await else { return };
-        if reached.is_ok() || self.fence_epoch().await < epoch || claims::is_gone(session, id).await {
+        // A fence that has disappeared since will be restored, so it does not end the wait.
+        if reached.is_ok()
+            || self.fence_epoch().await.is_some_and(|fence| fence < epoch)
+            || claims::is_no_longer_pending(session, id).await
+        {
             (self.scan, self.waiting) = (Some(PendingScan::full()), None);
         }
     }
 
-    /// Returns the epoch of the shard's fence, or `u64::MAX` if it cannot be read.
+    /// Returns the epoch of the shard's fence: `None` if it has none, `u64::MAX` if it cannot be read.
     ///
     /// A higher `rsc-epoch` was copied from another stream, and the watermark may never reach it.
-    async fn fence_epoch(&self) -> u64 {
+    async fn fence_epoch(&self) -> Option<u64> {
         let (session, context) = (self.session, &self.session.context);
         let fence = fence_key(context.group.stream_prefix(), session.lease.index);
         match claims::send(session, ::redis::cmd("HGET").arg(fence).arg("epoch")).await {
             Ok(reply) => {
                 context.redis_activity.record_success();
                 session.record_empty_read();
-                rsc_redis::text(reply).ok().and_then(|epoch| epoch.parse().ok()).unwrap_or(0)
+                rsc_redis::text(reply).ok().and_then(|epoch| epoch.parse().ok())
             }
             Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
                 session.record_empty_read();
-                u64::MAX
+                Some(u64::MAX)
             }
             Err(_) => {
                 context.redis_activity.record_failure();
-                u64::MAX
+                Some(u64::MAX)
             }
         }
     }
