@@ -30,10 +30,24 @@ _tasks: set[asyncio.Task[None]] = set()
 
 @dataclass(slots=True)
 class _Worker:
+    # The task that called `run`.
+    runner: asyncio.Task[Any] | None
     task: asyncio.Task[None] | None = None
     # The batch of the running handler, until it is cancelled.
     batch: _native.Batch | None = None
     has_stopped: bool = False
+
+    def cancel(self) -> bool:
+        self.batch = None
+        return self.task is not None and self.task.cancel()
+
+    def was_cancelled(self) -> bool:
+        """Whether the consumer or the loop's shutdown cancelled the handler.
+
+        `cancelling` alone is not enough, because a handler's `TaskGroup` can leave it set.
+        """
+        is_external = self.batch is None or bool(self.runner and self.runner.cancelling())
+        return is_external and bool(self.task and self.task.cancelling())
 
 
 class AsyncConsumer(BaseConsumer[Result]):
@@ -150,10 +164,17 @@ class AsyncConsumer(BaseConsumer[Result]):
         while True:
             # Yield before taking messages, so that a cancellation here has none to put back.
             await asyncio.sleep(0)
-            operation = self._open_on_loop().receive(limit, in_order, False)
+            native = self._open_on_loop()
+            operation = native.receive(limit, in_order, False)
             try:
-                if not await _bridge.wait_async(operation, deadline - time.monotonic()):
-                    return []
+                # The loop that runs the callbacks can end while this one waits.
+                interval = _CHECK_INTERVAL if self._callbacks else float("inf")
+                while not await _bridge.wait_async(
+                    operation, min(interval, deadline - time.monotonic())
+                ):
+                    if time.monotonic() >= deadline:
+                        return []
+                    self._serve_callbacks(native)
                 if batches := operation.result():
                     return self._deliver(batches, owner)
             finally:
@@ -164,15 +185,14 @@ class AsyncConsumer(BaseConsumer[Result]):
     ) -> StopReport:
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
-        workers = [_Worker() for _ in range(self._concurrency)]
+        workers = [_Worker(asyncio.current_task()) for _ in range(self._concurrency)]
 
         def supervise() -> None:
             for worker in workers:
                 if worker.task is None or (worker.task.done() and not worker.has_stopped):
                     worker.task = _spawn(self._work(worker, native, handler, limit))
                 elif worker.batch is not None and worker.batch.is_interrupted():
-                    worker.batch = None
-                    worker.task.cancel()
+                    worker.cancel()
 
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
@@ -184,7 +204,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                 await self._wait(native, stopped, supervise)
                 raise
             finally:
-                tasks = [worker.task for worker in workers if worker.task and worker.task.cancel()]
+                tasks = [worker.task for worker in workers if worker.task and worker.cancel()]
             if tasks:
                 await asyncio.wait(tasks, timeout=base.WORKER_GRACE)
         _bridge.flush_logs()
@@ -227,7 +247,7 @@ class AsyncConsumer(BaseConsumer[Result]):
                         self._on_error(batch, error)
                 else:
                     # A handler that suppresses its cancellation may not have done its work.
-                    batch.cancel() if task.cancelling() else batch.ack()
+                    batch.cancel() if worker.was_cancelled() else batch.ack()
                 finally:
                     worker.batch = None
 
@@ -267,6 +287,9 @@ async def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None
             call.finish(None)
     except Exception as error:
         base.fail_call(call, error)
+    except asyncio.CancelledError:
+        base.logger.error("%s was cancelled before it finished", call.name)
+        raise
     finally:
         task.cancel()
         call.finish("the callback was cancelled")

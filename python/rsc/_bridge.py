@@ -121,12 +121,12 @@ async def result_async(operation: _native.Operation[T]) -> T:
 
 def _log() -> None:
     with _state.log_lock:
-        if _state.is_exiting:
-            return
         events, dropped = _native.take_logs()
         if dropped:
             events.append(("rsc", logging.WARNING, [("message", f"dropped {dropped} log records")]))
         for name, level, pairs in events:
+            if _state.is_exiting:
+                return
             if (logger := logging.getLogger(name)).isEnabledFor(level):
                 fields = dict(pairs)
                 words = [

@@ -69,6 +69,7 @@ class _Handler:
         if is_repeated:
             raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(128 + number)
         # The handlers of Python and `asyncio.run` would interrupt the drain.
+        # The latter is a `functools.partial` of a method of `asyncio.Runner`.
         owner = getattr(getattr(self.previous, "func", None), "__self__", None)
         is_default = self.previous is signal.default_int_handler or isinstance(
             owner, asyncio.Runner

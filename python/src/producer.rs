@@ -62,7 +62,7 @@ impl From<Result<Published, PublishError>> for Outcome {
 pub(crate) struct Producer {
     lifecycle: Local<Lifecycle<producer::Producer>>,
     /// A fair lock, which keeps the order of the calls that wait for the start.
-    turn: Arc<Mutex<()>>,
+    start_order: Arc<Mutex<()>>,
 }
 
 #[pymethods]
@@ -76,7 +76,7 @@ impl Producer {
             producer.close().await;
             Ok(StopReport::default())
         });
-        Ok(Producer { lifecycle: Local::new(process, lifecycle), turn: Arc::default() })
+        Ok(Producer { lifecycle: Local::new(process, lifecycle), start_order: Arc::default() })
     }
 
     fn has_failed(&self) -> Result<bool, Failure> {
@@ -105,10 +105,11 @@ impl Producer {
                 None => message,
             }
         };
-        let (messages, turn) = (messages.into_iter().map(convert).collect(), Arc::clone(&self.turn));
+        let (messages, start_order) =
+            (messages.into_iter().map(convert).collect(), Arc::clone(&self.start_order));
         Ok(Operation::spawn(self.lifecycle.process, async move {
             let producer = {
-                let _turn = turn.lock().await;
+                let _start_order = start_order.lock().await;
                 lifecycle.started().await?.ok_or(PublishError::Closed)?
             };
             Ok(producer.publish_batch(messages).await.into_iter().map(Outcome::from).collect::<Vec<_>>())

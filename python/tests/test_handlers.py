@@ -56,6 +56,25 @@ def test_runs_different_keys_in_parallel(stream: Stream) -> None:
         wait_until(stream.is_consumed)
 
 
+def test_acknowledges_after_a_handled_task_group_failure(stream: Stream) -> None:
+    stream.publish("aa")
+    handled = []
+
+    async def fail() -> None:
+        raise ValueError
+
+    async def handle(message: rsc.Message) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        except* ValueError:
+            handled.append(number(message))
+
+    with running(stream.async_consumer(), handle):
+        wait_until(stream.is_consumed)
+    assert handled == [0, 1]
+
+
 def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:
     stream.publish("abcdefghij")
     handled: list[int] = []

@@ -94,6 +94,9 @@ def test_signal_stops_all_consumers_and_reaches_the_application(
     servers: Servers, stream: Stream
 ) -> None:
     source = """
+        import logging
+        logging.disable()
+
         async def main():
             signal.signal(signal.SIGTERM, lambda *_: print("application"))
             asyncio.get_running_loop().call_later(0.2, signal.raise_signal, signal.SIGTERM)
@@ -107,7 +110,8 @@ def test_signal_stops_all_consumers_and_reaches_the_application(
 def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream) -> None:
     stream.publish("a")
     source = """
-        import gc, warnings
+        import gc, logging, warnings
+        logging.disable()
         warnings.simplefilter("ignore", DeprecationWarning)
 
         def forked():
@@ -164,13 +168,16 @@ def test_forked_child_of_a_handler_can_be_terminated(servers: Servers, stream: S
     assert "status -15" in Program.start(servers, stream, source).finish()
 
 
+@pytest.mark.parametrize("closes_in_destructor", [False, True])
 def test_exit_without_close_sends_acknowledgements_and_leaves(
-    servers: Servers, stream: Stream
+    servers: Servers, stream: Stream, closes_in_destructor: bool
 ) -> None:
-    source = """
+    source = f"""
+        import logging
+        logging.disable()
         producer = rsc.Producer(STREAM, **URLS)
         consumer = rsc.Consumer(*ARGS, **URLS, member_id="m")
-        producer.publish("a", {"n": "0"})
+        producer.publish("a", dict(n="0"))
         consumer.receive()[0].ack()
 
         class Owner:
@@ -178,7 +185,7 @@ def test_exit_without_close_sends_acknowledgements_and_leaves(
                 producer.close()
                 consumer.close()
 
-        owner = Owner()
+        owner = Owner() if {closes_in_destructor} else None
     """
     assert Program.start(servers, stream, source).finish() == ""
     assert stream.is_consumed() and stream.has_left("m")

@@ -4,6 +4,7 @@ import asyncio
 import gc
 import random
 from collections.abc import Callable
+from concurrent.futures import Future
 
 import pytest
 from servers import wait_until
@@ -123,6 +124,24 @@ def test_shares_clients_between_event_loops(stream: Stream) -> None:
     asyncio.run(producer.close())
     asyncio.run(consumer.close())
     assert len(revoked) == 1 and stream.is_consumed()
+
+
+def test_waiting_loop_takes_over_the_callbacks(stream: Stream) -> None:
+    consumer = stream.async_consumer(on_assigned=lambda _: None)
+
+    async def start_other_loop() -> Future[list[rsc.Delivery]]:
+        await consumer.start()
+        await asyncio.to_thread(wait_until, lambda: consumer.owned_shards == [0])
+        waiting = in_thread(lambda: asyncio.run(consumer.receive(timeout=30)))
+        assert await consumer.receive(timeout=0.2) == []
+        return waiting
+
+    waiting = asyncio.run(start_other_loop())
+    stream.scale(2)
+    stream.redis.xadd(f"{stream.name}:1", {"n": "7"})
+    [delivery] = waiting.result()
+    delivery.ack()
+    asyncio.run(consumer.close())
 
 
 def test_unreferenced_consumer_leaves(stream: Stream) -> None:

@@ -287,8 +287,11 @@ impl GroupActor {
         let check = StreamCheck::Requested { during_correction: group.metadata_correction.is_some() };
         let previous = std::mem::replace(&mut self.stream_check, check);
         let changed = previous != check;
-        // Lost writes can leave the fences ahead of the metadata.
-        let checks_fences = group.ordering.is_some() && previous != StreamCheck::NotRequested;
+        // Lost writes can leave the fences ahead of the metadata. After the first load, that is left
+        // to the lag sampler, which is cheaper.
+        let is_sampled =
+            previous == StreamCheck::NotRequested && !self.services.settings.lag.sample_interval.is_zero();
+        let checks_fences = group.ordering.is_some() && !is_sampled;
         if group.active_resharding_id.is_some()
             || (changed && (checks_fences || self.services.registry.has_sibling(&self.group)))
         {
