@@ -36,6 +36,8 @@ pub(crate) struct Coordinator {
     pub(crate) generation: u64,
     pub(crate) alive: bool,
     pub(crate) paused_until: i64,
+    /// Redis is unreachable until this time.
+    pub(crate) partitioned_until: i64,
     /// Indexed by group. Empty after a crash.
     pub(crate) actors: Vec<Actor<Sender>>,
     pub(crate) driver: Driver,
@@ -80,6 +82,16 @@ impl StreamWorld {
         let coordinator = &mut self.coordinators[index];
         coordinator.paused_until = coordinator.paused_until.max(until);
         coordinator.actors.iter().for_each(|actor| actor.on_pause(length, until));
+    }
+
+    /// Returns whether the coordinator cannot reach Redis.
+    pub(crate) fn is_partitioned(&self, index: usize) -> bool {
+        self.faults_enabled && self.coordinators[index].partitioned_until > self.now
+    }
+
+    /// Returns the coordinator that cannot reach Redis. There is at most one.
+    pub(crate) fn partitioned_coordinator(&self) -> Option<usize> {
+        (0..self.coordinators.len()).find(|index| self.is_partitioned(*index))
     }
 
     /// May crash or pause the coordinator. Returns `false` if it crashed.
@@ -210,6 +222,9 @@ impl ActorWorld for StreamWorld {
         });
         for message in self.check_steps(group, before, after) {
             self.report_violation(message);
+        }
+        if after.shard_count < before.shard_count {
+            self.partition_other_coordinator(id.coordinator);
         }
         self.observe_ordering(group, before, after);
         if !after.provisioning_pending && !self.groups[group].is_admitted {

@@ -187,6 +187,7 @@ impl StreamWorld {
     pub(crate) fn partition_producers(&mut self, group: usize) {
         if self.plan.faults.network()
             && self.faults_enabled
+            && self.partitioned_coordinator().is_none()
             && self.rng.chance(self.params.lease_fault(0.4, 0.8))
         {
             for index in 0..self.producers.len() {
@@ -194,6 +195,27 @@ impl StreamWorld {
                     self.partition_producer(index);
                 }
             }
+        }
+    }
+
+    /// Sometimes disconnects a coordinator from Redis just after `writer` has lowered the count.
+    ///
+    /// Its cache keeps the removed shards beyond the start of their drain. Producers stay connected
+    /// to it. Only streams that stay unordered get this fault, because fences would hide its effect.
+    pub(crate) fn partition_other_coordinator(&mut self, writer: usize) {
+        let count = self.coordinators.len();
+        if self.plan.faults.network()
+            && self.faults_enabled
+            && self.params.stays_unordered()
+            && self.partitioned_coordinator().is_none()
+            && self.rng.chance(0.25)
+        {
+            let index = (writer + 1 + self.rng.below(count - 1)) % count;
+            let length = self.params.routing_ttl + self.rng.between(0, 2 * self.params.timing.lease);
+            self.log(|_| format!("coordinator {index} is partitioned from Redis for {length}"));
+            self.coordinators[index].partitioned_until = self.now + length;
+            // Only the coordinator is affected, so producers can refresh their routing from it.
+            self.producers.iter_mut().for_each(|producer| producer.partitioned_until = 0);
         }
     }
 

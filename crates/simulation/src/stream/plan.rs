@@ -166,7 +166,7 @@ pub(crate) struct Parameters {
 }
 
 impl Parameters {
-    fn stays_unordered(&self) -> bool {
+    pub(crate) fn stays_unordered(&self) -> bool {
         !self.is_ordered && !self.switches_ordering
     }
 

@@ -179,7 +179,9 @@ impl StreamWorld {
             match action {
                 ProducerAction::Fetch { request, etag: tag } => {
                     if self.producers[producer].partitioned_until <= self.now && !self.is_lost() {
-                        let coordinator = self.rng.below(self.coordinators.len());
+                        let coordinator = self
+                            .partitioned_coordinator()
+                            .unwrap_or_else(|| self.rng.below(self.coordinators.len()));
                         let (sent_at, arrives) = (self.now, self.now + self.network_delay());
                         self.schedule(arrives, Event::Route { coordinator, producer, request, tag, sent_at });
                     }

@@ -371,6 +371,12 @@ impl StreamWorld {
 
     fn dispatch(&mut self, event: Event) {
         match event {
+            Event::RedisRequest { coordinator, .. }
+            | Event::Actor(ActorId { coordinator, .. }, ActorEvent::Execute(_))
+                if self.is_partitioned(coordinator) => {}
+            Event::Actor(id, ActorEvent::Poll) if self.is_partitioned(id.coordinator) => {
+                self.schedule_actor(self.now + self.params.tick, id, ActorEvent::Poll);
+            }
             Event::RedisRequest { caller, coordinator, generation, rpc, op } => {
                 let reply = self.execute(op);
                 let now = self.groups[0].redis.time(self.now);
