@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from dataclasses import dataclass
 from typing import Any, Self, TypeAlias
 
@@ -236,7 +238,8 @@ class AsyncConsumer(BaseConsumer[Result]):
             for batch in batches:
                 worker.batch, raw = batch, batch.messages()
                 try:
-                    await _call(handler, list(map(Message, raw)) if limit else Message(raw[0]))
+                    argument = list(map(Message, raw)) if limit else Message(raw[0])
+                    await _in_own_context(_call(handler, argument))
                 except GeneratorExit:
                     batch.cancel()
                     raise
@@ -257,6 +260,23 @@ def _spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return task
+
+
+@types.coroutine
+def _in_own_context(coroutine: Coroutine[Any, Any, None]) -> Generator[Any, Any, None]:
+    """Isolates the coroutine's context variables as a task would, at a fraction of the cost."""
+    context = contextvars.copy_context()
+    value: object = None
+    resume: Callable[[Any], object] = coroutine.send
+    while True:
+        try:
+            awaited = context.run(resume, value)
+        except StopIteration:
+            return
+        try:
+            resume, value = coroutine.send, (yield awaited)
+        except BaseException as error:
+            resume, value = coroutine.throw, error
 
 
 async def _call(function: Callable[[Any], object], argument: object) -> None:

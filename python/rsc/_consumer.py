@@ -154,7 +154,8 @@ class Consumer(BaseConsumer[None]):
                 for batch in _bridge.result(native.receive(limit or 1, True, True)):
                     raw = batch.messages()
                     try:
-                        result = handler(list(map(Message, raw)) if limit else Message(raw[0]))
+                        argument = list(map(Message, raw)) if limit else Message(raw[0])
+                        result = contextvars.copy_context().run(handler, argument)
                         if result is not None:
                             base.check_result(result, is_async=False)
                     except BaseException as error:

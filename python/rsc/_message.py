@@ -196,8 +196,17 @@ def caller() -> int:
     return threading.get_ident()
 
 
+def _leaves(error: BaseException) -> list[BaseException]:
+    """Unwraps the exception groups that a `TaskGroup` raises."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
+    return [error]
+
+
 def describe(error: BaseException | str) -> str:
     """Formats an error for logs and dead letters, as valid UTF-8."""
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(map(describe, _leaves(error)))
     if isinstance(error, BaseException):
         chain = [error] if error.__cause__ is None else [error, error.__cause__]
         texts = ("".join(traceback.format_exception_only(it)).strip() for it in chain)
@@ -206,7 +215,8 @@ def describe(error: BaseException | str) -> str:
 
 
 def fail(batch: _native.Batch, error: BaseException | str) -> None:
-    if isinstance(error, Declined):
+    causes = [error] if isinstance(error, str) else _leaves(error)
+    if all(isinstance(cause, Declined) for cause in causes):
         batch.decline()
     else:
-        batch.fail(describe(error), isinstance(error, Permanent))
+        batch.fail(describe(error), any(isinstance(cause, Permanent) for cause in causes))

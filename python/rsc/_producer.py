@@ -1,9 +1,9 @@
 """The synchronous and asyncio producers."""
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Self, TypeAlias
+from typing import Any, Self, TypeAlias
 
 from . import _bridge, _native
 from . import _checks as check
@@ -13,7 +13,7 @@ from ._settings import Credentials, RedisSettings, Urls, connection
 from .errors import BatchPublishError, ConfigError, ForkError, ProducerClosedError, PublishError
 
 Data: TypeAlias = str | bytes | bytearray | memoryview
-Fields: TypeAlias = Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]]
+Fields: TypeAlias = Mapping[Any, Data] | Sequence[tuple[Data, Data]] | Iterator[tuple[Data, Data]]
 """A message's field names and values. Strings are stored as UTF-8."""
 
 _Outcomes: TypeAlias = list[tuple[int, str, str] | PublishError]

@@ -1,6 +1,7 @@
 """Handlers and callbacks: order, retries, dead letters, timeouts and lost shards."""
 
 import asyncio
+import contextvars
 import ctypes
 import functools
 import logging
@@ -73,6 +74,31 @@ def test_acknowledges_after_a_handled_task_group_failure(stream: Stream) -> None
     with running(stream.async_consumer(), handle):
         wait_until(stream.is_consumed)
     assert handled == [0, 1]
+
+
+def test_dead_letters_a_permanent_failure_in_a_task_group(stream: Stream) -> None:
+    stream.publish("a")
+
+    def handle(_: rsc.Message) -> None:
+        raise ExceptionGroup("tasks failed", [rsc.Permanent("no amount")])
+
+    with running(stream.consumer(max_deliveries=3), handle):
+        wait_until(stream.is_consumed)
+    [letter] = stream.dead_letters()
+    assert letter[b"rsc-deliveries"] == b"1" and b"no amount" in letter[b"rsc-error"]
+
+
+def test_context_variables_do_not_reach_the_next_message(stream: Stream, kind: str) -> None:
+    stream.publish("abc")
+    tenant, seen = contextvars.ContextVar("tenant", default=-1), []
+
+    def handle(message: rsc.Message) -> None:
+        seen.append(tenant.get())
+        tenant.set(number(message))
+
+    with running(getattr(stream, kind)(), as_kind(kind, handle)):
+        wait_until(stream.is_consumed)
+    assert seen == [-1, -1, -1]
 
 
 def test_dead_letters_only_the_faulty_messages_of_a_batch(stream: Stream, kind: str) -> None:
