@@ -92,6 +92,20 @@ async fn stops_waiting_with_a_deleted_message() {
 }
 
 #[tokio::test]
+async fn rollback_of_a_switch_to_unordered_keeps_the_order_of_the_backlog() {
+    let (redis, daemon, stream, log) = setup_with(2, short_routing).await;
+    publish(&daemon, &redis, 0..400).await;
+    stream.scale(5).await;
+    publish(&daemon, &redis, 400..500).await;
+    stream.settle_at(5).await;
+    let switch = json!({ "ordered": false, "deprecatedAfter": "2100-01-01T00:00:00Z" });
+    stream.roll_back(&stream.scale_with(5, &switch).await.resharding_id).await;
+    let _consumer =
+        consumer_builder(&daemon, &redis, &log, "a").start(recording_handler(&log)).await.unwrap();
+    expect_in_key_order(&log, 500).await;
+}
+
+#[tokio::test]
 async fn ignores_epoch_copied_from_another_stream() {
     let (redis, daemon, _stream, log) = setup_with(1, short_routing).await;
     redis.exec(&["XADD", "orders:0", "*", "rsc-epoch", "9000000000000", "number", "0"]);

@@ -23,6 +23,8 @@ pub(crate) struct MemberLease {
     rebalance_timeout_ms: AtomicU64,
     /// The highest `rsc-epoch` that may be processed.
     watermark: watch::Sender<u64>,
+    /// The epoch of the last message that was above the watermark.
+    pub(crate) awaited_epoch: watch::Sender<u64>,
 }
 
 impl MemberLease {
@@ -34,6 +36,7 @@ impl MemberLease {
             duration_ms: DEFAULT_DURATION_MS.into(),
             rebalance_timeout_ms: u64::MAX.into(),
             watermark: watch::Sender::new(u64::MAX),
+            awaited_epoch: watch::Sender::new(0),
         }
     }
 

@@ -62,6 +62,13 @@ fn polls_again_when_a_shard_becomes_pending() {
 }
 
 #[test]
+fn waiting_message_replaces_the_long_poll_once_per_epoch() {
+    let (mut consumer, _) = long_polling(&[1]);
+    assert!(sent(&consumer.handle(at(0.2), Event::Waiting(7))).is_some());
+    assert_eq!(sent(&consumer.handle(at(0.3), Event::Waiting(7))), None);
+}
+
+#[test]
 fn member_without_shards_long_polls() {
     let (_, request) = long_polling(&[]);
     assert_eq!(request.wait_ms, Some(2_000));

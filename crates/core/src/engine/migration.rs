@@ -414,7 +414,12 @@ fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         MigrationState::RollingBack | MigrationState::RolledBack => return Ok(false),
         _ => return Err(StepError::WrongState(migration.state)),
     }
+    let was_unordered = txn.group.ordering.is_none();
     set_count(txn, id, migration.from_shard_count, migration.layouts.rollback)?;
+    if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| was_unordered) {
+        // The fences still order the backlog from before the switch.
+        (ordering.watermark, ordering.first_epoch) = (0, 0);
+    }
     let now = txn.now;
     change(txn, id, |migration| {
         migration.count_restored = true;

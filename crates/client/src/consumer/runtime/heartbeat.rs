@@ -104,6 +104,7 @@ impl<'a> HeartbeatLoop<'a> {
 
     async fn run(mut self, commands: &mut UnboundedReceiver<Command>) -> Termination {
         let mut event = Event::Tick;
+        let mut awaited_epoch = self.member.lease.awaited_epoch.subscribe();
         while !self.member.is_terminated() {
             self.report_progress();
             self.handle(event);
@@ -112,6 +113,7 @@ impl<'a> HeartbeatLoop<'a> {
             let delay = wakeup.saturating_sub(self.context.clock.now()).min(MAX_SLEEP);
             event = tokio::select! {
                 Some(command) = commands.recv() => self.on_command(command),
+                Ok(()) = awaited_epoch.changed() => Event::Waiting(*awaited_epoch.borrow_and_update()),
                 Completed { request, sent_at, result } = &mut self.in_flight => match result {
                     Ok(response) => self.on_response(&request, sent_at, response),
                     Err(error) if error.is_fatal() => {

@@ -266,7 +266,9 @@ impl<'a> Reader<'a> {
         else {
             return Vec::new();
         };
-        self.waiting = Some((slots[first].entry.position, slots[first].entry.epoch()));
+        let entry = &slots[first].entry;
+        self.waiting = Some((entry.position, entry.epoch()));
+        self.session.lease.member.awaited_epoch.send_replace(entry.epoch());
         slots.split_off(first)
     }
 

@@ -88,6 +88,8 @@ pub enum Event {
         /// The number of unacknowledged messages. Zero completes the drain.
         in_flight: u64,
     },
+    /// A message of this epoch is waiting for the watermark.
+    Waiting(u64),
     /// Updates the capacity reported in the next heartbeat.
     Capacity(CapacityReport),
     /// Drains all shards and then leaves the group.
@@ -146,6 +148,8 @@ pub struct ConsumerState {
     version: MetadataVersion,
     token: String,
     watermark: Option<u64>,
+    /// The highest epoch that a message has waited with.
+    awaited_epoch: u64,
     capacity: CapacityReport,
     lease: Lease,
     requests: RequestTracker,
@@ -177,6 +181,7 @@ impl ConsumerState {
             version: MetadataVersion(0),
             token: String::new(),
             watermark: None,
+            awaited_epoch: 0,
             capacity,
             lease: Lease::default(),
             requests: RequestTracker::default(),
@@ -217,6 +222,12 @@ impl ConsumerState {
                     self.requests.expedite(now);
                 }
             }
+            // Another coordinator may have run the resize. Ours learns of it from a heartbeat.
+            Event::Waiting(epoch) if epoch > self.awaited_epoch && self.failures == 0 => {
+                self.awaited_epoch = epoch;
+                self.requests.expedite(now);
+            }
+            Event::Waiting(_) => {}
             Event::Capacity(capacity) => self.capacity = capacity,
             Event::Leave => self.begin_leaving(now, &mut actions),
         }
