@@ -287,11 +287,9 @@ impl GroupActor {
         let check = StreamCheck::Requested { during_correction: group.metadata_correction.is_some() };
         let previous = std::mem::replace(&mut self.stream_check, check);
         let changed = previous != check;
-        // Lost writes can leave the fences ahead of the metadata. After the first load, that is left
-        // to the lag sampler, which is cheaper.
-        let is_sampled =
-            previous == StreamCheck::NotRequested && !self.services.settings.lag.sample_interval.is_zero();
-        let checks_fences = group.ordering.is_some() && !is_sampled;
+        // Lost writes can leave the fences ahead of the metadata. Outside corrections, that is left
+        // to the lag sampler, because a pass for every group would make startup expensive.
+        let checks_fences = group.ordering.is_some() && previous != StreamCheck::NotRequested;
         if group.active_resharding_id.is_some()
             || (changed && (checks_fences || self.services.registry.has_sibling(&self.group)))
         {
