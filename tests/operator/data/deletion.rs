@@ -15,7 +15,7 @@ async fn lists_streams_in_pages() {
     let first = api.get("/coord/v1/monitoring/streams?limit=2").await.success();
     assert_eq!((&first["streams"][0]["consumerGroups"], &first["next"]), (&json!(["x:y"]), &json!("a:b")));
     let orders = json!({"streamPrefix": "orders", "shardCount": 2, "consumerGroups": ["billing", "mail"],
-        "retentionWindowMs": 1000, "deleting": false});
+        "retentionWindowMs": 1000, "deleting": false, "ordered": true});
     let second = api.get("/coord/v1/monitoring/streams?limit=1&after=a:b").await.success();
     assert_eq!(second, json!({"streams": [orders], "next": null}));
     fixture.expect("streams", 0, &["a:b", "billing, mail", "1s"]).await;

@@ -192,6 +192,11 @@ async fn loss_in_all_groups_restores_previous_count() {
     for group in &fixture.stream.groups {
         fixture.wait_for_correction(group).await;
     }
+    // The fences still have the lost layout.
+    wait_until("a repair has started", async || {
+        fixture.redis.snapshot(fixture.stream.group()).await.is_some_and(|it| it["migrations"] != json!({}))
+    })
+    .await;
     expect_settled_at(&fixture, 2).await;
     for group in &fixture.stream.groups {
         let response =
