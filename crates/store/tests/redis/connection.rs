@@ -121,14 +121,13 @@ async fn reports_missing_password() {
 async fn retries_after_max_clients_error() {
     let server = RedisServer::start();
     let store = store(server.url());
-    let holder = server.blocking_connection();
-    server.exec(&["CONFIG", "SET", "maxclients", "2"]);
-    let second = server.blocking_connection();
-    // Both client slots are taken.
+    // This connection takes the only slot. Opening another could race with a closing one.
+    let mut holder = server.blocking_connection();
+    let mut limit = |max| redis::cmd("CONFIG").arg(&["SET", "maxclients", max]).exec(&mut holder).unwrap();
+    limit("1");
     store.ping().await.unwrap_err();
-    drop(second);
+    limit("2");
     eventually("a client slot is free", || async { store.ping().await.is_ok() }).await;
-    drop(holder);
 }
 
 #[tokio::test]
