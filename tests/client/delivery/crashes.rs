@@ -6,7 +6,10 @@ use std::cell::Cell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::delivery::harness::{Deployment, FaultInjector, Load, Report, Resizer, Servers, Status, check};
+use crate::delivery::harness::{
+    Deployment, FaultInjector, Load, Published, Report, Resizer, Servers, Status, check,
+};
+use rsc_client::producer::Producer;
 use rsc_testkit::{DaemonBuilder, seed, wait_until};
 
 /// The members' lease.
@@ -189,20 +192,28 @@ async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn order_check_fails_if_unordered_stream_is_resized() {
+    const BACKLOG: usize = 200;
     let timing = |daemon| timing(daemon).long_lease();
-    let mut deployment =
-        Deployment::start_on(Servers::single(), false, 1, 2, timing, &["--handler-delay", "1ms"]).await;
-    let load = Load { max_messages: u32::MAX, batch: 24, backlog: 1_000, margin: MARGIN };
-    let publisher = deployment.publish_with_producers(load, seed()).await;
-    wait_until("the old shards have a backlog", async || publisher.accepted() > 1_000).await;
+    let arguments = ["--handler-delay", "20ms"];
+    let mut deployment = Deployment::start_on(Servers::single(), false, 1, 1, timing, &arguments).await;
+    let mut producer = Producer::builder().redis_settings(deployment.redis.settings("test")).stream("orders");
+    producer = producer.coordinator(&deployment.coordinators.urls()[0]);
+    let producer = producer.start().await.unwrap();
+    let publish = async |sequence: usize| {
+        producer.publish("key", [("sequence", sequence.to_string())]).await.unwrap().shard
+    };
+    // The key's first shard takes four seconds to read. Its next shard has a single message.
+    for sequence in 0..BACKLOG {
+        assert_eq!(publish(sequence).await, 0);
+    }
     deployment.stream.scale(6).await;
     deployment.stream.settle_at(6).await;
+    wait_until("the producer has the new routing", async || producer.health().shard_count == Some(6)).await;
+    assert_ne!(publish(BACKLOG).await, 0);
     deployment.consumers.start();
-    wait_until("the new shards have messages", async || publisher.accepted() > 2_000).await;
-    let published = publisher.end().await;
     deployment.wait_until_caught_up().await;
+    let published = Published { statuses: vec![Status::Confirmed; BACKLOG + 1], ..Published::default() };
     let findings = check(&deployment.consumers.end().await, &published);
-    println!("{} of {} messages overtook another", findings.overtaking, published.count(Status::Confirmed));
     assert!(findings.overtaking > 0);
     assert_eq!((findings.lost, findings.reordered), (0, 0));
     assert_eq!(findings.violations.len(), findings.overtaking);
