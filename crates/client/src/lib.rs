@@ -8,15 +8,7 @@
 //! `opentelemetry` feature links handler spans to the spans that published their messages.
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/guides/consuming.md")]
-struct Consuming;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/guides/producing.md")]
-struct Producing;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../README.md")]
+#[doc = include_str!("../README.md")]
 struct Readme;
 
 mod clock;

@@ -362,7 +362,7 @@ Responses with status 429 or 503 have a `Retry-After` header.
             );
             page.extend(code.doc_lines().iter().flat_map(|line| [line.trim(), "\n"]));
         }
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/errors.md");
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/errors.md"); // a symbolic link
         if std::env::var_os("UPDATE_DOCS").is_some() {
             std::fs::write(path, &page).unwrap();
         }

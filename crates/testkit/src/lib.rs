@@ -19,6 +19,8 @@
 
 mod checks;
 mod clients;
+#[cfg(doctest)]
+mod doctests;
 mod fuzz;
 mod http;
 mod os;
