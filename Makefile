@@ -26,6 +26,7 @@ check: test
 	$(CARGO) fmt --all -- --check
 	scripts/install-tools all
 	scripts/check-rules
+	scripts/check-dependencies
 	$(MAKE) --no-print-directory lint
 	scripts/test slow
 	scripts/python verify
