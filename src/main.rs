@@ -1,7 +1,7 @@
 //! The `rsc` binary: the coordinator server and its command-line tools.
 //!
-//! Each module imports only from those before it: `config`, `auth`, `diagnostics`, `telemetry`,
-//! `services`, `console`, `http`, `server`, `cli`.
+//! Each module imports only from those before it: `signals`, `config`, `auth`, `diagnostics`,
+//! `telemetry`, `services`, `console`, `http`, `server`, `cli`.
 
 mod auth;
 mod cli;
@@ -19,9 +19,8 @@ use std::process::ExitCode;
 use rsc_store::{SettingsError, StoreError};
 
 use cli::admin::AdminCommand;
-use cli::maintenance::repair::RepairCommand;
 use cli::stdio::{print, print_error};
-use cli::{Command, ConfigCommand};
+use cli::{Command, ConfigCommand, RepairCommand};
 
 /// A heartbeat makes many small allocations, some of which are freed on another thread (ADR 0028).
 #[global_allocator]
@@ -88,7 +87,7 @@ fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
         // A mismatched Redis server and invalid referenced files count as configuration errors.
         let is_configuration = error.is::<config::ConfigError>()
             || error.is::<server::tls::CertificateError>()
-            || error.is::<cli::maintenance::UsageError>()
+            || error.is::<cli::args::UsageError>()
             || error.is::<SettingsError>()
             || error.is::<rsc_client::StartError>()
             || matches!(error.downcast_ref::<StoreError>(), Some(StoreError::Misconfigured(_)));

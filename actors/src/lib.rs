@@ -45,10 +45,10 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `coordinator` | The public API |
-//! | `data` | Retention, stream deletion and dead letters |
-//! | `lag` | Sampling lag, judging message flow and repairing shards |
+//! | `data` | Retention, stream deletion, dead letters and shard repair |
+//! | `lag` | Sampling lag and detecting stalls |
 //! | `resharding` | Changing a stream's shard count |
-//! | `admin` | Creating streams and groups |
+//! | `admin` | Creating streams and groups, and validating changes to them |
 //! | `dispatch` | Routing requests to group actors |
 //! | `query` | Reads that bypass the actors |
 //! | **`supervisor`** | Starting and restarting group actors |

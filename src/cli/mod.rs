@@ -1,7 +1,10 @@
 //! The `rsc` command line (protocol: "Configuration").
+//!
+//! Each module imports only from those before it: `stdio`, `args`, `help`, `dev`, `maintenance`,
+//! `stream`, `admin`.
 
 pub(crate) mod admin;
-mod args;
+pub(crate) mod args;
 pub(crate) mod dev;
 mod help;
 pub(crate) mod maintenance;
@@ -15,12 +18,12 @@ use anyhow::Context;
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::cli::admin::AdminCommand;
+use crate::cli::admin::{AdminCommand, RepairShardsArguments};
 use crate::cli::args::ConfigArguments;
 use crate::cli::dev::DevArguments;
 use crate::cli::maintenance::backup::BackupArguments;
 use crate::cli::maintenance::doctor::DoctorArguments;
-use crate::cli::maintenance::repair::RepairCommand;
+use crate::cli::maintenance::repair::RepairIndexArguments;
 use crate::cli::maintenance::restore::RestoreArguments;
 use crate::cli::stream::consume::ConsumeArguments;
 use crate::cli::stream::produce::ProduceArguments;
@@ -177,4 +180,12 @@ mod tests {
             assert!(parsed("--redis-url").is_ok(), "{tool:?}");
         }
     }
+}
+
+/// Subcommands of `rsc repair`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum RepairCommand {
+    /// Rebuild the group index by scanning all keys
+    Index(Box<RepairIndexArguments>),
+    Shards(Box<RepairShardsArguments>),
 }

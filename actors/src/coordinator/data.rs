@@ -12,8 +12,7 @@ use rsc_protocol::streams::{
 
 use super::Coordinator;
 use crate::DeadLetterAction;
-use crate::data::dead_letters;
-use crate::data::{deletion, list, retention};
+use crate::data::{dead_letters, deletion, list, retention};
 use crate::error::Result;
 
 impl Coordinator {

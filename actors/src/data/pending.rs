@@ -8,10 +8,9 @@ use std::sync::Arc;
 use rsc_protocol::ErrorCode;
 use rsc_store::{MutexToken, PendingOperation, PendingWork, StreamSettings};
 
-use super::dead_letters;
 use super::stream::{failed, locked};
+use super::{dead_letters, repair};
 use crate::error::{CoordinatorError, InDoubt, Result};
-use crate::lag::repair;
 use crate::metrics;
 use crate::services::Services;
 use crate::storage::stream_lock;

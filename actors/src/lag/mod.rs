@@ -1,12 +1,11 @@
-//! Measures lag and judges whether messages flow (protocol: "Lag and message flow", ADR 0034).
+//! Measures lag and detects stalled shards (protocol: "Lag and message flow", ADR 0034).
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
 //! `problems` describes the result. `ordering` adds the state of an ordered stream. Views are served
-//! from memory. `repair` and `warnings` belong to admin operations and take their own samples.
+//! from memory. `warnings` belongs to admin operations and takes its own samples.
 
 mod ordering;
 mod problems;
-pub(crate) mod repair;
 pub(crate) mod sampler;
 mod shard;
 #[cfg(test)]
@@ -46,7 +45,13 @@ async fn sample_shards<F: Future<Output = ()>>(
     stream::iter(shards).map(sample).buffer_unordered(MAX_CONCURRENT_READS).try_collect().await
 }
 
-/// The `pace` of admin operations, which do not wait for the sampler's budget.
-async fn unpaced(_cost: u64) {
-    report_progress();
+/// Like [`sample_shards`] for an admin operation, which does not wait for the sampler's budget.
+pub(crate) async fn sample_now(
+    services: &Services,
+    prefix: &str,
+    shards: &ShardSet,
+    groups: &[String],
+) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
+    sample_shards(services, prefix, shards, groups, SampleOptions::default(), |_| async { report_progress() })
+        .await
 }

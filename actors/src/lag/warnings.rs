@@ -10,8 +10,8 @@ use rsc_protocol::lag::Backlog;
 use rsc_protocol::{GroupKey, shell_quote};
 use rsc_store::ShardSample;
 
+use super::sample_now;
 use super::shard::backlog;
-use super::{sample_shards, unpaced};
 use crate::error::{CoordinatorError, Result};
 use crate::query::streams::with_unlisted_shards;
 use crate::services::Services;
@@ -117,7 +117,7 @@ async fn sample_from(
     let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", prefix);
     let shards =
         with_unlisted_shards(services, prefix, listed.clone().into(), listed.end).await.map_err(failed)?;
-    sample_shards(services, prefix, &shards, groups, Default::default(), unpaced).await.map_err(failed)
+    sample_now(services, prefix, &shards, groups).await.map_err(failed)
 }
 
 /// Describes a group's backlog, if any. `includes` gets a shard and whether the group exists on it.

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use clap::Args;
 
 use super::error::{CommandError, CommandResult};
-use crate::cli::maintenance::Output;
+use crate::cli::args::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 
 /// Coordinator addresses and credentials.

@@ -12,39 +12,18 @@ mod scan;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::{Args, ValueEnum};
+use clap::Args;
 use rsc_core::Settings;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use rsc_store::{RedisAdmin, RedisStore};
-use thiserror::Error;
 
+use crate::cli::args::UsageError;
 use crate::config::{Config, LoadedConfig, StoreType};
 use crate::server::bootstrap;
 
 /// The instance name in mutex tokens and `CLIENT LIST`.
 const INSTANCE: &str = "operator";
-
-/// Invalid configuration or arguments. Causes exit code 2.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{0}")]
-pub(crate) struct UsageError(String);
-
-impl UsageError {
-    pub(crate) fn new(message: String) -> Self {
-        UsageError(message)
-    }
-}
-
-/// The output format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// One JSON document
-    Json,
-}
 
 /// Selects groups. An empty filter matches all of them.
 #[derive(Args, Clone, Debug, Default)]
@@ -82,7 +61,7 @@ impl RedisContext {
     fn new(config: Config) -> anyhow::Result<Self> {
         if config.store.store_type == StoreType::Memory {
             let problem = "this command requires Redis, but store.type is memory".to_owned();
-            return Err(UsageError(problem).into());
+            return Err(UsageError::new(problem).into());
         }
         let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
         let settings = bootstrap::redis_settings(&config, keys.clone(), INSTANCE);

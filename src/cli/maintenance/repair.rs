@@ -4,26 +4,17 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use rsc_store::{GroupIndex, HealthCheck, StoreError};
 use serde::Serialize;
 use serde_json::json;
 
+use super::RedisContext;
 use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
-use super::{Output, RedisContext};
-use crate::cli::admin::RepairShardsArguments;
-use crate::cli::args::StoreArguments;
+use crate::cli::args::{Output, StoreArguments};
 use crate::cli::stdio;
 use crate::config::{LoadedConfig, one_line};
-
-/// Subcommands of `rsc repair`.
-#[derive(Clone, Debug, Subcommand)]
-pub(crate) enum RepairCommand {
-    /// Rebuild the group index by scanning all keys
-    Index(Box<RepairIndexArguments>),
-    Shards(Box<RepairShardsArguments>),
-}
 
 /// Arguments of `rsc repair index`.
 #[derive(Args, Clone, Debug)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use rsc_client::{ConnectionSettings, Credentials, RedisMode, SettingNameStyle, TlsSettings};
 
-use crate::cli::maintenance::UsageError;
+use crate::cli::args::UsageError;
 
 /// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]

@@ -18,7 +18,7 @@ use serde::Serialize;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::cli::maintenance::UsageError;
+use crate::cli::args::UsageError;
 
 const QUEUE_CAPACITY: usize = 256;
 /// `PIPE_BUF` on Linux. Writes of this size are atomic, and small enough to detect slow progress.

@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use rsc_client::StartError;
 
-use crate::cli::maintenance::UsageError;
+use crate::cli::args::UsageError;
 use crate::config::TelemetryConfig;
 use crate::telemetry::logging::init_logging;
 use crate::telemetry::panic;

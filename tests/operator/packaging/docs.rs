@@ -8,7 +8,7 @@ use rsc_testkit::{Cli, Daemon, RedisServer};
 use super::{anchors, read, root};
 
 /// Lists the source files with one of the given suffixes.
-fn files(endings: &[&str]) -> Vec<PathBuf> {
+pub(super) fn files(endings: &[&str]) -> Vec<PathBuf> {
     let (mut found, mut todo) = (Vec::new(), vec![root().to_owned()]);
     while let Some(directory) = todo.pop() {
         for entry in std::fs::read_dir(&directory).unwrap() {

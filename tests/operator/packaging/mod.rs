@@ -3,6 +3,7 @@
 mod deploy;
 mod docs;
 mod kubernetes;
+mod layers;
 mod release;
 
 use std::collections::BTreeSet;

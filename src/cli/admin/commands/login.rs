@@ -13,7 +13,7 @@ use crate::cli::admin::error::{CommandError, CommandResult, should_try_next};
 use crate::cli::admin::output::format::escaped;
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::prompt::read_credentials;
-use crate::cli::maintenance::Output;
+use crate::cli::args::Output;
 use crate::cli::stream::connection::CoordinatorArguments;
 
 /// Allows for slow password hashing.

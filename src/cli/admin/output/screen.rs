@@ -6,7 +6,7 @@ use comfy_table::Table;
 
 use super::format::{json_escaped, wrapped};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
-use crate::cli::maintenance::Output;
+use crate::cli::args::Output;
 
 /// Standard output.
 #[derive(Clone, Copy, Debug)]

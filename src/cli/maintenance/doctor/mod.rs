@@ -22,8 +22,8 @@ use clap::Args;
 use rsc_redis::Hint;
 use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 
-use super::{Output, RedisContext};
-use crate::cli::args::StoreArguments;
+use super::RedisContext;
+use crate::cli::args::{Output, StoreArguments};
 use crate::cli::stdio;
 use crate::config::{LoadedConfig, RedisMode};
 use format::{addresses, count, mode_name};

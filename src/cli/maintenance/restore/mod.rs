@@ -20,8 +20,8 @@ use rsc_store::{HealthCheck, MetadataStore, ReadResult, StoreError};
 use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
-use super::{GroupFilter, Output, RedisContext, UsageError};
-use crate::cli::args::StoreArguments;
+use super::{GroupFilter, RedisContext};
+use crate::cli::args::{Output, StoreArguments, UsageError};
 use crate::cli::stdio;
 use crate::config::{LoadedConfig, one_line};
 use decision::{Backup, Current, Decision, classify_current, decide};
@@ -65,7 +65,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
                 "{display} has key prefix {backed_up:?}, but store.key-prefix is {configured:?}: \
                  they must match"
             );
-            return Err(UsageError(problem).into());
+            return Err(UsageError::new(problem).into());
         }
         // Report a configuration error once instead of for every group.
         if let Err(error @ StoreError::Misconfigured(_)) = redis.store.ping().await {

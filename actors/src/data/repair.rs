@@ -9,11 +9,11 @@ use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{MutexToken, PendingOperation, PendingWork, ShardSample};
 
-use super::{sample_shards, unpaced};
+use super::pending;
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
-use crate::data::pending;
 use crate::error::{CoordinatorError, InDoubt, Result};
+use crate::lag::sample_now;
 use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
@@ -53,7 +53,7 @@ pub(crate) async fn repair(
 }
 
 /// Creates what is missing while `token` holds the stream mutex.
-pub(crate) async fn apply(services: &Services, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
+pub(super) async fn apply(services: &Services, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
     let plan = plan(services, prefix).await?;
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
@@ -83,7 +83,7 @@ async fn plan(services: &Services, prefix: &str) -> Result<RepairResponse> {
     let groups: Vec<&Group> = groups.iter().filter(|group| !group.provisioning_pending).collect();
     let shards: ShardSet =
         groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()).collect();
-    let samples = sample_shards(services, prefix, &shards, &[], Default::default(), unpaced).await;
+    let samples = sample_now(services, prefix, &shards, &[]).await;
     let samples =
         samples.map_err(|error| CoordinatorError::store_logged(&error, "inspect shards", prefix))?;
     for group in groups {
