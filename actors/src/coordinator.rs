@@ -426,14 +426,6 @@ impl Coordinator {
         self.services.runtime.background.run(move || task(coordinator)).await
     }
 
-    /// Summarizes all groups.
-    ///
-    /// # Errors
-    /// `REDIS_UNAVAILABLE`.
-    pub async fn groups(&self) -> Result<GroupList> {
-        self.list_groups(&GroupQuery::default(), &|_| true).await
-    }
-
     /// Summarizes the groups that match `query`, in the streams that `allows` accepts.
     ///
     /// # Errors
@@ -496,8 +488,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn store_time(&self) -> Result<Timestamp> {
-        let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", "");
-        self.services.store.ping().await.map_err(failed)
+        self.services.redis_time().await
     }
 
     /// Reads a stream's current routing from the store (protocol: "Producer routing").

@@ -1,9 +1,9 @@
 //! Messages to and from group actors.
 
 use rsc_core::{Command, Settings, response_without_group};
-use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse, GroupState};
+use rsc_protocol::admin::{DeleteGroupRequest, GroupResponse};
 use rsc_protocol::heartbeat::HeartbeatRequest;
-use rsc_protocol::{Epoch, GroupKey, HeartbeatResponse, MetadataVersion, Status, StoreRevision, Timestamp};
+use rsc_protocol::{GroupKey, HeartbeatResponse, Status};
 use tokio::sync::oneshot;
 use tracing::Span;
 
@@ -139,29 +139,9 @@ pub(crate) fn unhealthy_response(
     error: &CoordinatorError,
 ) -> GroupResponse {
     let blank = || GroupResponse {
-        metadata_sync_in_progress: false,
         stream_prefix: group.stream_prefix().to_owned(),
         consumer_group: group.consumer_group().to_owned(),
-        state: GroupState::Empty,
-        group_epoch: Epoch(0),
-        assignment_epoch: Epoch(0),
-        metadata_version: MetadataVersion(0),
-        shard_count: 0,
-        ordered: false,
-        active_migration: None,
-        target_assignment_summary: Default::default(),
-        current_assignment_summary: Default::default(),
-        metadata_token: String::new(),
-        store_revision: StoreRevision(0),
-        live_members: 0,
-        healthy: false,
-        error_code: None,
-        message: None,
-        warnings: Vec::new(),
-        controls: Default::default(),
-        flow: None,
-        created_at: Timestamp::default(),
-        updated_at: Timestamp::default(),
+        ..GroupResponse::default()
     };
     let response = last_seen.unwrap_or_else(blank);
     GroupResponse {

@@ -3,12 +3,14 @@
 use std::sync::{Arc, OnceLock};
 
 use actix::Recipient;
+use rsc_protocol::Timestamp;
 use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc};
 
 use crate::catalog::Catalog;
 use crate::catalog::index::IndexCache;
 use crate::config::CoordinatorSettings;
+use crate::error::{CoordinatorError, Result};
 use crate::handle::registry::Registry;
 use crate::health::Health;
 use crate::message::{ActorEnded, WatchStream};
@@ -57,5 +59,10 @@ impl Services {
             #[cfg(test)]
             hooks: crate::tests::Hooks::default(),
         })
+    }
+
+    /// Returns the store's current time.
+    pub(crate) async fn redis_time(&self) -> Result<Timestamp> {
+        self.store.ping().await.map_err(|error| CoordinatorError::store_logged(&error, "read Redis time", ""))
     }
 }

@@ -33,7 +33,7 @@ const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("RSC_BUILT_FROM"))
 
 /// Coordinates consumer groups over sharded Redis Streams.
 #[derive(Debug, Parser)]
-#[command(name = "rsc", version = VERSION, propagate_version = true)]
+#[command(name = "rsc", version = VERSION, propagate_version = true, mut_subcommands = admin::with_exit_codes)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,

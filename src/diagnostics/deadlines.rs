@@ -69,8 +69,13 @@ pub(super) fn hold_deadline(group: &Group, hold: &Hold) -> Option<Timestamp> {
 }
 
 /// Returns the milliseconds until a member's lease expires, or 0 if it has been terminated.
-pub(crate) fn lease_remaining(member: &Member, now: Timestamp) -> i64 {
+pub(super) fn lease_remaining(member: &Member, now: Timestamp) -> i64 {
     if member.is_live() { member.lease.member_lease_expires_at.since(now).max(0) } else { 0 }
+}
+
+/// Returns the time on this machine, which may differ from Redis time.
+pub(crate) fn local_time() -> Timestamp {
+    Timestamp::from_millis(jiff::Timestamp::now().as_millisecond())
 }
 
 /// Formats a deadline as "in 36s", rounded up.

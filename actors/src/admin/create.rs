@@ -281,8 +281,7 @@ async fn initial_ordering(
                 }
                 _ => CoordinatorError::store_logged(&cause, "read a fence", prefix),
             })?;
-            let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
-            let epoch = next_epoch(&[], &fences, services.store.ping().await.map_err(failed)?);
+            let epoch = next_epoch(&[], &fences, services.redis_time().await?);
             // Fences that outlived the stream's groups still order its messages.
             let has_history = fences.values().any(|fence| fence.layout.is_some());
             let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };
@@ -354,40 +353,27 @@ async fn existing_groups(services: &Services, plan: &CreatePlan) -> Result<Vec<G
         let is_requested = candidates.iter().any(|group| plan.groups.contains(group));
         let entry = resolve(services, candidates).await.map_err(failed)?;
         report_progress();
-        match entry {
-            IndexEntry::Group { group, .. } if group.stream_prefix() != plan.prefix => {}
-            IndexEntry::Group { group, loaded, .. } => {
-                let found = required_shard_count(plan, &group, &loaded.group)?;
-                if existing.first().is_some_and(|first| first.shard_count != found) {
-                    let message = format!(
-                        "the groups of stream {} have different shard counts and are being repaired",
-                        plan.prefix
-                    );
-                    return Err(
-                        CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint()
-                    );
-                }
-                existing.push(loaded.group);
-            }
-            IndexEntry::Deleted { .. } | IndexEntry::InvalidKey => {}
-            // Reserving the key reports the problem.
-            IndexEntry::Missing { .. } | IndexEntry::Corrupt { .. } if is_requested => {}
-            IndexEntry::Missing { candidates } => {
-                let other = candidates.into_iter().find(|group| group.stream_prefix() == plan.prefix);
-                return Err(
-                    other.map_or_else(CoordinatorError::internal, |group| CoordinatorError::missing(&group))
-                );
-            }
-            IndexEntry::Corrupt { group, cause } => {
-                return Err(CoordinatorError::corrupt(&group, cause));
-            }
+        // Reserving the key reports the problem.
+        if is_requested && matches!(entry, IndexEntry::Missing { .. } | IndexEntry::Corrupt { .. }) {
+            continue;
         }
+        let Some(group) = entry.into_group_of(&plan.prefix)? else { continue };
+        check_compatible(plan, &group)?;
+        if existing.first().is_some_and(|first| first.shard_count != group.shard_count) {
+            let message = format!(
+                "the groups of stream {} have different shard counts and are being repaired",
+                plan.prefix
+            );
+            return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint());
+        }
+        existing.push(group);
     }
     Ok(existing)
 }
 
-/// Returns the shard count of `existing`, or the reason why it conflicts with `plan`.
-fn required_shard_count(plan: &CreatePlan, group: &GroupKey, existing: &Group) -> Result<u32> {
+/// Fails if `existing` conflicts with `plan`.
+fn check_compatible(plan: &CreatePlan, existing: &Group) -> Result<()> {
+    let group = &existing.key;
     if plan.new_stream {
         let message = format!("stream {} already exists with group {group}", plan.prefix);
         return Err(CoordinatorError::new(ErrorCode::StreamPrefixAlreadyExists, message));
@@ -414,5 +400,5 @@ fn required_shard_count(plan: &CreatePlan, group: &GroupKey, existing: &Group) -
         return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
             .with_hint("omit initialShardCount to use the stream's count"));
     }
-    Ok(existing.shard_count)
+    Ok(())
 }

@@ -69,6 +69,12 @@ impl Index {
         self.entries.binary_search_by(|entry| entry.position.as_str().cmp(position)).is_ok()
     }
 
+    /// Returns the candidates of each indexed key that may belong to `stream`.
+    pub(crate) fn candidates_of(&self, stream: &str) -> Vec<Vec<GroupKey>> {
+        let entries = self.select(Some(stream), None).iter().filter(|entry| entry.key.is_some());
+        entries.map(|entry| entry.candidates.clone()).collect()
+    }
+
     /// Returns the entries that may belong to `stream` and follow the cursor `after`.
     pub(crate) fn select(&self, stream: Option<&str>, after: Option<&str>) -> &[Entry] {
         let prefix = stream.map(|stream| position(&format!("{stream}:"))).unwrap_or_default();

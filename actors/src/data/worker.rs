@@ -1,12 +1,9 @@
 //! Applies retention and resumes interrupted operations in the background.
 
-use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use rsc_protocol::keys::candidates;
-use rsc_protocol::{ErrorCode, GroupKey};
-use rsc_store::StoreError;
+use rsc_protocol::ErrorCode;
 
 use super::stream::locked;
 use super::{deletion, pending, retention};
@@ -37,10 +34,10 @@ async fn pass(services: Arc<Services>) {
         Ok(streams) => streams,
         Err(error) => return tracing::warn!(%error, "failed to read stream settings"),
     };
-    let mut index = HashMap::new();
+    let mut index = None;
     if streams.values().any(|settings| settings.retention_window_ms.is_some()) {
-        match index_by_stream(&services).await {
-            Ok(read) => index = read,
+        match services.catalog.index.read(Duration::ZERO).await {
+            Ok(read) => index = Some(read),
             Err(error) => return tracing::warn!(%error, "failed to read the group index for retention"),
         }
     }
@@ -53,9 +50,10 @@ async fn pass(services: Arc<Services>) {
         if settings.deletion.is_some() {
             let finish = |token| deletion::finish(&services, &prefix, token);
             report(&prefix, "delete_stream", locked(&services, &prefix, finish).await);
-        } else if settings.retention_window_ms.is_some() {
-            let index = index.remove(&prefix).unwrap_or_default();
-            report(&prefix, "trim", retention::trim(&services, &prefix, &index).await);
+        } else if settings.retention_window_ms.is_some()
+            && let Some(index) = &index
+        {
+            report(&prefix, "trim", retention::trim(&services, &prefix, &index.candidates_of(&prefix)).await);
         }
     }
 }
@@ -66,19 +64,4 @@ fn report(prefix: &str, operation: &'static str, result: Result<()>) {
         metrics::lifecycle(operation, "failed");
         tracing::warn!(prefix, operation, %error, "background stream operation failed; will retry");
     }
-}
-
-/// Returns the [`candidates`] of the index entries, by each stream that they may belong to.
-async fn index_by_stream(services: &Services) -> Result<HashMap<String, Vec<Vec<GroupKey>>>, StoreError> {
-    let mut streams: HashMap<String, Vec<_>> = HashMap::new();
-    for entries in services.store.index().await?.chunks(256) {
-        for keys in entries.iter().map(|entry| candidates(entry)) {
-            for key in &keys {
-                streams.entry(key.stream_prefix().to_owned()).or_default().push(keys.clone());
-            }
-        }
-        // Parsing a large index at once would delay the heartbeats on this thread.
-        tokio::task::yield_now().await;
-    }
-    Ok(streams)
 }

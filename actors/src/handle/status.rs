@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::error::CoordinatorError;
 
 /// The status of a group's actor in this process. A "turn" is one transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ActorStatus {
     /// The stream prefix.
@@ -172,25 +172,8 @@ impl ActorStatus {
             stream_prefix: group.stream_prefix().to_owned(),
             consumer_group: group.consumer_group().to_owned(),
             instance_id: instance_id.to_owned(),
-            running: false,
             state: "NOT_RUNNING".to_owned(),
-            mailbox_depth: 0,
-            revision: None,
-            live_revision: None,
-            metadata_version: None,
-            last_txn_at: None,
-            last_txn_ms: None,
-            last_batch_size: None,
-            last_tick_at: None,
-            last_commit_at: None,
-            txns: 0,
-            conflicts: 0,
-            unknown_outcomes: 0,
-            restarts: 0,
-            expiry_enabled: false,
-            redis_time_behind_ms: None,
-            error_code: None,
-            message: None,
+            ..ActorStatus::default()
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Decides which shards have a problem, and describes it with a remedy. Performs no I/O.
+//! Decides which shards have a problem, and describes it with a hint. Performs no I/O.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,11 +19,11 @@ pub(super) fn find(
     drains: &[StalledDrain],
     timeout: Duration,
 ) -> Vec<FlowProblem> {
-    let Sample { layout, shards, at, wait, .. } = sample;
+    let Sample { group, shards, at, wait, .. } = sample;
     // For each member, the latest values of `Head::advanced_at` among its shards with a backlog.
     let mut advances: BTreeMap<&str, [Option<Instant>; 2]> = BTreeMap::new();
     for (index, state) in shards {
-        if let (Some(owner), Some(head)) = (layout.owner(*index), &state.head) {
+        if let (Some(owner), Some(head)) = (group.owner(*index), &state.head) {
             let latest = advances.entry(owner).or_default();
             *latest = [latest[0].max(head.advanced_at[0]), latest[1].max(head.advanced_at[1])];
         }
@@ -36,11 +36,11 @@ pub(super) fn find(
     };
     let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
     for (index, state) in shards {
-        let (owner, is_assigned) = (layout.owner(*index), layout.read_set.contains(*index));
+        let (owner, is_assigned) = (group.owner(*index), group.read_set.contains(*index));
         let stall =
             state.head.as_deref().filter(|head| *at - head.since >= timeout).and_then(|head| match owner {
                 _ if !is_assigned => Some(Kind::Stranded),
-                _ if layout.paused.contains(*index) => Some(Kind::Stalled),
+                _ if group.paused.contains(*index) => Some(Kind::Stalled),
                 None => Some(Kind::NoConsumer),
                 Some(_) if head.is_overtaken => Some(Kind::MessageStuck),
                 Some(owner) => (!awaits_turn(owner, head)).then_some(Kind::Stalled),
@@ -142,29 +142,29 @@ fn describe(
 
 /// Reports a seek that has outlasted the time that members have to release their shards.
 fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<FlowProblem> {
-    let (_, shards) = sample.layout.seek.as_ref()?;
+    let (_, shards) = sample.group.seek.as_ref()?;
     let elapsed = sample.at - sample.seeking_since;
-    let group = names(key);
-    (elapsed > sample.layout.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
+    let names = names(key);
+    (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
         kind: Kind::SeekStalled,
         shards: shards.clone(),
         member_id: None,
         message: format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs()),
-        hint: format!("run rsc explain {group} and check the coordinator's log, or run rsc seek {group} --cancel --reason TEXT"),
+        hint: format!("run rsc explain {names} and check the coordinator's log, or run rsc seek {names} --cancel --reason TEXT"),
     })
 }
 
 /// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
 fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Option<FlowProblem> {
     let StalledDrain { consumer_group: name, is_coordinated, shards } = drain;
-    let layout = &sample.layout;
+    let group = &sample.group;
     let shards = if *is_coordinated { shards.minus(&sample.wait.delayed) } else { shards.clone() };
     if shards.is_empty() || (*is_coordinated && name != key.consumer_group()) {
         return None;
     }
-    let owner = shards.iter().find_map(|shard| layout.owner(shard)).filter(|_| *is_coordinated);
+    let owner = shards.iter().find_map(|shard| group.owner(shard)).filter(|_| *is_coordinated);
     let (reader, hint) = match owner {
-        _ if *is_coordinated && shards.iter().any(|shard| layout.paused.contains(shard)) => {
+        _ if *is_coordinated && shards.iter().any(|shard| group.paused.contains(shard)) => {
             (format!("group {name:?}, which is paused,"), "resume it with rsc resume")
         }
         Some(id) => (format!("member {id:?}"), "fix or restart the member"),

@@ -45,7 +45,7 @@ pub(super) struct Entry {
 }
 
 pub(super) struct Sample {
-    pub(super) layout: Arc<SampledGroup>,
+    pub(super) group: Arc<SampledGroup>,
     pub(super) at: Instant,
     pub(super) redis_time: Option<Timestamp>,
     /// In index order.
@@ -93,7 +93,7 @@ impl SampledGroup {
         }
     }
 
-    /// Returns the layout of a group in which `member` owns all shards.
+    /// Returns a group in which `member` owns all shards.
     #[cfg(test)]
     pub(super) fn owned_by(member: &str, shard_count: u32) -> Self {
         SampledGroup {
@@ -173,13 +173,13 @@ impl Sampler {
         prefix: &str,
         keys: &[GroupKey],
     ) -> Result<()> {
-        let (mut layouts, mut names, mut shards) = (Vec::new(), Vec::new(), ShardSet::new());
+        let (mut groups, mut names, mut shards) = (Vec::new(), Vec::new(), ShardSet::new());
         for key in keys {
-            match self.layout(services, key).await {
-                Ok(Some(layout)) => {
-                    shards.extend(layout.known.iter());
+            match self.load_group(services, key).await {
+                Ok(Some(group)) => {
+                    shards.extend(group.known.iter());
                     names.push(key.consumer_group().to_owned());
-                    layouts.push((key, layout));
+                    groups.push((key, group));
                 }
                 Ok(None) => {}
                 Err(error) => self.record_failure(key, &error),
@@ -187,7 +187,7 @@ impl Sampler {
             self.spend(1).await;
         }
         let ordered: Vec<_> =
-            layouts.iter().filter_map(|(_, it)| Some((it.ordering.as_ref()?, &it.read_set))).collect();
+            groups.iter().filter_map(|(_, it)| Some((it.ordering.as_ref()?, &it.read_set))).collect();
         let options = SampleOptions { fence: !ordered.is_empty(), until: None };
         let at = Instant::now();
         let samples =
@@ -197,34 +197,33 @@ impl Sampler {
             let _ = services.resharder.send(WatchStream { prefix: prefix.to_owned(), immediately: false });
         }
         let mut drains = Vec::new();
-        if layouts.iter().any(|(_, layout)| layout.is_scaling_in) {
+        if groups.iter().any(|(_, group)| group.is_scaling_in) {
             // Unusable metadata in one group is reported there, and must not hide the others' lag.
             drains = stalled_drains(resharder, prefix, self.settings.stall_timeout).await.unwrap_or_default();
         }
-        for (key, layout) in layouts {
+        for (key, group) in groups {
             let mut wait = Wait::default();
-            if let Some(ordering) = layout.ordering.as_ref().filter(|ordering| ordering.is_waiting()) {
-                wait = Wait::read(services, key, ordering, &layout.read_set).await;
-                self.spend(layout.read_set.len() as u64).await;
+            if let Some(ordering) = group.ordering.as_ref().filter(|ordering| ordering.is_waiting()) {
+                wait = Wait::read(services, key, ordering, &group.read_set).await;
+                self.spend(group.read_set.len() as u64).await;
             }
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
-            let previous = entry.sample.take().filter(|it| it.layout.created_at == layout.created_at);
+            let previous = entry.sample.take().filter(|it| it.group.created_at == group.created_at);
             let sample =
-                Sample::next(previous.as_deref(), key, layout, &samples, (&drains, wait), at, &self.settings);
+                Sample::next(previous.as_deref(), key, group, &samples, (&drains, wait), at, &self.settings);
             log_changes(key, previous.as_ref().map_or(&[], |it| it.problems.as_slice()), &sample.problems);
             (entry.sample, entry.error) = (Some(Arc::new(sample)), None);
         }
         Ok(())
     }
 
-    /// Returns the group's current layout, or `None` while its shards are being created.
-    async fn layout(&self, services: &Services, key: &GroupKey) -> Result<Option<Arc<SampledGroup>>> {
+    /// Returns the group's current metadata, or `None` while its shards are being created.
+    async fn load_group(&self, services: &Services, key: &GroupKey) -> Result<Option<Arc<SampledGroup>>> {
         let stored =
             services.store.read_version(key).await.map_err(|error| CoordinatorError::store(&error))?;
-        let cached = self.groups.get(key).and_then(|entry| Some(Arc::clone(&entry.sample.as_ref()?.layout)));
-        if let Some(layout) = cached.filter(|layout| stored.is_some_and(|it| it.revision == layout.revision))
-        {
-            return Ok(Some(layout));
+        let cached = self.groups.get(key).and_then(|entry| Some(Arc::clone(&entry.sample.as_ref()?.group)));
+        if let Some(group) = cached.filter(|group| stored.is_some_and(|it| it.revision == group.revision)) {
+            return Ok(Some(group));
         }
         let group = group::metadata(services, key).await?;
         self.spend(1 + group.members.len() as u64).await;
@@ -259,7 +258,7 @@ impl Sample {
     pub(super) fn next(
         previous: Option<&Sample>,
         key: &GroupKey,
-        layout: Arc<SampledGroup>,
+        group: Arc<SampledGroup>,
         samples: &BTreeMap<u32, ShardSample>,
         (drains, wait): (&[StalledDrain], Wait),
         at: Instant,
@@ -268,19 +267,19 @@ impl Sample {
         let earlier = previous.map_or(&[][..], |previous| &previous.shards);
         let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
         // A paused shard is not expected to make progress, unless unpaused shards wait for it.
-        let is_awaited = layout.seek.is_none() && !wait.delayed.minus(&layout.paused).is_empty();
-        let mut idle = if is_awaited { layout.paused.minus(&wait.blocking) } else { layout.paused.clone() };
-        idle.extend(wait.delayed.iter().filter(|shard| layout.owner(*shard).is_some()));
-        if let Some(Sample { layout: before, wait, .. }) = previous {
+        let is_awaited = group.seek.is_none() && !wait.delayed.minus(&group.paused).is_empty();
+        let mut idle = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
+        idle.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
+        if let Some(Sample { group: before, wait, .. }) = previous {
             idle.extend(
-                before.paused.minus(&layout.paused).iter().filter(|shard| wait.blocking.contains(*shard)),
+                before.paused.minus(&group.paused).iter().filter(|shard| wait.blocking.contains(*shard)),
             );
         }
-        let mut shards = Vec::with_capacity(layout.known.len());
-        for (index, sample) in samples.iter().filter(|(index, _)| layout.known.contains(**index)) {
+        let mut shards = Vec::with_capacity(group.known.len());
+        for (index, sample) in samples.iter().filter(|(index, _)| group.known.contains(**index)) {
             let before =
                 earlier.binary_search_by_key(index, |(index, _)| *index).ok().map(|at| &earlier[at].1);
-            let mut state = ShardState::next(before, sample, (key.consumer_group(), layout.created_at), at);
+            let mut state = ShardState::next(before, sample, (key.consumer_group(), group.created_at), at);
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
             if let Some(head) = state.head.as_mut().filter(|_| idle.contains(*index)) {
                 // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
@@ -289,12 +288,12 @@ impl Sample {
             shards.push((*index, state));
         }
         let unreadable = Backlog { lag_is_estimate: true, entries_added: Some(0), ..Backlog::default() };
-        let assigned = shards.iter().filter(|(index, _)| layout.read_set.contains(*index));
-        let unpaused = assigned.clone().filter(|(index, _)| !layout.paused.contains(*index));
+        let assigned = shards.iter().filter(|(index, _)| group.read_set.contains(*index));
+        let unpaused = assigned.clone().filter(|(index, _)| !group.paused.contains(*index));
         let oldest_unpaused_age_ms =
             Backlog::sum(unpaused.filter_map(|(_, state)| state.backlog)).oldest_unacked_age_ms;
         let seeking_since =
-            previous.filter(|it| it.layout.seek == layout.seek).map_or(at, |it| it.seeking_since);
+            previous.filter(|it| it.group.seek == group.seek).map_or(at, |it| it.seeking_since);
         let was_waiting = previous.filter(|it| !it.wait.blocking.is_empty() && !wait.blocking.is_empty());
         let total = Backlog::sum(assigned.map(|(_, state)| state.backlog.unwrap_or(unreadable)));
         let redis_time = samples.values().find_map(|sample| match sample {
@@ -302,7 +301,7 @@ impl Sample {
             ShardSample::Absent | ShardSample::OtherType(_) => None,
         });
         let mut sample = Sample {
-            layout,
+            group,
             at,
             redis_time,
             shards,

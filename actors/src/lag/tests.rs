@@ -41,21 +41,21 @@ fn kinds(sample: &Sample) -> Vec<(FlowProblemKind, String)> {
 }
 
 fn last_sample<const N: usize>(
-    layout: SampledGroup,
+    group: SampledGroup,
     rounds: u64,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
-    sample_waiting(layout, rounds, |_| Wait::default(), script)
+    sample_waiting(group, rounds, |_| Wait::default(), script)
 }
 
 fn sample_waiting<const N: usize>(
-    layout: SampledGroup,
+    group: SampledGroup,
     rounds: u64,
     wait: impl Fn(u64) -> Wait,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
     let (key, started) = (GroupKey::new("orders", "g").unwrap(), Instant::now());
-    let layout = Arc::new(layout);
+    let group = Arc::new(group);
     let mut sample = None;
     for round in 0..rounds {
         let stream = |group| {
@@ -75,7 +75,7 @@ fn sample_waiting<const N: usize>(
         sample = Some(Sample::next(
             sample.as_ref(),
             &key,
-            Arc::clone(&layout),
+            Arc::clone(&group),
             &samples,
             (&[], wait(round)),
             now,
@@ -146,10 +146,10 @@ fn reports_trimming_only_of_unread_messages() {
 #[test]
 fn reports_seek_after_rebalance_and_stall_timeouts_but_never_a_pause() {
     let run = |is_seek: bool, rounds| {
-        let mut layout = SampledGroup::owned_by("m", 1);
-        layout.paused.insert(0);
-        layout.seek = is_seek.then(|| ("s".to_owned(), layout.paused.clone()));
-        kinds(&last_sample(layout, rounds, |_| [at(5, &[])]))
+        let mut group = SampledGroup::owned_by("m", 1);
+        group.paused.insert(0);
+        group.seek = is_seek.then(|| ("s".to_owned(), group.paused.clone()));
+        kinds(&last_sample(group, rounds, |_| [at(5, &[])]))
     };
     assert_eq!(run(true, 19), []);
     assert_eq!(run(true, 20), on(SeekStalled, "0"));
@@ -158,9 +158,9 @@ fn reports_seek_after_rebalance_and_stall_timeouts_but_never_a_pause() {
 
 #[test]
 fn excludes_paused_shards_from_the_unpaused_age() {
-    let mut layout = SampledGroup::owned_by("m", 2);
-    layout.paused.insert(0);
-    let sample = last_sample(layout, 1, |_| [at(99, &[]), at(899, &[])]);
+    let mut group = SampledGroup::owned_by("m", 2);
+    group.paused.insert(0);
+    let sample = last_sample(group, 1, |_| [at(99, &[]), at(899, &[])]);
     assert_eq!((sample.total.oldest_unacked_age_ms, sample.oldest_unpaused_age_ms), (4_900, 4_100));
 }
 
@@ -184,10 +184,10 @@ fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
 #[test]
 fn reports_a_paused_shard_only_if_unpaused_shards_wait_for_it() {
     let run = |paused: std::ops::Range<u32>| {
-        let mut layout = SampledGroup::owned_by("m", 2);
-        layout.paused = paused.into();
+        let mut group = SampledGroup::owned_by("m", 2);
+        group.paused = paused.into();
         let wait = |_| Wait { blocking: [0].into(), delayed: [1].into() };
-        kinds(&sample_waiting(layout, 7, wait, |_| [at(5, &[]), at(7, &[7])]))
+        kinds(&sample_waiting(group, 7, wait, |_| [at(5, &[]), at(7, &[7])]))
     };
     assert_eq!(run(0..1), on(Stalled, "0"));
     assert_eq!(run(0..2), []);

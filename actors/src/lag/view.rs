@@ -93,21 +93,21 @@ fn stale_problem(entry: &Entry) -> FlowProblem {
 }
 
 fn shard_rows(sample: &Sample) -> Vec<ShardLag> {
-    let Sample { layout, total, .. } = sample;
+    let Sample { group, total, .. } = sample;
     let kinds = sample.problems.iter().rev().flat_map(|it| it.shards.iter().map(|shard| (shard, it.kind)));
     let kinds: BTreeMap<u32, FlowProblemKind> = kinds.collect();
-    let others = layout.read_set.len().saturating_sub(1) as u64;
-    let assigned = sample.shards.iter().filter(|(index, _)| layout.read_set.contains(*index));
+    let others = group.read_set.len().saturating_sub(1) as u64;
+    let assigned = sample.shards.iter().filter(|(index, _)| group.read_set.contains(*index));
     assigned
         .map(|(index, state)| {
             let unacked = state.backlog.map_or(0, |backlog| backlog.unacked());
             let average = total.unacked().saturating_sub(unacked).checked_div(others);
             ShardLag {
                 shard_index: *index,
-                owner: layout.owner(*index).map(str::to_owned),
+                owner: group.owner(*index).map(str::to_owned),
                 backlog: state.backlog,
                 hot: unacked >= MIN_HOT_BACKLOG && average.is_some_and(|average| unacked / 2 >= average),
-                paused: layout.paused.contains(*index),
+                paused: group.paused.contains(*index),
                 waiting: sample.wait.delayed.contains(*index),
                 problem: kinds.get(index).copied(),
             }

@@ -107,10 +107,7 @@ async fn read_groups(
     max_age: Duration,
 ) -> Result<StreamGroups, StoreError> {
     let (indexed, listed_at, mut problem) = match services.catalog.index.read(max_age).await {
-        Ok(index) => {
-            let entries = index.select(Some(prefix), None).iter().filter(|entry| entry.key.is_some());
-            (entries.map(|entry| entry.candidates.clone()).collect(), index.read_at, None)
-        }
+        Ok(index) => (index.candidates_of(prefix), index.read_at, None),
         Err(error @ StoreError::WrongType(_)) => {
             (Vec::new(), Instant::now(), Some(CoordinatorError::store(&error)))
         }

@@ -31,8 +31,6 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_CACHED_GROUPS: u64 = 1_000;
 const MAX_CACHED_MESSAGES_KIB: u64 = 64 * 1024;
-/// The scan for unknown shards stops after this many consecutive indexes without a stream.
-const SCAN_WINDOW: u32 = 256;
 
 /// A group and its metadata version.
 type GroupVersion = (GroupKey, MetadataVersion);
@@ -228,20 +226,12 @@ pub(crate) async fn with_unlisted_shards(
     services: &Services,
     prefix: &str,
     mut shards: ShardSet,
-    mut from: u32,
+    from: u32,
 ) -> Result<ShardSet, StoreError> {
-    let highest = shards.last();
-    loop {
-        let to = from.saturating_add(SCAN_WINDOW);
-        let found = services.store.existing_streams(prefix, from..to).await?;
-        shards.extend(found.iter());
-        let is_beyond = highest.is_none_or(|highest| from > highest);
-        if (is_beyond && found.is_empty()) || to > services.settings.max_shard_count.max(highest.unwrap_or(0))
-        {
-            return Ok(shards);
-        }
-        from = to;
-    }
+    let max = services.settings.max_shard_count;
+    let found = services.store.find_shards(prefix, from, shards.last(), max).await?;
+    shards.extend(found.iter());
+    Ok(shards)
 }
 
 fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) -> MessagesResponse {

@@ -34,10 +34,16 @@ pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
 pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, ShardView>) -> OffsetsResponse {
     let (read_set, owners) = (group.read_set(), group.owners());
     let row = |(&shard_index, view): (&u32, &ShardView)| {
-        let mut row = empty_row(group, shard_index);
-        row.routed = shard_index < group.shard_count;
-        row.consumed = read_set.contains(shard_index);
-        row.owner = owners.get(&shard_index).map(|owner| (*owner).to_owned());
+        let stream_key = shard_key(group.key.stream_prefix(), shard_index);
+        let mut row = ShardOffsets {
+            shard_index,
+            redis_slot: redis_slot(&stream_key),
+            stream_key,
+            routed: shard_index < group.shard_count,
+            consumed: read_set.contains(shard_index),
+            owner: owners.get(&shard_index).map(|owner| (*owner).to_owned()),
+            ..ShardOffsets::default()
+        };
         match view {
             ShardView::Absent => {}
             ShardView::OtherType { found } => {
@@ -63,34 +69,6 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
         shard_count: group.shard_count,
         unread_deprecated_shards: unread.collect(),
         shards,
-    }
-}
-
-fn empty_row(group: &Group, shard_index: u32) -> ShardOffsets {
-    let stream_key = shard_key(group.key.stream_prefix(), shard_index);
-    ShardOffsets {
-        shard_index,
-        redis_slot: redis_slot(&stream_key),
-        stream_key,
-        routed: false,
-        consumed: false,
-        owner: None,
-        exists: false,
-        key_type: None,
-        length: None,
-        first_id: None,
-        last_id: None,
-        last_generated_id: None,
-        entries_added: None,
-        memory_bytes: None,
-        cursor: None,
-        pending: None,
-        lag: None,
-        undelivered: None,
-        undelivered_is_at_least: false,
-        entries_read: None,
-        groups: Vec::new(),
-        unread: Vec::new(),
     }
 }
 

@@ -17,7 +17,7 @@ use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
     is_ordered, migration_conflict, migration_not_found, rollback_not_allowed, running_migration,
 };
-use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile, redis_time};
+use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile};
 use super::status::describe_next_step;
 use super::watcher::Resharder;
 use super::{dry_run, key_order};
@@ -148,7 +148,7 @@ async fn prepare(
     request: &ScaleRequest,
 ) -> Result<String> {
     let id = new_migration_id();
-    let now = redis_time(services, prefix).await?;
+    let now = services.redis_time().await?;
     // A stream that was ordered before still has its fences.
     let fences = if ordered { fences::read_first(services, prefix).await? } else { Default::default() };
     let spec = MigrationSpec {
@@ -308,7 +308,7 @@ async fn roll_back_locked(
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
             reason: request.reason.clone(),
-            requested_at: redis_time(services, prefix).await?,
+            requested_at: services.redis_time().await?,
         };
         // Check every group before changing any.
         if let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible()) {

@@ -60,7 +60,7 @@ async fn run_steps(
     let mut iterations = 0;
     loop {
         let groups = index::load_stream_groups(services, prefix).await?;
-        let now = redis_time(services, prefix).await?;
+        let now = services.redis_time().await?;
         fences::check_plausible(services, prefix, &groups, &fences, now)?;
         let view = StreamView {
             groups: &groups,
@@ -110,11 +110,6 @@ async fn run_steps(
 
 pub(super) fn new_migration_id() -> String {
     format!("reshard-{}", uuid::Uuid::new_v4())
-}
-
-pub(super) async fn redis_time(services: &Services, prefix: &str) -> Result<Timestamp> {
-    let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", prefix);
-    services.store.ping().await.map_err(failed)
 }
 
 /// Commits one migration step through the group's actor.

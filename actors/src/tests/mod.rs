@@ -218,3 +218,10 @@ pub(crate) fn spawn_create(
     let coordinator = coordinator.clone();
     actix::spawn(async move { coordinator.create_group(&orders(), group_request(Some(shards))).await })
 }
+
+impl crate::Coordinator {
+    /// Summarizes all groups.
+    async fn groups(&self) -> crate::error::Result<crate::GroupList> {
+        self.list_groups(&crate::GroupQuery::default(), &|_| true).await
+    }
+}

@@ -189,7 +189,7 @@ impl MemberState {
 
 /// Summary of a group (protocol: "HTTP API").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupResponse {
     /// The stream prefix.

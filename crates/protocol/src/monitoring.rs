@@ -148,7 +148,7 @@ pub struct OffsetsResponse {
 
 /// A shard's stream and its read progress.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ShardOffsets {
     /// The zero-based shard index.

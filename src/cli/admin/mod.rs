@@ -28,108 +28,54 @@ pub(crate) use commands::lag::RepairShardsArguments;
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
     /// List all groups
-    #[command(after_long_help = EXIT_CODES)]
     Groups(status::GroupsArguments),
     /// Show a group's status
-    #[command(after_long_help = EXIT_CODES)]
     Group(status::ShowGroupArguments),
     /// List a group's members
-    #[command(after_long_help = EXIT_CODES)]
     Members(status::ShowGroupArguments),
     /// Show the owner and state of each shard
-    #[command(after_long_help = EXIT_CODES)]
     Assignments(status::ShowGroupArguments),
     /// List a stream's shard count changes
-    #[command(after_long_help = EXIT_CODES)]
     Migrations(migrations::MigrationsArguments),
     /// Show a group's event history
-    #[command(after_long_help = EXIT_CODES)]
     History(history::HistoryArguments),
     /// Show the audit log
-    #[command(after_long_help = EXIT_CODES)]
     Audit(history::AuditArguments),
     // Variants without a doc comment take their help text from the argument struct.
-    #[command(after_long_help = EXIT_CODES)]
     Watch(watch::WatchArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Explain(explain::ExplainArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Lag(lag::LagArguments),
     /// Parsed as `rsc repair shards`.
     #[command(skip)]
     RepairShards(RepairShardsArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Create(change::CreateArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Settings(controls::SettingsArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Pause(controls::PauseArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Resume(controls::ResumeArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Seek(controls::SeekArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Delete(change::DeleteArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Scale(scale::ScaleArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Rollback(change::RollbackArguments),
-    #[command(after_long_help = EXIT_CODES)]
     SkipWait(ordering::SkipWaitArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Evict(change::EvictArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Health(health::HealthArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Login(login::LoginArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Logout(login::LogoutArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Streams(streams::StreamsArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Retention(streams::RetentionArguments),
-    #[command(after_long_help = EXIT_CODES)]
     DeleteStream(streams::DeleteStreamArguments),
-    #[command(after_long_help = EXIT_CODES)]
     Tail(tail::TailArguments),
     /// List, redrive or purge dead letters
     #[command(subcommand)]
     Dlq(dlq::DlqCommand),
 }
 
-impl AdminCommand {
-    fn common(&self) -> Option<&CommonArguments> {
-        Some(match self {
-            AdminCommand::Groups(arguments) => &arguments.common,
-            AdminCommand::Group(arguments)
-            | AdminCommand::Members(arguments)
-            | AdminCommand::Assignments(arguments) => &arguments.common,
-            AdminCommand::Migrations(arguments) => &arguments.common,
-            AdminCommand::History(arguments) => &arguments.common,
-            AdminCommand::Audit(arguments) => &arguments.common,
-            AdminCommand::Watch(arguments) => &arguments.common,
-            AdminCommand::Explain(arguments) => &arguments.common,
-            AdminCommand::Lag(arguments) => &arguments.common,
-            AdminCommand::RepairShards(arguments) => &arguments.common,
-            AdminCommand::Create(arguments) => &arguments.common,
-            AdminCommand::Settings(arguments) => &arguments.control.common,
-            AdminCommand::Pause(arguments) => &arguments.control.common,
-            AdminCommand::Resume(arguments) => &arguments.control.common,
-            AdminCommand::Seek(arguments) => &arguments.control.common,
-            AdminCommand::Delete(arguments) => &arguments.common,
-            AdminCommand::Scale(arguments) => &arguments.common,
-            AdminCommand::Rollback(arguments) => &arguments.common,
-            AdminCommand::SkipWait(arguments) => &arguments.common,
-            AdminCommand::Evict(arguments) => &arguments.common,
-            AdminCommand::Health(arguments) => &arguments.common,
-            AdminCommand::Login(_) | AdminCommand::Logout(_) => return None,
-            AdminCommand::Streams(arguments) => &arguments.common,
-            AdminCommand::Retention(arguments) => &arguments.common,
-            AdminCommand::DeleteStream(arguments) => &arguments.common,
-            AdminCommand::Tail(arguments) => &arguments.common,
-            AdminCommand::Dlq(command) => command.common(),
-        })
+/// Appends the exit codes to the help of `command` if it is an admin command that can be run.
+pub(crate) fn with_exit_codes(command: clap::Command) -> clap::Command {
+    if AdminCommand::has_subcommand(command.get_name()) && !command.has_subcommands() {
+        return command.after_long_help(EXIT_CODES);
     }
+    command
 }
 
 /// Runs `command`, printing any error to standard error.
@@ -152,45 +98,45 @@ pub(crate) fn run(command: &AdminCommand) -> ExitCode {
 }
 
 async fn execute(command: &AdminCommand) -> CommandResult {
-    let Some(common) = command.common() else {
-        return match command {
-            AdminCommand::Login(arguments) => login::log_in(arguments).await,
-            AdminCommand::Logout(arguments) => login::log_out(arguments),
-            _ => Ok(()),
-        };
-    };
-    common.server.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
-    let screen = Screen::new(common.output);
-    let client = Client::new(&common.server)?;
-    let (client, screen) = (&client, &screen);
     match command {
-        AdminCommand::Groups(_) => status::groups(client, screen).await,
-        AdminCommand::Group(arguments) => status::group(client, screen, &arguments.group).await,
-        AdminCommand::Members(arguments) => status::members(client, screen, &arguments.group).await,
-        AdminCommand::Assignments(arguments) => status::assignments(client, screen, &arguments.group).await,
-        AdminCommand::Migrations(arguments) => migrations::migrations(client, screen, arguments).await,
-        AdminCommand::History(arguments) => history::history(client, screen, arguments).await,
-        AdminCommand::Audit(arguments) => history::audit(client, screen, arguments).await,
-        AdminCommand::Watch(arguments) => watch::watch(client, screen, arguments).await,
-        AdminCommand::Explain(arguments) => explain::explain(client, screen, arguments).await,
-        AdminCommand::Lag(arguments) => lag::lag(client, screen, arguments).await,
-        AdminCommand::RepairShards(arguments) => lag::repair(client, screen, arguments).await,
-        AdminCommand::Create(arguments) => change::create(client, screen, arguments).await,
-        AdminCommand::Settings(arguments) => controls::settings(client, screen, arguments).await,
-        AdminCommand::Pause(arguments) => controls::pause(client, screen, arguments).await,
-        AdminCommand::Resume(arguments) => controls::resume(client, screen, arguments).await,
-        AdminCommand::Seek(arguments) => controls::seek(client, screen, arguments).await,
-        AdminCommand::Delete(arguments) => change::delete(client, screen, arguments).await,
-        AdminCommand::Scale(arguments) => scale::scale(client, screen, arguments).await,
-        AdminCommand::Rollback(arguments) => change::roll_back(client, screen, arguments).await,
-        AdminCommand::SkipWait(arguments) => ordering::skip_wait(client, screen, arguments).await,
-        AdminCommand::Evict(arguments) => change::evict(client, screen, arguments).await,
-        AdminCommand::Health(arguments) => health::health(client, screen, arguments).await,
-        AdminCommand::Login(_) | AdminCommand::Logout(_) => Ok(()),
-        AdminCommand::Streams(_) => streams::streams(client, screen).await,
-        AdminCommand::Retention(arguments) => streams::retention(client, screen, arguments).await,
-        AdminCommand::DeleteStream(arguments) => streams::delete(client, screen, arguments).await,
-        AdminCommand::Tail(arguments) => tail::tail(client, screen, arguments).await,
-        AdminCommand::Dlq(command) => dlq::dlq(client, screen, command).await,
+        AdminCommand::Groups(it) => call(&it.common, it, status::groups).await,
+        AdminCommand::Group(it) => call(&it.common, &it.group, status::group).await,
+        AdminCommand::Members(it) => call(&it.common, &it.group, status::members).await,
+        AdminCommand::Assignments(it) => call(&it.common, &it.group, status::assignments).await,
+        AdminCommand::Migrations(it) => call(&it.common, it, migrations::migrations).await,
+        AdminCommand::History(it) => call(&it.common, it, history::history).await,
+        AdminCommand::Audit(it) => call(&it.common, it, history::audit).await,
+        AdminCommand::Watch(it) => call(&it.common, it, watch::watch).await,
+        AdminCommand::Explain(it) => call(&it.common, it, explain::explain).await,
+        AdminCommand::Lag(it) => call(&it.common, it, lag::lag).await,
+        AdminCommand::RepairShards(it) => call(&it.common, it, lag::repair).await,
+        AdminCommand::Create(it) => call(&it.common, it, change::create).await,
+        AdminCommand::Settings(it) => call(&it.control.common, it, controls::settings).await,
+        AdminCommand::Pause(it) => call(&it.control.common, it, controls::pause).await,
+        AdminCommand::Resume(it) => call(&it.control.common, it, controls::resume).await,
+        AdminCommand::Seek(it) => call(&it.control.common, it, controls::seek).await,
+        AdminCommand::Delete(it) => call(&it.common, it, change::delete).await,
+        AdminCommand::Scale(it) => call(&it.common, it, scale::scale).await,
+        AdminCommand::Rollback(it) => call(&it.common, it, change::roll_back).await,
+        AdminCommand::SkipWait(it) => call(&it.common, it, ordering::skip_wait).await,
+        AdminCommand::Evict(it) => call(&it.common, it, change::evict).await,
+        AdminCommand::Health(it) => call(&it.common, it, health::health).await,
+        AdminCommand::Streams(it) => call(&it.common, it, streams::streams).await,
+        AdminCommand::Retention(it) => call(&it.common, it, streams::retention).await,
+        AdminCommand::DeleteStream(it) => call(&it.common, it, streams::delete).await,
+        AdminCommand::Tail(it) => call(&it.common, it, tail::tail).await,
+        AdminCommand::Dlq(it) => call(it.common(), it, dlq::dlq).await,
+        AdminCommand::Login(it) => login::log_in(it).await,
+        AdminCommand::Logout(it) => login::log_out(it),
     }
+}
+
+/// Runs `command` with the client and the output format that `common` selects.
+async fn call<A>(
+    common: &CommonArguments,
+    arguments: &A,
+    command: impl AsyncFnOnce(&Client, &Screen, &A) -> CommandResult,
+) -> CommandResult {
+    common.server.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
+    command(&Client::new(&common.server)?, &Screen::new(common.output), arguments).await
 }

@@ -3,7 +3,7 @@
 //! It cannot use the public consumer API, because the demo must also run without Redis.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use rsc_client::state::{self, Action, Event, Identity, Settings, ShardState, Termination};
@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant as Timer, sleep, sleep_until};
 
 use super::traffic::{Shards, Traffic};
+use crate::diagnostics::local_time;
 
 /// Simulated time to finish in-flight work, long enough to make a handoff visible.
 const DRAIN_TIME: Duration = Duration::from_millis(1_200);
@@ -144,7 +145,7 @@ impl Session {
             member_id: member_id.to_owned(),
             member_name: None,
             instance_id: uuid::Uuid::new_v4().to_string(),
-            first_sequence: wall_clock_millis(),
+            first_sequence: local_time().as_millis().unsigned_abs(),
         };
         let capacity = CapacityReport { runtime_max_concurrency: WORKERS, available_concurrency: WORKERS };
         Session {
@@ -266,10 +267,4 @@ async fn send_heartbeat(post: reqwest::RequestBuilder) -> anyhow::Result<Heartbe
     }
     let error: ErrorBody = response.json().await?;
     bail!("{}: {}", error.error_code.as_str(), error.message)
-}
-
-/// Returns Unix time in milliseconds, used as the initial heartbeat sequence number.
-fn wall_clock_millis() -> u64 {
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(0)
 }

@@ -13,7 +13,7 @@ use rsc_protocol::{Epoch, ErrorCode, GroupKey, MetadataVersion, Timestamp};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::diagnostics::{lease_remaining, readable, shard_rows};
+use crate::diagnostics::{self, shard_rows};
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter, parse_unsigned};
 use crate::http::middleware::scope::{check_group, streams_of};
@@ -179,25 +179,20 @@ pub(crate) async fn members(request: HttpRequest, state: Data<AppState>) -> Resu
     let mut found = Vec::new();
     for key in selected_keys(&request, &state).await? {
         let Some(snapshot) = skip_unavailable(state.coordinator.snapshot(&key).await)? else { continue };
-        let group = &snapshot.group;
-        for (id, member) in &group.members {
-            let (target, live) = (group.target(id), &member.lease);
-            let assigned = readable(&target, member);
-            found.push(FlatMemberRow {
-                stream_prefix: key.stream_prefix().to_owned(),
-                consumer_group: key.consumer_group().to_owned(),
-                member_id: id.clone(),
-                member_name: member.member_name.clone(),
-                state: member.state,
-                termination: member.termination,
-                member_epoch: live.member_epoch,
-                assigned_shards: assigned.len(),
-                pending_shards: target.minus(&assigned).len(),
-                draining_shards: member.ownership().minus(&target).len(),
-                last_heartbeat_at: live.last_heartbeat_at,
-                lease_remaining_ms: lease_remaining(member, snapshot.read_at),
-            });
-        }
+        found.extend(diagnostics::members(&snapshot).members.into_iter().map(|member| FlatMemberRow {
+            stream_prefix: key.stream_prefix().to_owned(),
+            consumer_group: key.consumer_group().to_owned(),
+            assigned_shards: member.assigned_shards.len(),
+            pending_shards: member.pending_shards.len(),
+            draining_shards: member.ownership().minus(&member.target_shards).len(),
+            member_id: member.member_id,
+            member_name: member.member_name,
+            state: member.state,
+            termination: member.termination,
+            member_epoch: member.member_epoch,
+            last_heartbeat_at: member.last_heartbeat_at,
+            lease_remaining_ms: member.lease_remaining_ms,
+        }));
     }
     Ok(json_response(HttpResponse::Ok(), &found))
 }

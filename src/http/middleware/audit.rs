@@ -1,19 +1,17 @@
 //! Builds the audit entry for a mutation (protocol: "HTTP API").
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::StatusCode;
 use actix_web::web::Data;
 use actix_web::{HttpMessage, HttpRequest};
 use ring::digest;
-use rsc_protocol::Timestamp;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::request_id::RequestId;
 use crate::auth::Caller;
+use crate::diagnostics::local_time;
 use crate::http::error::{ApiError, ErrorInfo};
 use crate::http::extract::source::client_address;
 use crate::http::state::AppState;
@@ -63,7 +61,7 @@ impl AuditGuard {
         let state = AppState::of(request.request())?.clone();
         let request_id = request.extensions().get::<RequestId>().map(|id| id.0.clone()).unwrap_or_default();
         let entry = AuditEntry {
-            at: now(),
+            at: local_time(),
             instance_id: state.instance_id.clone(),
             request_id,
             action: action.to_owned(),
@@ -123,7 +121,7 @@ impl AuditGuard {
 
     async fn finish(&mut self, status: StatusCode, error: Option<ErrorInfo>) {
         let Some(mut entry) = self.entry.take() else { return };
-        entry.at = now();
+        entry.at = local_time();
         entry.status = status.as_u16();
         entry.outcome = match status {
             _ if error.as_ref().is_some_and(|error| error.in_doubt_hint.is_some()) => AuditOutcome::Unknown,
@@ -154,16 +152,11 @@ impl AuditGuard {
 impl Drop for AuditGuard {
     fn drop(&mut self) {
         if let Some(entry) = self.entry.take() {
-            self.record_in_background(AuditEntry { at: now(), ..entry });
+            self.record_in_background(AuditEntry { at: local_time(), ..entry });
         }
     }
 }
 
 fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
-}
-
-fn now() -> Timestamp {
-    let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
 }

@@ -46,6 +46,30 @@ pub trait StreamReads: Send + Sync + 'static {
     async fn existing_streams(&self, stream_prefix: &str, shards: Range<u32>)
     -> Result<ShardSet, StoreError>;
 
+    /// Returns the shard streams at index `from` or above, whether or not the metadata lists them.
+    ///
+    /// The search covers `highest`, the last shard that is known. It ends after 256 consecutive
+    /// indexes without a stream, or at `max_shard_count`.
+    async fn find_shards(
+        &self,
+        stream_prefix: &str,
+        mut from: u32,
+        highest: Option<u32>,
+        max_shard_count: u32,
+    ) -> Result<ShardSet, StoreError> {
+        let mut found = ShardSet::new();
+        loop {
+            let to = from.saturating_add(256);
+            let existing = self.existing_streams(stream_prefix, from..to).await?;
+            found.extend(existing.iter());
+            let is_beyond = highest.is_none_or(|highest| from > highest);
+            if (is_beyond && existing.is_empty()) || to > max_shard_count.max(highest.unwrap_or(0)) {
+                return Ok(found);
+            }
+            from = to;
+        }
+    }
+
     /// Returns each shard's pending count by consumer, or `None` if the stream or group is missing.
     async fn pending_by_consumer(
         &self,

@@ -8,7 +8,7 @@ use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::RedisStore;
-use super::reply::{list, number, text, unexpected};
+use super::reply::{number, parse_id, row, text};
 use super::scripts::SCRIPTS;
 use crate::api::cursors::{CountRange, CursorMove, Cursors};
 use crate::api::types::StoreError;
@@ -30,12 +30,10 @@ impl Cursors for RedisStore {
                 return Ok((total, false));
             }
             let arguments = [after.to_string(), range.until.to_string(), pending_of.to_owned()];
-            let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.count_range, &[&key], &arguments).await;
-            let [count, last] = list(reply.map_err(CommandError::into_error)?)?
-                .try_into()
-                .map_err(|_| unexpected("expected a count and an ID"))?;
+            let reply = self.run_bulk(&SCRIPTS.count_range, &[&key], &arguments).await?;
+            let [count, last] = row(reply)?;
             total += number(count)?;
-            after = text(last)?.parse().map_err(|_| unexpected("expected a message ID"))?;
+            after = parse_id(last)?;
         }
         Ok((total, true))
     }

@@ -10,7 +10,7 @@ use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::CommandError;
 
 use super::RedisStore;
-use super::reply::{self, bytes, list, number, text, unexpected};
+use super::reply::{self, bytes, list, number, row, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
 use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 use crate::api::types::StoreError;
@@ -145,9 +145,7 @@ fn parse_blockers(value: Value) -> Result<Vec<DrainBlocker>, StoreError> {
 }
 
 pub(super) fn parse_blocker(value: Value) -> Result<DrainBlocker, StoreError> {
-    let row: [Value; 8] =
-        list(value)?.try_into().map_err(|_| unexpected("expected 8 elements in a drain blocker"))?;
-    let [group, reason, undelivered, at_least, pending, at_most, dangling, oldest] = row;
+    let [group, reason, undelivered, at_least, pending, at_most, dangling, oldest] = row(value)?;
     let reason = BlockReason::parse(&text(reason)?).ok_or_else(|| unexpected("unknown block reason"))?;
     let oldest = text(oldest)?;
     Ok(DrainBlocker {

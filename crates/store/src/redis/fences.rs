@@ -9,12 +9,10 @@ use rsc_core::{ShardFence, ShardSet};
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
-use rsc_redis::{CommandError, ConnectionRole};
 
 use super::RedisStore;
-use super::reply::{bytes, list, number, unexpected};
+use super::reply::{bytes, list, number, parse_id, row, unexpected};
 use super::scripts::SCRIPTS;
-use super::stream_reads::parse_id;
 use crate::api::fences::Fences;
 use crate::api::types::StoreError;
 
@@ -37,16 +35,15 @@ impl Fences for RedisStore {
         let arguments = &arguments;
         let reads = shards.iter().map(|shard| async move {
             let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
-            let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.fence, &[&key, &fence], arguments).await;
-            Ok((shard, parse_reply(&fence, reply.map_err(CommandError::into_error)?)?))
+            let reply = self.run_bulk(&SCRIPTS.fence, &[&key, &fence], arguments).await?;
+            Ok((shard, parse_reply(&fence, reply)?))
         });
         stream::iter(reads).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
     }
 }
 
 fn parse_reply(key: &str, reply: Value) -> Result<ShardFence, StoreError> {
-    let [exists, fields, oldest] =
-        list(reply)?.try_into().map_err(|_| unexpected("expected 3 elements in a fence reply"))?;
+    let [exists, fields, oldest] = row(reply)?;
     let fields: Vec<String> = list(fields)?.into_iter().map(lossy_text).collect::<Result<_, _>>()?;
     let fields = fields.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
     let mut fence =

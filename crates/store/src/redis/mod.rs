@@ -110,6 +110,16 @@ impl RedisStore {
         self.run_on(ConnectionRole::Default, script, keys, arguments).await
     }
 
+    /// Runs a script on the bulk connection, so that it does not delay commits.
+    async fn run_bulk<A: ToRedisArgs + Sync>(
+        &self,
+        script: &'static Script,
+        keys: &[&str],
+        arguments: &[A],
+    ) -> Result<Value, StoreError> {
+        self.run_on(ConnectionRole::Bulk, script, keys, arguments).await.map_err(CommandError::into_error)
+    }
+
     /// Runs a script on the connection with the given role, and diagnoses ACL errors.
     async fn run_on<A: ToRedisArgs + Sync>(
         &self,

@@ -3,6 +3,7 @@
 use redis::Value;
 use rsc_core::{Changes, RawFields};
 use rsc_protocol::Timestamp;
+use rsc_protocol::monitoring::EntryId;
 pub(super) use rsc_redis::{text, unexpected};
 
 use crate::api::types::{Conflict, LockResult, ReadResult, StoreError};
@@ -169,6 +170,11 @@ pub(super) fn list(value: Value) -> Result<Vec<Value>, StoreError> {
     }
 }
 
+/// Parses an array of exactly `N` elements.
+pub(super) fn row<const N: usize>(value: Value) -> Result<[Value; N], StoreError> {
+    list(value)?.try_into().map_err(|_| unexpected(&format!("expected an array of {N} elements")))
+}
+
 pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
     match value {
         Value::BulkString(bytes) => Ok(bytes),
@@ -179,6 +185,17 @@ pub(super) fn bytes(value: Value) -> Result<Vec<u8>, StoreError> {
 pub(super) fn number(value: Value) -> Result<u64, StoreError> {
     let number = if let Value::Int(number) = value { u64::try_from(number).ok() } else { None };
     number.ok_or_else(|| unexpected("expected a non-negative integer"))
+}
+
+pub(super) fn parse_id(value: Value) -> Result<EntryId, StoreError> {
+    text(value)?.parse().map_err(|error| unexpected(&format!("{error}")))
+}
+
+pub(super) fn optional<T>(
+    value: Value,
+    read: impl FnOnce(Value) -> Result<T, StoreError>,
+) -> Result<Option<T>, StoreError> {
+    if value == Value::Nil { Ok(None) } else { read(value).map(Some) }
 }
 
 /// Pairs the reply to `HMGET` with the requested `names`, skipping absent fields.

@@ -3,12 +3,10 @@
 use redis::Value;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole};
 
 use super::RedisStore;
-use super::reply::{list, number, text, unexpected};
+use super::reply::{list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
-use super::stream_reads::{optional, parse_id};
 use crate::api::sample::{GroupSample, ShardSample, StreamSample};
 use crate::api::types::StoreError;
 
@@ -43,8 +41,8 @@ impl RedisStore {
         until: Option<EntryId>,
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
         let arguments = [&[until.map(|id| id.to_string()).unwrap_or_default()], groups].concat();
-        let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await;
-        let mut items = list(reply.map_err(CommandError::into_error)?)?.into_iter();
+        let reply = self.run_bulk(&SCRIPTS.sample, keys, &arguments).await?;
+        let mut items = list(reply)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {
             "absent" => return Ok((ShardSample::Absent, Vec::new())),
@@ -66,10 +64,8 @@ impl RedisStore {
 }
 
 fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
-    let row: [Value; 10] =
-        list(value)?.try_into().map_err(|_| unexpected("expected 10 elements in a group sample"))?;
     let [name, cursor, lag, is_estimate, pending, next_id, oldest_pending_id, is_at_start, skipped, trimmed] =
-        row;
+        row(value)?;
     let sample = GroupSample {
         cursor: parse_id(cursor)?,
         lag: number(lag)?,

@@ -6,12 +6,10 @@ use async_trait::async_trait;
 use redis::Value;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole};
 
 use super::RedisStore;
-use super::reply::{bytes, list, number, text, timestamp, unexpected};
-use super::scripts::{SCRIPTS, Script};
-use super::stream_reads::{optional, parse_id};
+use super::reply::{bytes, number, optional, parse_id, row, text, timestamp, unexpected};
+use super::scripts::SCRIPTS;
 use crate::api::stream_data::{NewMessage, StreamData, StreamSettings, Trim};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
@@ -59,7 +57,7 @@ impl StreamData for RedisStore {
     ) -> Result<Trim, StoreError> {
         let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
         let arguments = [&[window_ms.to_string(), not_after], required].concat();
-        let [count, more, holder] = row(self.run_on_data(&SCRIPTS.trim, key, &arguments).await?)?;
+        let [count, more, holder] = row(self.run_bulk(&SCRIPTS.trim, &[key], &arguments).await?)?;
         let holder = optional(holder, |holder| {
             let [group, reason, id] = row(holder)?;
             Ok((text(group)?, text(reason)?, parse_id(id)?))
@@ -75,12 +73,13 @@ impl StreamData for RedisStore {
     ) -> Result<bool, StoreError> {
         let arguments = [not_after.as_millis().to_string()];
         let keys: Vec<&str> = [key].into_iter().chain(fence).collect();
-        let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.delete_stream_key, &keys, &arguments).await;
-        Ok(number(reply.map_err(CommandError::into_error)?)? != 0)
+        let reply = self.run_bulk(&SCRIPTS.delete_stream_key, &keys, &arguments).await?;
+        Ok(number(reply)? != 0)
     }
 
     async fn time_and_length(&self, key: &str) -> Result<(Timestamp, u64), StoreError> {
-        let [seconds, microseconds, length] = row(self.run_on_data(&SCRIPTS.length, key, &[]).await?)?;
+        let [seconds, microseconds, length] =
+            row(self.run_bulk::<&str>(&SCRIPTS.length, &[key], &[]).await?)?;
         Ok((timestamp([seconds, microseconds])?, number(length)?))
     }
 
@@ -103,21 +102,4 @@ impl StreamData for RedisStore {
         let ids: Vec<String> = ids.iter().map(EntryId::to_string).collect();
         self.run_command("delete_messages", key, redis::cmd("XDEL").arg(key).arg(ids)).await.map(|_| ())
     }
-}
-
-impl RedisStore {
-    /// Runs a script on the monitoring connection, so that it does not delay commits.
-    async fn run_on_data(
-        &self,
-        script: &'static Script,
-        key: &str,
-        arguments: &[String],
-    ) -> Result<Value, StoreError> {
-        let reply = self.run_on(ConnectionRole::Bulk, script, &[key], arguments).await;
-        reply.map_err(CommandError::into_error)
-    }
-}
-
-fn row<const N: usize>(value: Value) -> Result<[Value; N], StoreError> {
-    list(value)?.try_into().map_err(|_| unexpected(&format!("expected {N} elements")))
 }

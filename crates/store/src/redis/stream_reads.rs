@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::RedisStore;
 use super::drain::parse_blocker;
-use super::reply::{bytes, list, number, text, unexpected};
+use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
 use crate::api::sample::{SampleOptions, ShardSample};
 use crate::api::stream_reads::{
@@ -49,8 +49,8 @@ impl StreamReads for RedisStore {
                 let key = shard_key(stream_prefix, shard);
                 let with_backlog = if check_backlog.contains(shard) { "1" } else { "0" };
                 let arguments = [consumer_group, with_backlog];
-                let reply = self.run_on(ConnectionRole::Bulk, &SCRIPTS.view, &[&key], &arguments).await;
-                Ok((shard, parse_shard_view(reply.map_err(CommandError::into_error)?)?))
+                let reply = self.run_bulk(&SCRIPTS.view, &[&key], &arguments).await?;
+                Ok((shard, parse_shard_view(reply)?))
             })
             .buffer_unordered(MAX_IN_FLIGHT)
             .try_collect()
@@ -346,9 +346,7 @@ fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
 }
 
 fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
-    let row: [Value; 8] =
-        list(value)?.try_into().map_err(|_| unexpected("expected 8 elements in a group view"))?;
-    let [name, consumers, pending, cursor, lag, read, undelivered, at_least] = row;
+    let [name, consumers, pending, cursor, lag, read, undelivered, at_least] = row(value)?;
     let is_lower_bound = number(at_least)? != 0;
     Ok(GroupView {
         consumer_group: text(name)?,
@@ -363,11 +361,9 @@ fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
 }
 
 fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
-    let [_total, _lowest, _highest, rows]: [Value; 4] =
-        list(value)?.try_into().map_err(|_| unexpected("expected 4 elements from XPENDING"))?;
-    let consumer = |row: Value| {
-        let [name, count]: [Value; 2] =
-            list(row)?.try_into().map_err(|_| unexpected("expected a consumer name and count"))?;
+    let [_total, _lowest, _highest, rows] = row(value)?;
+    let consumer = |value| {
+        let [name, count] = row(value)?;
         let count = text(count)?.parse().map_err(|_| unexpected("invalid pending count"))?;
         Ok((text(name)?, count))
     };
@@ -375,8 +371,7 @@ fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
 }
 
 fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
-    let [id, fields]: [Value; 2] =
-        list(value)?.try_into().map_err(|_| unexpected("expected a message ID and fields"))?;
+    let [id, fields] = row(value)?;
     let fields: Vec<Vec<u8>> = list(fields)?.into_iter().map(bytes).collect::<Result<_, _>>()?;
     if !fields.len().is_multiple_of(2) {
         return Err(unexpected("message field has no value"));
@@ -387,15 +382,4 @@ fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
         pairs.push((name, value));
     }
     Ok(StreamMessage { id: parse_id(id)?, fields: pairs })
-}
-
-pub(super) fn parse_id(value: Value) -> Result<EntryId, StoreError> {
-    text(value)?.parse().map_err(|error| unexpected(&format!("{error}")))
-}
-
-pub(super) fn optional<T>(
-    value: Value,
-    read: impl FnOnce(Value) -> Result<T, StoreError>,
-) -> Result<Option<T>, StoreError> {
-    if value == Value::Nil { Ok(None) } else { read(value).map(Some) }
 }

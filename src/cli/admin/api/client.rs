@@ -126,25 +126,18 @@ impl Client {
         Ok(list)
     }
 
-    pub(crate) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> CommandResult<ResponseBody> {
-        let mut unavailable = Vec::new();
-        for coordinator in &self.coordinators {
-            let url = api_url(&coordinator.url, path, query)?;
-            let request = self.http.get(url).timeout(READ_TIMEOUT);
-            let response = match self.send(coordinator, request, true).await {
-                Attempt::Succeeded(response) => response,
-                Attempt::Unavailable(reason) => {
-                    unavailable.push(reason);
-                    continue;
-                }
-                Attempt::Failed(error) => return Err(error),
-            };
-            match response.text().await {
-                Ok(text) => return Ok(ResponseBody { text }),
-                Err(error) => unavailable.push(transport_error(coordinator, error)),
-            }
+    /// Fetches the names of a stream's groups. Fails if there are none.
+    pub(crate) async fn group_names(&self, stream: &str) -> CommandResult<Vec<String>> {
+        let groups = self.groups(Some(stream)).await?.groups;
+        if groups.is_empty() {
+            let message = format!("STREAM_NOT_FOUND: no group exists on stream {stream:?}: see rsc groups");
+            return Err(CommandError::new(Exit::NotFound, message));
         }
-        Err(all_unavailable(&unavailable))
+        Ok(groups.into_iter().map(|group| group.consumer_group).collect())
+    }
+
+    pub(crate) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> CommandResult<ResponseBody> {
+        self.request(path, query, true, |url| self.http.get(url).timeout(READ_TIMEOUT)).await
     }
 
     /// Sends a mutation. Fails over only if the request certainly had no effect.
@@ -154,18 +147,27 @@ impl Client {
         path: &[&str],
         body: &Value,
     ) -> CommandResult<ResponseBody> {
+        let build = |url| self.http.request(method.clone(), url).json(body).timeout(MUTATION_TIMEOUT);
+        self.request(path, &[], false, build).await
+    }
+
+    /// Sends a request to each coordinator in turn, until one is available.
+    async fn request(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+        is_read: bool,
+        build: impl Fn(Url) -> RequestBuilder,
+    ) -> CommandResult<ResponseBody> {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
-            let url = api_url(&coordinator.url, path, &[])?;
-            let request = self.http.request(method.clone(), url).json(body).timeout(MUTATION_TIMEOUT);
-            match self.send(coordinator, request, false).await {
-                Attempt::Succeeded(response) => {
-                    let text = response
-                        .text()
-                        .await
-                        .map_err(|error| outcome_unknown(&transport_error(coordinator, error)))?;
-                    return Ok(ResponseBody { text });
-                }
+            let request = build(api_url(&coordinator.url, path, query)?);
+            match self.send(coordinator, request, is_read).await {
+                Attempt::Succeeded(response) => match response.text().await {
+                    Ok(text) => return Ok(ResponseBody { text }),
+                    Err(error) if is_read => unavailable.push(transport_error(coordinator, error)),
+                    Err(error) => return Err(outcome_unknown(&transport_error(coordinator, error))),
+                },
                 Attempt::Unavailable(reason) => unavailable.push(reason),
                 Attempt::Failed(error) => return Err(error),
             }

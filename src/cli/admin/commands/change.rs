@@ -165,19 +165,13 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     }
     let mut body = json!({
         "requestedBy": requested_by,
+        "reason": arguments.reason,
+        "initialShardCount": arguments.shards,
+        "ordered": arguments.ordered,
         "startPosition": arguments.start,
         "memberLeaseTtlMs": arguments.timing.lease,
         "rebalanceTimeoutMs": arguments.timing.rebalance_timeout,
     });
-    if let Some(shards) = arguments.shards {
-        body["initialShardCount"] = json!(shards);
-    }
-    if let Some(ordered) = arguments.ordered {
-        body["ordered"] = json!(ordered);
-    }
-    if let Some(reason) = &arguments.reason {
-        body["reason"] = json!(reason);
-    }
     if !arguments.groups.is_empty() {
         body["consumerGroups"] = json!(arguments.groups);
     }

@@ -104,7 +104,7 @@ pub(crate) struct SeekArguments {
     pub(crate) control: ControlArguments,
 }
 
-fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
+pub(super) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
     Ok(u64::try_from(humantime::parse_duration(text)?.as_millis()).unwrap_or(u64::MAX))
 }
 

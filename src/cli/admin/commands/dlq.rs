@@ -96,7 +96,7 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
                 "skipped {skipped} without rsc-group, which may belong to another group; select by ID"
             ));
         }
-        Outcome { lines, refusal: None }
+        Outcome { lines, rejection: None }
     };
     Mutation { method: Method::POST, path: &path, body }.run(client, screen, change, describe).await
 }

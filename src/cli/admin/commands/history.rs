@@ -2,7 +2,7 @@
 
 use clap::Args;
 use rsc_protocol::audit::AuditResponse;
-use rsc_protocol::monitoring::HistoryResponse;
+use rsc_protocol::monitoring::{EntryId, HistoryResponse};
 
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments, PageArguments};
@@ -110,12 +110,6 @@ fn subject(path: &str) -> String {
     percent_encoding::percent_decode_str(&names.join(" ")).decode_utf8_lossy().into_owned()
 }
 
-fn print_next_page(
-    screen: &Screen,
-    print_next_page: Option<rsc_protocol::monitoring::EntryId>,
-) -> CommandResult {
-    match print_next_page {
-        Some(next) => screen.print(&format!("next page: --before {next}")),
-        None => Ok(()),
-    }
+fn print_next_page(screen: &Screen, next: Option<EntryId>) -> CommandResult {
+    next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
 }

@@ -9,7 +9,6 @@ use rsc_protocol::pluralize;
 use serde_json::json;
 
 use super::mutation::{Mutation, Outcome};
-use super::status::groups_of;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
 use crate::cli::admin::error::CommandResult;
@@ -81,7 +80,7 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
     let list: LagList = response.parse()?;
     if let Some(stream) = arguments.stream.as_ref().filter(|_| list.groups.is_empty()) {
         // Fails if the stream does not exist.
-        groups_of(client, stream).await?;
+        client.group_names(stream).await?;
     }
     if screen.is_json() {
         return screen.json(&response.text);
@@ -197,7 +196,7 @@ pub(crate) async fn repair(
     let path = ["streams", stream, "repair"];
     let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": reason}) };
     mutation
-        .run(client, screen, change, |repair| Outcome { lines: describe_repair(&repair), refusal: None })
+        .run(client, screen, change, |repair| Outcome { lines: describe_repair(&repair), rejection: None })
         .await
 }
 

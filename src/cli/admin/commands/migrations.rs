@@ -1,7 +1,6 @@
 //! `rsc migrations`, and the migration progress report shared with `scale` and `explain`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use rsc_core::ShardSet;
@@ -11,7 +10,6 @@ use rsc_protocol::{Timestamp, pluralize};
 use serde_json::{Value, json};
 
 use super::drains::{DrainSummary, ShardKeys, describe_reader, past_time};
-use super::status::groups_of;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::CommandResult;
@@ -19,7 +17,7 @@ use crate::cli::admin::output::format::{escaped, field, migration_state, plain, 
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::output::table::TableBuilder;
-use crate::diagnostics::due;
+use crate::diagnostics::{due, local_time};
 
 /// Migrations of a stream.
 #[derive(Args, Clone, Debug)]
@@ -42,7 +40,7 @@ pub(crate) async fn migrations(
     let stream = arguments.stream.as_str();
     let groups = match &arguments.group {
         Some(group) => vec![group.clone()],
-        None => groups_of(client, stream).await?,
+        None => client.group_names(stream).await?,
     };
     let mut responses = Vec::new();
     for group in &groups {
@@ -103,12 +101,6 @@ pub(crate) async fn migrations(
 pub(crate) fn describe_change(row: &MigrationResponse) -> String {
     let (from, to) = (row.from_shard_count, row.to_shard_count);
     row.kind.label(to).unwrap_or_else(|| format!("{from} -> {to}"))
-}
-
-/// Returns the local time, for migration responses, which do not carry Redis time.
-pub(crate) fn local_time() -> Timestamp {
-    let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-    Timestamp::from_millis(i64::try_from(millis).unwrap_or(i64::MAX))
 }
 
 /// Describes what a migration is waiting for, with the time left if it is known.

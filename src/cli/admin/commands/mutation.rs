@@ -23,7 +23,7 @@ pub(super) struct Mutation<'a> {
 /// A response as text, and the error that a dry run predicts.
 pub(super) struct Outcome {
     pub(super) lines: Vec<String>,
-    pub(super) refusal: Option<ErrorBody>,
+    pub(super) rejection: Option<ErrorBody>,
 }
 
 impl Mutation<'_> {
@@ -39,12 +39,13 @@ impl Mutation<'_> {
         if !change.dry_run && change.needs_confirmation() {
             self.body["dryRun"] = true.into();
             let plan = describe(client.mutate(self.method.clone(), self.path, &self.body).await?.parse()?);
-            let refusal = plan.refusal.map(|refusal| format!("- {WOULD_BE_REJECTED}: {}", refusal.message));
-            confirm(&Vec::from_iter(plan.lines.into_iter().chain(refusal)).join(" "))?;
+            let rejection =
+                plan.rejection.map(|rejection| format!("- {WOULD_BE_REJECTED}: {}", rejection.message));
+            confirm(&Vec::from_iter(plan.lines.into_iter().chain(rejection)).join(" "))?;
         }
         self.body["dryRun"] = change.dry_run.into();
         let response = client.mutate(self.method, self.path, &self.body).await?;
-        let Outcome { lines, refusal } = describe(response.parse()?);
+        let Outcome { lines, rejection } = describe(response.parse()?);
         if screen.is_json() {
             screen.json(&response.text)?;
         } else {
@@ -52,8 +53,8 @@ impl Mutation<'_> {
             let lines: Vec<String> = lines.iter().map(|line| escaped(line)).collect();
             screen.print(&format!("{note}{}", lines.join("\n")))?;
         }
-        let Some(refusal) = refusal else { return Ok(()) };
-        let error = api_error(refusal.error_code, &refusal.message);
+        let Some(rejection) = rejection else { return Ok(()) };
+        let error = api_error(rejection.error_code, &rejection.message);
         Err(CommandError { message: format!("{WOULD_BE_REJECTED}: {error}"), ..error })
     }
 }

@@ -56,7 +56,7 @@ pub(crate) async fn skip_wait(
         let skipped = describe_shards(&response.skipped).into_iter();
         lines.extend(skipped.map(|shards| format!("- newer messages can overtake {shards}")));
         lines.extend(response.has_later_resize.then(|| "- it may still wait for a later resize".to_owned()));
-        Outcome { lines, refusal: None }
+        Outcome { lines, rejection: None }
     };
     let mutation =
         Mutation { method: Method::POST, path: &path, body: json!({"reason": reason, "epoch": epoch}) };

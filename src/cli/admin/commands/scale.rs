@@ -15,9 +15,7 @@ use rsc_protocol::{Timestamp, pluralize};
 
 use super::change::warn;
 use super::dry_run;
-use super::migrations::{
-    Blockers, awaits_release, describe_blockers, local_time, predicted_blockers, warnings,
-};
+use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
 use super::ordering::describe_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
@@ -26,6 +24,7 @@ use crate::cli::admin::output::format::{duration, escaped, field, mode, or_none,
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
 use crate::cli::admin::prompt::confirm;
+use crate::diagnostics::local_time;
 use crate::telemetry::log_writer::print_line;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

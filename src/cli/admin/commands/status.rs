@@ -17,7 +17,7 @@ use super::lag::{backlog_fields, print_problems, sample_age};
 use super::migrations::describe_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
-use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
+use crate::cli::admin::error::{CommandError, CommandResult, api_error};
 use crate::cli::admin::output::format::{
     NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain, ranges,
     state, wire_name,
@@ -69,7 +69,7 @@ fn health(group: &GroupResponse) -> &'static str {
     }
 }
 
-pub(crate) async fn groups(client: &Client, screen: &Screen) -> CommandResult {
+pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments) -> CommandResult {
     let list = client.groups(None).await?;
     if screen.is_json() {
         let json = serde_json::to_string(&list).map_err(|error| CommandError::failed(error.to_string()))?;
@@ -345,15 +345,4 @@ pub(crate) fn find_member<'a>(
 /// Returns the warnings about a member, each prefixed with "; ".
 pub(crate) fn warning_suffix(assignments: &Assignments, id: &str) -> String {
     assignments.warnings().filter(|row| row.is_about(id)).map(|row| format!("; {}", row.message)).collect()
-}
-
-/// Fetches the names of a stream's groups.
-pub(crate) async fn groups_of(client: &Client, stream: &str) -> CommandResult<Vec<String>> {
-    let groups = client.groups(Some(stream)).await?.groups;
-    let names: Vec<String> = groups.into_iter().map(|group| group.consumer_group).collect();
-    if names.is_empty() {
-        let message = format!("STREAM_NOT_FOUND: no group exists on stream {stream:?}: see rsc groups");
-        return Err(CommandError::new(Exit::NotFound, message));
-    }
-    Ok(names)
 }

@@ -1,7 +1,5 @@
 //! `rsc streams`, `retention` and `delete-stream`.
 
-use std::time::Duration;
-
 use clap::Args;
 use reqwest::Method;
 use rsc_core::ShardSet;
@@ -9,6 +7,7 @@ use rsc_protocol::streams::{DeleteStreamResponse, RetentionResponse, StreamList}
 use rsc_protocol::{ErrorCode, pluralize};
 use serde_json::json;
 
+use super::controls::{format_millis, parse_millis};
 use super::mutation::{Mutation, Outcome};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
@@ -34,8 +33,8 @@ pub(crate) struct RetentionArguments {
     #[arg(value_name = "STREAM")]
     stream: String,
     /// Keep acknowledged messages until they are this old, such as 24h or 0s
-    #[arg(long, value_name = "DURATION", group = "setting", requires = "reason", value_parser = humantime::parse_duration)]
-    window: Option<Duration>,
+    #[arg(long, value_name = "DURATION", group = "setting", requires = "reason", value_parser = parse_millis)]
+    window: Option<u64>,
     /// Stop trimming
     #[arg(long, group = "setting", requires = "reason")]
     off: bool,
@@ -69,7 +68,7 @@ pub(crate) struct DeleteStreamArguments {
     pub(crate) common: CommonArguments,
 }
 
-pub(crate) async fn streams(client: &Client, screen: &Screen) -> CommandResult {
+pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArguments) -> CommandResult {
     let mut list = StreamList { streams: Vec::new(), next: Some(String::new()) };
     while let Some(after) = list.next {
         let query = [("limit", "1000".to_owned()), ("after", after)];
@@ -91,15 +90,11 @@ pub(crate) async fn streams(client: &Client, screen: &Screen) -> CommandResult {
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
             or_unknown(stream.shard_count),
             or_unknown(stream.ordered.map(mode)),
-            field(stream.retention_window_ms.map_or_else(|| "off".to_owned(), window)),
+            field(stream.retention_window_ms.map_or_else(|| "off".to_owned(), format_millis)),
             or_none(groups),
         ]);
     }
     table.print()
-}
-
-fn window(millis: u64) -> String {
-    humantime::format_duration(Duration::from_millis(millis)).to_string()
 }
 
 fn at_least(is_lower_bound: bool) -> &'static str {
@@ -114,8 +109,7 @@ pub(crate) async fn retention(
     let path = ["streams", arguments.stream.as_str(), "retention"];
     let describe = |response| describe_retention(&arguments.stream, &response);
     if let Some(reason) = &arguments.reason {
-        let window_ms = arguments.window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
-        let body = json!({"windowMs": window_ms, "reason": reason});
+        let body = json!({"windowMs": arguments.window, "reason": reason});
         let mutation = Mutation { method: Method::POST, path: &path, body };
         return mutation.run(client, screen, &arguments.change, describe).await;
     }
@@ -132,7 +126,7 @@ fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
         None => format!("retention of stream {stream} {verb} off"),
         Some(window_ms) => format!(
             "retention of stream {stream} {verb} on with a window of {}; {}{} can be trimmed now",
-            window(window_ms),
+            format_millis(window_ms),
             at_least(response.trimmable_is_at_least),
             pluralize(response.trimmable, "message")
         ),
@@ -150,7 +144,7 @@ fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
             .map_or_else(|| format!("{cause} message {id}"), |to| format!("it is seeking to {to}"));
         format!("- group {group:?} holds back {}: {cause}", shards.describe())
     }));
-    Outcome { lines, refusal: None }
+    Outcome { lines, rejection: None }
 }
 
 pub(crate) async fn delete(
@@ -191,5 +185,5 @@ fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
             it.consumer_group, it.undelivered, it.pending
         )
     }));
-    Outcome { lines, refusal: response.rejection }
+    Outcome { lines, rejection: response.rejection }
 }

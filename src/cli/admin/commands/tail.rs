@@ -5,21 +5,23 @@
 //! filtered out, so a failed poll can be repeated.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::Args;
-use rsc_protocol::ErrorCode;
-use rsc_protocol::Timestamp;
+use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse};
 use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{ErrorCode, Timestamp};
 use serde_json::json;
 
+use super::controls::parse_millis;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::{CommandResult, Exit};
 use crate::cli::admin::output::format::escaped;
 use crate::cli::admin::output::screen::Screen;
+use crate::diagnostics::local_time;
 use crate::telemetry::log_writer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,13 +53,12 @@ pub(crate) struct TailArguments {
 }
 
 fn parse_start(text: &str) -> Result<EntryId, &'static str> {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let milliseconds = match (text.parse(), humantime::parse_duration(text), text.parse::<jiff::Timestamp>())
-    {
-        _ if text == "earliest" || text == "0" => 0,
-        (Ok(id), _, _) => return Ok(id),
-        (_, Ok(age), _) => u64::try_from(now.saturating_sub(age).as_millis()).unwrap_or(u64::MAX),
-        (_, _, Ok(time)) => u64::try_from(time.as_millisecond()).unwrap_or(0),
+    let milliseconds = match (text.parse(), parse_millis(text)) {
+        _ if text == "0" => 0,
+        (Ok(Position::Earliest), _) => 0,
+        (Ok(Position::Id(id)), _) => return Ok(id),
+        (Ok(Position::Time(time)), _) => u64::try_from(time.as_millis()).unwrap_or(0),
+        (_, Ok(age)) => local_time().as_millis().unsigned_abs().saturating_sub(age),
         _ => {
             return Err(
                 "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",

@@ -3,7 +3,7 @@
 //! Deadlines use Redis `TIME`, so skew between servers matters at a failover. Skew against the
 //! local clock only affects how logs and timestamps compare.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use redis::Value;
 use rsc_store::StoreError;
@@ -12,6 +12,7 @@ use super::format::addresses;
 use super::query::{Queried, ServerInfo, rejection_reason, text};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
+use crate::diagnostics::local_time;
 
 /// Smallest skew against the local clock that is reported.
 const SKEW_THRESHOLD_MS: i64 = 1_000;
@@ -73,7 +74,7 @@ async fn measure_skew(redis: &RedisContext, server: &ServerInfo) -> Result<Queri
     // Use the fastest of three samples, because the first may include connecting.
     let mut best: Option<(i64, Skew)> = None;
     for _ in 0..3 {
-        let (before, sent_at) = (now(), Instant::now());
+        let (before, sent_at) = (local_time().as_millis(), Instant::now());
         let reply = match redis.admin.send_to_node(&server.node, &redis::cmd("TIME")).await {
             Ok(reply) => reply,
             Err(error) => return Ok(Err(rejection_reason(error)?)),
@@ -86,11 +87,6 @@ async fn measure_skew(redis: &RedisContext, server: &ServerInfo) -> Result<Queri
         }
     }
     Ok(best.map(|(_, skew)| skew).ok_or("not measured".to_owned()))
-}
-
-fn now() -> i64 {
-    let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since_1970.as_millis()).unwrap_or(i64::MAX)
 }
 
 fn parse_time(reply: Value) -> Option<i64> {

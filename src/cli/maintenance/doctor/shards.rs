@@ -13,9 +13,6 @@ use super::query::FailureBudget;
 use super::report::Report;
 use crate::cli::maintenance::{RedisContext, abbreviate_list};
 
-/// The search for unrecorded shards stops after this many consecutive missing streams.
-const SEARCH_WINDOW: u32 = 256;
-
 pub(super) async fn check(
     redis: &RedisContext,
     found: &Inventory,
@@ -226,19 +223,8 @@ async fn find_extra_shards(
     groups: &[&Group],
 ) -> Result<ShardSet, StoreError> {
     let highest = groups.iter().filter_map(|group| group.known_shards().last()).max();
-    let mut from = groups.iter().map(|group| group.shard_count).min().unwrap_or(0);
-    let limit = redis.config.streams.max_shard_count.max(highest.unwrap_or(0));
-    let mut found = ShardSet::new();
-    loop {
-        let to = from.saturating_add(SEARCH_WINDOW);
-        let existing = redis.store.existing_streams(prefix, from..to).await?;
-        found.extend(existing.iter());
-        let is_beyond = highest.is_none_or(|highest| from > highest);
-        if (is_beyond && existing.is_empty()) || to > limit {
-            return Ok(found);
-        }
-        from = to;
-    }
+    let from = groups.iter().map(|group| group.shard_count).min().unwrap_or(0);
+    redis.store.find_shards(prefix, from, highest, redis.config.streams.max_shard_count).await
 }
 
 impl StreamFindings {

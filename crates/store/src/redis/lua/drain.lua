@@ -76,6 +76,20 @@ local function count_after(key, id, stop, limit)
   return counted, 0, oldest, nil, bytes
 end
 
+-- Returns a group's oldest pending message that still exists, and true. After skipping `max_runs`
+-- runs of dangling entries, returns a message that is not newer than that one, and false.
+local function oldest_pending(key, group, max_runs)
+  local message
+  for _ = 0, max_runs do
+    local entry = redis.call('XPENDING', key, group, message and message[1] or '-', '+', 1)[1]
+    message = entry and redis.call('XRANGE', key, entry[1], '+', 'COUNT', 1)[1]
+    if not message or message[1] == entry[1] then
+      return message, message ~= nil
+    end
+  end
+  return message, false
+end
+
 -- Counts a group's pending messages from `start`, skipping dangling entries. Stops at the count
 -- limit, the command budget or the end (`complete`). The result's `start` is where to resume.
 local function walk_pending(key, group, start, limit)

@@ -39,19 +39,6 @@ local function record_boundary()
   end
 end
 
--- Returns the oldest pending message that still exists, or an earlier one if the search is too long.
-local function oldest_pending()
-  local message
-  for _ = 0, MAX_DANGLING_RUNS do
-    local entry = redis.call('XPENDING', shard, group, message and message[1] or '-', '+', 1)[1]
-    message = entry and first_message(entry[1], '+')
-    if not message or message[1] == entry[1] then
-      break
-    end
-  end
-  return message
-end
-
 if ARGV[2] then
   -- A no-op write. It fails on a replica, and lets the script write at maxmemory.
   redis.call('XACK', shard, '', '0-0')
@@ -66,7 +53,7 @@ if group ~= '' then
   for _, info in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
     local row = to_table(info)
     if row.name == group then
-      cursor, oldest = row['last-delivered-id'], oldest_pending()
+      cursor, oldest = row['last-delivered-id'], oldest_pending(shard, group, MAX_DANGLING_RUNS)
     end
   end
   -- Later messages must not count: one without a stamp can have a lower epoch than the message that

@@ -154,20 +154,9 @@ local function limit_lag(cursor, last, lag, is_estimate)
   return math.max(math.min(counted + extrapolate(newest, last, counted), lag - later), counted), true
 end
 
-local function oldest_pending(name)
-  local start = '-'
-  for _ = 0, MAX_DANGLING_RUNS do
-    local entry = redis.call('XPENDING', key, name, start, '+', 1)[1]
-    local message = entry and redis.call('XRANGE', key, entry[1], '+', 'COUNT', 1)[1]
-    if not message then
-      return false
-    end
-    if message[1] == entry[1] then
-      return entry[1]
-    end
-    start = message[1]
-  end
-  return false
+local function oldest_pending_id(name)
+  local message, is_exact = oldest_pending(key, name, MAX_DANGLING_RUNS)
+  return is_exact and message[1]
 end
 
 -- Counts pending entries that are older than the first message, up to `MAX_COUNT`.
@@ -196,7 +185,7 @@ local function measure(group)
     lag, is_estimate = limit_lag(cursor, ARGV[1], lag, is_estimate)
   end
   return { group.name, cursor, lag, is_estimate and 1 or 0, group.pending, next_id,
-    group.pending > 0 and oldest_pending(group.name), is_at_start and 1 or 0, skipped,
+    group.pending > 0 and oldest_pending_id(group.name), is_at_start and 1 or 0, skipped,
     trimmed_pending(group) }
 end
 
