@@ -319,11 +319,11 @@ impl Coordinator {
     ) -> Result<ScaleOutcome> {
         let mut outcome =
             resharding::commands::scale(&self.resharder, stream_prefix, only_group, request).await?;
-        let (target, is_plan, found) = match &mut outcome {
-            ScaleOutcome::Done(done) => (done.target_shard_count, false, &mut done.warnings),
-            ScaleOutcome::Planned(plan) => (plan.target_shard_count, true, &mut plan.warnings),
+        let (planned, found) = match &mut outcome {
+            ScaleOutcome::Done(done) => (None, &mut done.warnings),
+            ScaleOutcome::Planned(plan) => (Some(plan.target_shard_count), &mut plan.warnings),
         };
-        found.extend(warnings::of_resharding(&self.services, stream_prefix, target, is_plan).await);
+        found.extend(warnings::of_resharding(&self.services, stream_prefix, planned).await);
         Ok(outcome)
     }
 
@@ -338,8 +338,7 @@ impl Coordinator {
         request: RollbackRequest,
     ) -> Result<MigrationResponse> {
         let mut row = resharding::commands::roll_back(&self.resharder, group, resharding_id, request).await?;
-        row.warnings =
-            warnings::of_resharding(&self.services, group.stream_prefix(), row.from_shard_count, false).await;
+        row.warnings = warnings::of_resharding(&self.services, group.stream_prefix(), None).await;
         Ok(row)
     }
 

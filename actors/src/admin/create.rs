@@ -265,8 +265,9 @@ async fn initial_ordering(
     let existing = others.iter().filter_map(|group| group.ordering.as_ref()).max_by_key(|it| it.layout.epoch);
     let is_ordered = if others.is_empty() { plan.ordered.unwrap_or(true) } else { existing.is_some() };
     if plan.ordered.is_some_and(|ordered| ordered != is_ordered) {
-        return Err(CoordinatorError::invalid(format!("ordered is {is_ordered} for stream {prefix}"))
-            .with_hint("omit ordered to use the stream's mode"));
+        let (mode, requested) = if is_ordered { ("ordered", "unordered") } else { ("unordered", "ordered") };
+        let message = format!("cannot add an {requested} group to stream {prefix}, which is {mode}");
+        return Err(CoordinatorError::invalid(message).with_hint("omit ordered to use the stream's mode"));
     }
     if !is_ordered {
         return Ok(None);

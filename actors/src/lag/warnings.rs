@@ -47,17 +47,13 @@ pub(crate) async fn of_creation(services: &Services, groups: &[Group]) -> Vec<St
     }))
 }
 
-/// Warns about the consumer groups that miss messages if the stream has `target` shards.
+/// Warns about the consumer groups that miss messages at the `planned` or the current shard count.
 ///
-/// Unless `is_plan`, also warns about those that block the drain, which a plan lists separately.
-pub(crate) async fn of_resharding(
-    services: &Services,
-    prefix: &str,
-    target: u32,
-    is_plan: bool,
-) -> Vec<String> {
+/// Without a plan, also warns about those that block the drain. A plan lists them separately.
+pub(crate) async fn of_resharding(services: &Services, prefix: &str, planned: Option<u32>) -> Vec<String> {
     let warnings = async {
         let groups = index::load_stream_groups(services, prefix).await?;
+        let target = planned.or(groups.first().map(|group| group.shard_count)).unwrap_or(0);
         let assigned: ShardSet =
             groups.iter().flat_map(|it| it.migration_read_set().iter().collect::<Vec<_>>()).collect();
         let samples =
@@ -73,7 +69,7 @@ pub(crate) async fn of_resharding(
         let mut warnings = Vec::new();
         for name in names {
             let group = groups.iter().find(|group| group.key.consumer_group() == name);
-            if !is_plan
+            if planned.is_none()
                 && group.is_none_or(|group| group.live_members().next().is_none())
                 && let Some(left) = unread(&samples, name, |shard, exists| exists && is_removed(shard))
             {

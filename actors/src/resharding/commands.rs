@@ -18,7 +18,7 @@ use super::preconditions::{
     is_ordered, migration_conflict, migration_not_found, rollback_not_allowed, running_migration,
 };
 use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile};
-use super::status::describe_next_step;
+use super::status::describe_wait;
 use super::watcher::Resharder;
 use super::{dry_run, key_order};
 use crate::admin::task::run_detached;
@@ -128,14 +128,14 @@ async fn scale_locked(
     let mut response = response(prefix, &id, target, &pass.groups);
     response.warnings = key_order::warnings(prefix, &groups, kind, from != target);
     for row in response.migrations.iter_mut().filter(|row| !row.state.is_terminal()) {
-        row.waits_for = describe_next_step(&pass.next);
+        row.waits_for = describe_wait(&pass.next);
         row.waits_until = pass.next.wake_at;
     }
     Ok(response)
 }
 
 fn group_not_ready(group: &Group, pass: &PassResult) -> CoordinatorError {
-    let message = format!("group {} has not completed this step yet: {}", group.key, pass.next.waits_for);
+    let message = format!("group {} is not ready yet: {}", group.key, describe_wait(&pass.next));
     CoordinatorError::new(ErrorCode::MutexUnavailable, message)
 }
 
@@ -341,7 +341,7 @@ async fn roll_back_locked(
     let row = found.and_then(|found| Some(found.migration(id)?.response(&found.key)));
     let mut row = row.ok_or_else(|| migration_not_found(group, id))?;
     if !row.state.is_terminal() {
-        row.waits_for = describe_next_step(&pass.next);
+        row.waits_for = describe_wait(&pass.next);
         row.waits_until = pass.next.wake_at;
     }
     Ok(row)

@@ -76,7 +76,7 @@ async fn explain(
         fresh_id: "",
     };
     let next = plan_next(&view);
-    row.waits_for = describe_next_step(&next);
+    row.waits_for = describe_wait(&next);
     row.waits_until = next.wake_at;
     // A step that is ready but not done may have failed in the last pass.
     let last_blocker = resharder.last_blocker(prefix);
@@ -222,33 +222,26 @@ fn drain_row(
     }
 }
 
-/// Describes the next step of a migration, or action it is waiting for.
-pub(crate) fn describe_next_step(next: &Plan) -> String {
-    match next.actions.first() {
-        None => next.waits_for.clone(),
-        Some(Action::Step { group, step, .. }) => {
-            let action = match step {
-                MigrationStep::Prepare { .. } => "prepare the migration",
-                MigrationStep::Provisioned => "mark the streams as provisioned",
-                MigrationStep::Activate => "route producers to the new shard count",
-                MigrationStep::Fenced(_) => "make every shard reject the previous shard count",
-                MigrationStep::BeginDrain => "start draining the removed shards",
-                MigrationStep::Retire(_) => "stop assigning the removed shards that are empty",
-                MigrationStep::Reopen(_) => "reassign removed shards that have new messages",
-                MigrationStep::BeginDelete => "start deleting the removed shards' keys",
-                MigrationStep::Finish => "finish the migration",
-                MigrationStep::Rollback { .. } => "start the rollback",
-                MigrationStep::RestoreCount => "route producers to the previous shard count",
-            };
-            format!("next step, in group {group}: {action}")
-        }
-        Some(Action::Provision { group, .. }) => {
-            format!("next step: create the missing streams of group {group}")
-        }
-        Some(Action::ReadFences(_) | Action::RaiseFences { .. }) => {
-            "next step: raise the shards' fences".to_owned()
-        }
-        Some(Action::CheckDrained(_)) => "next step: check whether the removed shards are empty".to_owned(),
-        Some(Action::Delete(_)) => "next step: delete the removed shards' keys".to_owned(),
-    }
+/// Describes what a migration is waiting for, or else the phase that its next step belongs to.
+pub(super) fn describe_wait(next: &Plan) -> String {
+    const PREPARING: &str = "the shards are being prepared";
+    const ROUTING: &str = "producer routing is being updated";
+    const DRAINING: &str = "the removed shards are being drained";
+    const DELETING: &str = "the keys of the removed shards are being deleted";
+    let phase = match next.actions.first() {
+        None => next.waits_for.as_str(),
+        Some(Action::Provision { .. }) => PREPARING,
+        Some(Action::ReadFences(_) | Action::RaiseFences { .. }) => ROUTING,
+        Some(Action::CheckDrained(_)) => DRAINING,
+        Some(Action::Delete(_)) => DELETING,
+        Some(Action::Step { step, .. }) => match step {
+            MigrationStep::Prepare { .. } | MigrationStep::Provisioned => PREPARING,
+            MigrationStep::Activate | MigrationStep::Fenced(_) | MigrationStep::RestoreCount => ROUTING,
+            MigrationStep::BeginDrain | MigrationStep::Retire(_) | MigrationStep::Reopen(_) => DRAINING,
+            MigrationStep::BeginDelete => DELETING,
+            MigrationStep::Rollback { .. } => "the rollback is starting",
+            MigrationStep::Finish => "the migration is finishing",
+        },
+    };
+    phase.to_owned()
 }

@@ -79,8 +79,9 @@ pub(crate) fn check_plausible(
         fence.epoch() > stored && (fence.epoch() > max_epoch || count > max_count)
     };
     let Some((shard, _)) = fences.iter().find(|(_, fence)| is_damaged(fence)) else { return Ok(()) };
-    let message = format!("fence {} has an impossible epoch or shard count", fence_key(prefix, *shard));
-    Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint("delete the key"))
+    let message =
+        format!("fence {} is damaged: its epoch or shard count is too high", fence_key(prefix, *shard));
+    Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message).with_hint("delete the key"))
 }
 
 /// Waits until the group has finished its oldest layout or a replayed shard.

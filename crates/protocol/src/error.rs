@@ -202,7 +202,8 @@ error_codes! {
     ///
     /// Consumers continue until their lease expires, and producers until their routing expires. Run
     /// `rsc doctor`. Groups recover automatically once Redis does. If the message names a key of
-    /// the wrong type, retrying does not help: `RENAME` that key.
+    /// the wrong type, retrying does not help: `RENAME` that key. If it names a damaged fence, `DEL`
+    /// that key.
     RedisUnavailable = ("REDIS_UNAVAILABLE", 503, Retry),
     /// A shard's stream or Redis consumer group could not be created.
     ///

@@ -54,6 +54,8 @@ async fn switches_the_mode_without_a_shard_count() {
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     expect(&cli, "create orders g --shards 2 --ordered false", 0, &[]).await;
     expect(&cli, "create orders h --ordered true --dry-run", 2, &["the stream is unordered"]).await;
+    expect(&cli, "create orders h --ordered true", 2, &["cannot add an ordered group to stream orders"])
+        .await;
     expect(&cli, "streams", 0, &["orders 2 unordered"]).await;
     let warning = ["can reorder", "rsc scale orders --ordered true"];
     expect(&cli, "scale orders 3 --reason r --dry-run", 0, &warning).await;
@@ -290,7 +292,8 @@ async fn forged_fence_changes_nothing() {
     let (key, next) = ("orders:fence:{orders:1}", (fence_epoch(&redis, 1).unwrap() + 2).to_string());
     for (epoch, max) in [("9007199254740992", "2"), ("4503599627370496", "2"), (&next, "1048576")] {
         redis.exec(&["HSET", key, "epoch", epoch, "maxShardCount", max]);
-        assert_eq!(stream.try_scale(&rsc_testkit::scale_body(3)).await.status, 503, "{epoch} {max}");
+        let response = stream.try_scale(&rsc_testkit::scale_body(3)).await;
+        response.expect_error(rsc_protocol::ErrorCode::RedisUnavailable);
         stream.expect_settled_at(2).await;
     }
     redis.exec(&["DEL", key]);

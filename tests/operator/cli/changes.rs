@@ -242,9 +242,10 @@ async fn rolls_back_migration() {
     let again = ["rollback", "orders", "g", id, "--reason", "r"];
     let planned = cli.run(&[&again[..], &["--dry-run"]].concat()).await.expect_success();
     assert!(planned.stdout.contains("already ROLLED_BACK: nothing would be changed"), "{planned:?}");
-    cli.run(&again).await.expect_success();
     let completed = stream.scale(3).await;
     stream.wait_for(&completed, MigrationState::Deprecated).await;
+    let repeated = cli.run(&again).await.expect_success();
+    assert_eq!(repeated.stdout, format!("migration {id} is ROLLED_BACK\n"));
     for command in ["migrations", "history"] {
         let shown = cli.run(&[command, "orders", "g"]).await.expect_success().stdout;
         assert!(shown.contains("COMPLETED") && !shown.contains("DEPRECATED"), "{shown}");

@@ -20,7 +20,8 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
     for file in files(&[".rs"]) {
         let Ok(path) = file.strip_prefix(root().join(folder)) else { continue };
         let path = path.to_str().unwrap();
-        let Some(own) = layers.iter().position(|layer| path.split(['/', '.']).next() == Some(layer)) else {
+        let Some(own) = layers.iter().position(|layer| path.split(['/', '.']).next() == Some(layer.as_str()))
+        else {
             continue;
         };
         for rest in read(&file).split(prefix).skip(1).filter(|_| !path.contains("tests")) {

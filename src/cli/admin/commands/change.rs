@@ -11,7 +11,8 @@ use serde_json::json;
 
 use super::controls::TimingArguments;
 use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
-use crate::cli::admin::api::client::Client;
+use super::mutation::Mutation;
+use crate::cli::admin::api::client::{Client, ResponseBody};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::cli::admin::error::CommandResult;
 use crate::cli::admin::output::format::{escaped, migration_state, mode, wire_name};
@@ -107,33 +108,40 @@ pub(crate) struct EvictArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Handles `--dry-run` and the confirmation prompt. Returns whether to send the request.
+/// Sends a change whose endpoint has no dry run, using `plan` for `--dry-run` and the prompt.
 ///
-/// A request that is predicted to fail is still sent, so that the attempt is audited.
-async fn should_proceed(
+/// Returns the response if the caller still has to describe it. A request that is predicted to fail
+/// is still sent, so that the attempt is audited. `action` completes the hint "state why ...".
+async fn send(
     client: &Client,
     screen: &Screen,
     change: &ChangeArguments,
-    requester: &Requester<'_>,
+    Mutation { method, path, mut body }: Mutation<'_>,
+    action: &str,
     plan: impl Future<Output = CommandResult<Plan>>,
-) -> CommandResult<bool> {
+) -> CommandResult<Option<ResponseBody>> {
+    let requested_by = change.requested_by(client.user())?;
+    body["requestedBy"] = json!(requested_by);
+    let requester =
+        Requester { requested_by: &requested_by, reason: body["reason"].as_str(), action: Some(action) };
+    let plan = dry_run::preflight(client, &requester, plan);
     if change.dry_run {
-        dry_run::show(screen, dry_run::preflight(client, requester, plan).await)?;
-        return Ok(false);
+        return dry_run::show(screen, plan.await).map(|()| None);
     }
-    if !change.needs_confirmation() {
-        return Ok(true);
+    if change.needs_confirmation() {
+        confirm(&match plan.await {
+            Ok(Plan::Accepted(summary)) => summary,
+            // Prompt anyway: the conflict may have cleared by the time the request is sent.
+            Ok(Plan::Rejected(reason)) => format!("{}: {reason}", dry_run::WOULD_BE_REJECTED),
+            Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
+                format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)
+            }
+            Err(error) => return Err(error),
+        })?;
     }
-    let summary = match dry_run::preflight(client, requester, plan).await {
-        Ok(Plan::Accepted(summary)) => summary,
-        // Prompt anyway: the conflict may have cleared by the time the request is sent.
-        Ok(Plan::Rejected(reason)) => format!("{}: {reason}", dry_run::WOULD_BE_REJECTED),
-        Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
-            format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)
-        }
-        Err(error) => return Err(error),
-    };
-    confirm(&summary).map(|()| true)
+    let response = client.mutate(method, path, &body).await?;
+    warn(&response.text);
+    if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(response)) }
 }
 
 /// Prints the `warnings` of a mutation's JSON response to standard error.
@@ -218,21 +226,11 @@ pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteA
 
 async fn try_delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
-    let requested_by = arguments.change.requested_by(client.user())?;
-    let requester = Requester::new(&requested_by, &arguments.reason, "the group is deleted");
     let plan = dry_run::plan_deletion(client, stream, group, arguments.force);
-    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
+    let body = json!({"reason": arguments.reason, "force": arguments.force});
+    let mutation = Mutation { method: Method::DELETE, path: &["streams", stream, "groups", group], body };
+    if send(client, screen, &arguments.change, mutation, "the group is deleted", plan).await?.is_none() {
         return Ok(());
-    }
-    let body = json!({
-        "requestedBy": requested_by,
-        "reason": arguments.reason,
-        "force": arguments.force,
-    });
-    let response = client.mutate(Method::DELETE, &["streams", stream, "groups", group], &body).await?;
-    warn(&response.text);
-    if screen.is_json() {
-        return screen.json(&response.text);
     }
     screen.print(&escaped(&format!(
         "deleted group {stream}/{group}; messages are kept. {}",
@@ -248,20 +246,18 @@ pub(crate) async fn roll_back(
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.migration.as_str();
     let path = ["streams", stream, "groups", group, "migrations", id];
-    let requested_by = arguments.change.requested_by(client.user())?;
-    let requester = Requester::new(&requested_by, &arguments.reason, "the migration is rolled back");
+    let was_running =
+        client.fetch::<MigrationResponse>(&path).await.is_ok_and(|row| !row.state.is_terminal());
     let plan = dry_run::plan_rollback(client, &path, stream);
-    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
-        return Ok(());
-    }
-    let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
-    let response = client.mutate(Method::POST, &path, &body).await?;
-    warn(&response.text);
-    if screen.is_json() {
-        return screen.json(&response.text);
-    }
+    let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": arguments.reason}) };
+    let sent = send(client, screen, &arguments.change, mutation, "the migration is rolled back", plan);
+    let Some(response) = sent.await? else { return Ok(()) };
     let row: MigrationResponse = response.parse()?;
+    if row.state.is_terminal() && !was_running {
+        // The rollback may be old, and later migrations may have changed the stream again.
+        return screen.print(&escaped(&format!("migration {id} is {}", migration_state(row.state))));
+    }
     let effect = match row.kind.ordered() {
         Some(ordered) => format!("the stream is {} again", mode(!ordered)),
         None => format!("producers are back at {}", pluralize(row.from_shard_count, "shard")),
@@ -276,18 +272,12 @@ pub(crate) async fn roll_back(
 pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
     let id = arguments.member.as_str();
-    let requested_by = arguments.change.requested_by(client.user())?;
-    let requester = Requester::new(&requested_by, &arguments.reason, "the member is evicted");
     let plan = dry_run::plan_eviction(client, stream, group, id);
-    if !should_proceed(client, screen, &arguments.change, &requester, plan).await? {
-        return Ok(());
-    }
-    let body = json!({"requestedBy": requested_by, "reason": arguments.reason});
     let path = ["streams", stream, "groups", group, "members", id];
-    let response = client.mutate(Method::DELETE, &path, &body).await?;
-    if screen.is_json() {
-        return screen.json(&response.text);
-    }
+    let mutation =
+        Mutation { method: Method::DELETE, path: &path, body: json!({"reason": arguments.reason}) };
+    let sent = send(client, screen, &arguments.change, mutation, "the member is evicted", plan);
+    let Some(response) = sent.await? else { return Ok(()) };
     let evicted: EvictResponse = response.parse()?;
     let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
     let text = if evicted.previous_state.is_live() {

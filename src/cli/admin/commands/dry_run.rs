@@ -83,12 +83,6 @@ pub(crate) struct Requester<'a> {
     pub(crate) action: Option<&'a str>,
 }
 
-impl<'a> Requester<'a> {
-    pub(crate) fn new(requested_by: &'a str, reason: &'a str, action: &'a str) -> Self {
-        Requester { requested_by, reason: Some(reason), action: Some(action) }
-    }
-}
-
 /// Checks permissions, audit fields and store health as the coordinator would, then awaits `plan`.
 pub(crate) async fn preflight(
     client: &Client,
