@@ -16,6 +16,7 @@ use anyhow::{Context, bail};
 use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
 use rsc_store::StoreError;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
@@ -49,8 +50,18 @@ const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
 /// Fails if the server cannot start or stops unexpectedly.
 pub(crate) fn run(config: Config) -> anyhow::Result<ExitCode> {
     panic::install_hook();
+    raise_open_file_limit();
     let metrics = metrics::install()?;
     rt::System::new().block_on(serve(config, metrics))
+}
+
+/// Raises the soft limit to the hard limit. Each member holds a connection, and 1,024 is a common
+/// default.
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!(%error, limit = limit.current, "failed to raise the open file limit");
+    }
 }
 
 async fn serve(config: Config, metrics: PrometheusHandle) -> anyhow::Result<ExitCode> {

@@ -301,3 +301,17 @@ async fn fails_to_start_if_address_is_in_use() {
     let text = String::from_utf8(output.stderr).unwrap();
     assert!(text.contains(&format!("server.listen: cannot listen on {address}")), "{text}");
 }
+
+#[test]
+fn raises_open_file_limit() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    let maximum = getrlimit(Resource::Nofile).maximum.unwrap();
+    // The daemon inherits this limit. It is still high enough for other tests in this process.
+    setrlimit(Resource::Nofile, Rlimit { current: Some(maximum - 1), maximum: Some(maximum) }).unwrap();
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", daemon.pid())).unwrap();
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
+    assert_eq!(line.split_whitespace().next(), Some(maximum.to_string().as_str()));
+}
