@@ -50,7 +50,7 @@ services:
     build: { context: .., dockerfile: deploy/Dockerfile }
   coordinator-b: *coordinator
 
-  # Balances requests across the ready coordinators.
+  # Sends the requests of each group to one of the ready coordinators.
   proxy:
     image: ${PROXY_IMAGE:-docker.io/library/haproxy:3.2}
     command: [haproxy, -W, -db, -f, /etc/rsc/haproxy.cfg]

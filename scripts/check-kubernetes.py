@@ -82,7 +82,7 @@ def main():
         name = pathlib.Path(file).stem
         for resource in resources:
             check_schema(f"{name}: {resource['kind']} {resource['metadata']['name']}", resource)
-        if any(resource["kind"] == "Deployment" for resource in resources):
+        if any((resource["kind"], resource["metadata"]["name"]) == ("Deployment", "rsc") for resource in resources):
             service = check_references(name, resources)
         monitor = next((resource for resource in resources if resource["kind"] == "ServiceMonitor"), monitor)
         count += len(resources)

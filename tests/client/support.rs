@@ -271,3 +271,8 @@ impl Drop for Release {
         self.0.released.store(true, Ordering::Relaxed);
     }
 }
+
+/// Returns the rank of the coordinator on a loopback `port` for a group of `orders`. Lower is better.
+pub(crate) fn affinity_rank(port: u16, group: &str) -> impl Ord + use<> {
+    std::cmp::Reverse(rsc_protocol::hash::affinity_score("127.0.0.1", port, "orders", group))
+}

@@ -1,4 +1,4 @@
-//! Maps partition keys to shards and Redis keys to cluster slots (protocol: "Producer routing").
+//! Maps partition keys to shards, Redis keys to cluster slots, and groups to coordinators.
 
 /// Number of slots of a Redis Cluster.
 pub const CLUSTER_SLOTS: u16 = 16_384;
@@ -12,10 +12,18 @@ pub fn murmur3_32(mut bytes: &[u8], seed: u32) -> u32 {
     murmur3::murmur3_32(&mut bytes, seed).expect("reading from a slice cannot fail")
 }
 
+/// Returns the rendezvous hash of a coordinator and a group. Clients prefer the highest score.
+///
+/// `group` is empty for a producer without one (protocol: "Choosing a coordinator").
+#[must_use]
+pub fn affinity_score(host: &str, port: u16, stream: &str, group: &str) -> u32 {
+    murmur3_32(format!("{host}:{port}/{stream}/{group}").as_bytes(), 0)
+}
+
 /// Returns the shard for a partition key, or `None` if `shard_count` is 0.
 ///
 /// Uses rejection sampling to avoid modulo bias: a hash at or above the largest multiple of
-/// `shard_count` is recomputed with another seed.
+/// `shard_count` is recomputed with another seed (protocol: "Producer routing").
 #[must_use]
 pub fn shard_of(partition_key: &[u8], shard_count: u32) -> Option<u32> {
     shard_with_rejections(partition_key, shard_count).map(|(shard, _)| shard)

@@ -77,3 +77,8 @@ fn matches_hash_vectors() {
         assert_eq!(murmur3_32(row.key.as_bytes(), 0), row.murmur3_x86_32, "key {:?}", row.key);
     }
 }
+
+#[test]
+fn affinity_score_matches_the_specification() {
+    assert_eq!(rsc_protocol::hash::affinity_score("a", 8080, "orders", "billing"), 1_877_112_454);
+}

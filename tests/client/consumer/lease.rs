@@ -8,8 +8,8 @@ use rsc_client::consumer::{BoxError, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
 use crate::support::{
-    ConsumerEvent, EventLog, Release, ThreadBlocker, add_message, consumer_builder, consumer_builder_at, ms,
-    pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats,
+    ConsumerEvent, EventLog, Release, ThreadBlocker, add_message, affinity_rank, consumer_builder,
+    consumer_builder_at, ms, pending_entries, recording_handler, setup, setup_with, wait_for_heartbeats,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -179,22 +179,29 @@ async fn keeps_shards_across_coordinator_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fails_over_from_hung_coordinator() {
+async fn keeps_shard_while_preferred_coordinator_hangs_and_returns_to_it() {
     let redis = RedisServer::start();
-    let first = Daemon::redis(&redis).lease(6_000, 20_000).start();
-    let second = Daemon::redis(&redis).lease(6_000, 20_000).start();
-    let _stream = Stream::create(&first.api(), "orders", 1, &["g"]).await;
+    let mut daemons = [(); 2].map(|()| Daemon::redis(&redis).lease(6_000, 20_000).start());
+    daemons.sort_by_key(|daemon| affinity_rank(daemon.port(), "g"));
+    let [preferred, other] = daemons;
+    let _stream = Stream::create(&preferred.api(), "orders", 1, &["g"]).await;
     let log = EventLog::default();
-    let consumer = consumer_builder(&first, &redis, &log, "a")
-        .coordinator(second.url())
+    let consumer = consumer_builder(&other, &redis, &log, "a")
+        .coordinator(preferred.url())
         .start(recording_handler(&log))
         .await
         .unwrap();
+    let heartbeats = |daemon: &Daemon| daemon.log().matches("/heartbeat").count();
     wait_until("the consumer has the shard", async || consumer.owned_shards() == [0]).await;
-    first.pause();
+    assert_eq!(heartbeats(&other), 0);
+
+    preferred.pause();
     wait_for_heartbeats(&consumer, 3).await;
+    preferred.resume();
+    // The resumed coordinator also logs the heartbeat that timed out.
+    let before = heartbeats(&preferred) + 1;
+    wait_until("the consumer has returned", async || heartbeats(&preferred) > before + 1).await;
     assert_eq!(log.shard_events(), ["+0"]);
-    first.resume();
     consumer.stop().await;
 }
 

@@ -193,6 +193,7 @@ async fn publishes_until_routing_expires_without_coordinator() {
 async fn fails_over_to_next_coordinator() {
     let redis = RedisServer::start();
     let mut daemons = [(); 2].map(|()| Daemon::redis(&redis).short_routing_ttl().start());
+    daemons.sort_by_key(|daemon| crate::support::affinity_rank(daemon.port(), "billing"));
     stream(&daemons[0], 4).await;
     let producer = builder(&daemons[0].url(), &redis).coordinator(daemons[1].url()).start().await.unwrap();
     daemons[0].kill();

@@ -81,7 +81,8 @@ impl Consumer {
 impl ConsumerBuilder {
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
-    /// Call once per instance. The consumer fails over to the next URL when a request fails.
+    /// Call once per instance, in any order. Members of a group that have the same URLs prefer the
+    /// same instance. They use another one while it fails.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
         self.coordinator.urls.push(url.into());
         self

@@ -64,7 +64,8 @@ impl Default for ProducerBuilder {
 impl ProducerBuilder {
     /// Adds a coordinator URL, such as `http://127.0.0.1:8080`.
     ///
-    /// Call once per instance. The producer fails over to the next URL when a request fails.
+    /// Call once per instance, in any order. The producer prefers one of them, and uses another one
+    /// while it fails.
     pub fn coordinator(mut self, url: impl Into<String>) -> Self {
         self.coordinator.urls.push(url.into());
         self

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use reqwest::header::{ETAG, IF_NONE_MATCH, RETRY_AFTER};
@@ -15,6 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use url::Url;
 
+use super::affinity::Affinity;
 use super::tokens::{self, Renewal, Token, TokenCache};
 use crate::credentials::{Credentials, Kind};
 use crate::error::{RequestError, StartError, TokenError};
@@ -28,17 +28,15 @@ pub(crate) struct CoordinatorSettings {
 }
 
 /// A client for one stream or group. After a transport or server error, it switches to the next
-/// instance.
+/// instance. It returns to a preferred instance once that is ready again.
 #[derive(Clone)]
 pub(crate) struct CoordinatorClient {
     client: reqwest::Client,
     stream: String,
     group: Option<String>,
-    urls: Vec<Url>,
+    affinity: Arc<Affinity>,
     credentials: Credentials,
     tokens: TokenCache,
-    /// The index in `urls` of the instance in use.
-    current: Arc<AtomicUsize>,
 }
 
 pub(crate) enum RoutingResponse {
@@ -101,10 +99,9 @@ impl CoordinatorClient {
             client,
             stream: stream.to_owned(),
             group: group.map(str::to_owned),
-            urls,
+            affinity: Arc::new(Affinity::new(urls, stream, group, Instant::now())),
             credentials,
             tokens: TokenCache::new(),
-            current: Arc::default(),
         })
     }
 
@@ -113,6 +110,7 @@ impl CoordinatorClient {
         request: &HeartbeatRequest,
         timeout: Duration,
     ) -> Result<HeartbeatResponse, RequestError> {
+        self.check_preferred_instances(timeout);
         let (instance, url) = self.url(&["members", &request.member_id, "heartbeat"]);
         let response = self.send(instance, self.client.post(url).json(request), timeout).await?;
         self.parse(instance, response).await
@@ -124,6 +122,7 @@ impl CoordinatorClient {
         etag: Option<&str>,
         timeout: Duration,
     ) -> Result<RoutingResponse, RequestError> {
+        self.check_preferred_instances(timeout);
         let (instance, url) = self.url(&["producer-routing"]);
         let mut request = self.client.get(url);
         if let Some(etag) = etag {
@@ -137,10 +136,32 @@ impl CoordinatorClient {
         Ok(RoutingResponse::Fresh { routing: self.parse(instance, response).await?, etag })
     }
 
+    /// After a failover, periodically looks for a higher-ranked instance that is ready.
+    ///
+    /// The check runs in the background, so an instance that hangs uses up none of a lease.
+    fn check_preferred_instances(&self, timeout: Duration) {
+        if !self.affinity.take_due_check(Instant::now()) {
+            return;
+        }
+        let (client, affinity) = (self.client.clone(), Arc::clone(&self.affinity));
+        tokio::spawn(async move {
+            for instance in 0..affinity.current() {
+                let mut url = affinity.url(instance).clone();
+                if let Ok(mut segments) = url.path_segments_mut() {
+                    segments.pop_if_empty().push("readyz");
+                }
+                let response = client.get(url).timeout(timeout).send().await;
+                if response.is_ok_and(|response| response.status() == StatusCode::OK) {
+                    return affinity.fail_back(instance);
+                }
+            }
+        });
+    }
+
     /// Returns the current instance and its URL for `path` under the group or stream.
     fn url(&self, path: &[&str]) -> (usize, Url) {
-        let instance = self.current.load(Ordering::Relaxed);
-        let mut url = self.urls[instance].clone();
+        let instance = self.affinity.current();
+        let mut url = self.affinity.url(instance).clone();
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(["coord", "v1", "streams", &self.stream]);
             segments.extend(self.group.iter().flat_map(|group| ["groups", group])).extend(path);
@@ -194,7 +215,7 @@ impl CoordinatorClient {
             return Ok(response);
         }
         let ErrorBody { message, .. } = response.json().await.unwrap_or_default();
-        Err(RequestError::Unauthorized { url: http::redact(&self.urls[instance]), message, hint })
+        Err(RequestError::Unauthorized { url: http::redact(self.affinity.url(instance)), message, hint })
     }
 
     /// Gets a new token from the source that the credentials name.
@@ -222,8 +243,8 @@ impl CoordinatorClient {
         previous: Option<&str>,
         timeout: Duration,
     ) -> Result<Token, RequestError> {
-        let instance = self.current.load(Ordering::Relaxed);
-        let mut url = self.urls[instance].clone();
+        let instance = self.affinity.current();
+        let mut url = self.affinity.url(instance).clone();
         // reqwest would send credentials in the URL as a second `Authorization` header.
         let _ = (url.set_username(""), url.set_password(None));
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -262,11 +283,11 @@ impl CoordinatorClient {
             .map(Duration::from_secs);
         let ErrorBody { error_code, message } = response.json().await.unwrap_or_default();
         if status.is_server_error() {
-            self.fail_over(instance);
+            self.affinity.fail_over(instance, Instant::now());
         }
         let code = if error_code.is_empty() { status.to_string() } else { error_code };
         Err(RequestError::Status {
-            url: http::redact(&self.urls[instance]),
+            url: http::redact(self.affinity.url(instance)),
             status,
             code,
             message,
@@ -275,14 +296,8 @@ impl CoordinatorClient {
     }
 
     fn on_transport_error(&self, instance: usize, error: reqwest::Error) -> RequestError {
-        self.fail_over(instance);
-        RequestError::Transport { url: http::redact(&self.urls[instance]), cause: error.into() }
-    }
-
-    /// Switches to the next instance, unless a concurrent request already has.
-    fn fail_over(&self, from: usize) {
-        let next = (from + 1) % self.urls.len();
-        let _ = self.current.compare_exchange(from, next, Ordering::Relaxed, Ordering::Relaxed);
+        self.affinity.fail_over(instance, Instant::now());
+        RequestError::Transport { url: http::redact(self.affinity.url(instance)), cause: error.into() }
     }
 }
 

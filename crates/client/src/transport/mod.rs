@@ -1,5 +1,6 @@
 //! Connections to the coordinator and Redis.
 
+mod affinity;
 pub(crate) mod coordinator;
 pub(crate) mod redis;
 mod tokens;
