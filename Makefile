@@ -69,6 +69,7 @@ BENCH_SECONDS ?= 5
 bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	$(CARGO) build --locked --release -p redis-stream-coordinator -p rsc-bench
 	target/release/rsc-bench run --seconds $(BENCH_SECONDS)
+	ulimit -n 16384 && target/release/rsc-bench sizing
 	target/release/rsc-bench messages
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle

@@ -1,17 +1,15 @@
 #!/usr/bin/env python3
-"""Measures handoff latency with and without long polling, and the cost of parked heartbeats.
+"""Measures handoff latency with and without long polling.
 
-Usage: long_polling.py [--rsc target/release/rsc] [--hand-overs 10] [--members 5000]
+Usage: long_polling.py [--rsc target/release/rsc] [--hand-overs 10]
 
-Starts its own Redis and coordinators on loopback ports and prints two tables.
+Starts its own Redis and coordinators on loopback ports and prints a table.
 """
 import argparse
-import asyncio
 import json
 import os
 import signal
 import socket
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -48,8 +46,8 @@ def is_listening(port):
 class Deployment:
     """Runs Redis, a coordinator and any consumers, and kills them on exit."""
 
-    def __init__(self, rsc, **settings):
-        self.rsc, self.settings, self.children = rsc, settings, []
+    def __init__(self, rsc):
+        self.rsc, self.children = rsc, []
         self.directory = tempfile.TemporaryDirectory()
         self.redis_port = free_port()
         self.start("redis-server", "--port", self.redis_port, "--bind", "127.0.0.1", "--save", "", "--dir", self.directory.name)
@@ -78,7 +76,7 @@ class Deployment:
         self.url = f"http://127.0.0.1:{self.port}"
         redis = f"redis://127.0.0.1:{self.redis_port}"
         command = [self.rsc, "serve", "--insecure", "--listen", f"127.0.0.1:{self.port}", "--redis-url", redis]
-        self.daemon = self.start(*command, RSC_TELEMETRY__LOG_FILTER="warn", **self.settings)
+        self.daemon = self.start(*command, RSC_TELEMETRY__LOG_FILTER="warn")
         until("the coordinator listens", lambda: is_listening(self.port))
 
     def create(self, stream, shards):
@@ -88,11 +86,6 @@ class Deployment:
         )
         with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
             assert response.status == 201
-
-    def metric(self, name):
-        with urllib.request.urlopen(f"{self.url}/metrics", timeout=TIMEOUT) as response:
-            lines = response.read().decode().splitlines()
-        return next((float(line.split()[-1]) for line in lines if line.startswith(name + " ")), 0.0)
 
 
 class Consumer:
@@ -172,136 +165,17 @@ def row(name, times):
     print(f"| {name} | {len(times)} |", " | ".join(f"{time:.0f}" for time in at), "|")
 
 
-class Member:
-    """One member's state and its connection."""
-
-    def __init__(self, stream, name):
-        self.stream, self.name = stream, name
-        self.epoch, self.version, self.token, self.owned = 0, 0, None, []
-        self.sequence = int(time.time() * 1_000)
-        self.connection = None
-
-    async def send(self, port, wait_ms=0):
-        """Sends the next heartbeat."""
-        self.sequence += 1
-        body = {
-            "protocolVersion": 1, "requestId": f"{self.name}-{self.sequence}", "memberId": self.name,
-            "memberEpoch": self.epoch, "metadataVersion": self.version, "metadataToken": self.token,
-            "runtimeConsumerCapacity": {"runtimeMaxConcurrency": 1, "availableConcurrency": 1},
-            "ownedShards": [{"shardIndex": shard} for shard in self.owned],
-            "instanceId": f"i-{self.name}", "sequence": self.sequence, "waitMs": wait_ms,
-        }
-        text = json.dumps({name: value for name, value in body.items() if value is not None}).encode()
-        path = f"/coord/v1/streams/{self.stream}/groups/{self.stream}/members/{self.name}/heartbeat"
-        head = f"POST {path} HTTP/1.1\r\nhost: bench\r\ncontent-type: application/json\r\ncontent-length: {len(text)}\r\n\r\n"
-        if not self.connection:
-            self.connection = await asyncio.open_connection("127.0.0.1", port)
-        self.connection[1].write(head.encode() + text)
-        await self.connection[1].drain()
-
-    def disconnect(self):
-        self.connection[1].close()
-        self.connection = None
-
-    async def heartbeat(self, port):
-        """Sends a heartbeat and returns whether the assignment is unchanged."""
-        await self.send(port)
-        reader, _ = self.connection
-        head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
-        length = int(head.split("content-length: ")[1].split("\r\n")[0])
-        response = json.loads(await reader.readexactly(length))
-        if response.get("status") != "OK":
-            return False
-        before = self.owned
-        self.epoch, self.version, self.token = response["memberEpoch"], response["metadataVersion"], response["metadataToken"]
-        self.owned = [shard["shardIndex"] for shard in response["assignment"]["assignedShards"]]
-        return self.owned == before and not response["assignment"]["pendingShards"]
-
-
-class Process:
-    """A sample of a process's resource usage."""
-
-    def __init__(self, pid):
-        with open(f"/proc/{pid}/status") as status:
-            fields = dict(line.split(":", 1) for line in status)
-        with open(f"/proc/{pid}/stat") as stat:
-            numbers = stat.read().rsplit(") ", 1)[1].split()
-        self.memory_kb = int(fields["VmRSS"].split()[0])
-        self.threads = int(fields["Threads"])
-        self.cpu = (int(numbers[11]) + int(numbers[12])) / os.sysconf("SC_CLK_TCK")
-
-
-async def heartbeat_all(members, port):
-    """Sends one heartbeat per member and returns whether all assignments are unchanged."""
-    stable = []
-    for start in range(0, len(members), 500):
-        stable += await asyncio.gather(*(member.heartbeat(port) for member in members[start : start + 500]))
-    return all(stable)
-
-
-async def measure_parked(rsc, count):
-    """Parks `count` heartbeats of one group on one coordinator."""
-    # No lease or long poll may expire during the measurement.
-    settings = {"HEARTBEAT_INTERVAL": "190s", "MEMBER_LEASE_TTL": "600s", "REBALANCE_TIMEOUT": "600s", "STALE_MEMBER_RETENTION": "1200s"}
-    with Deployment(rsc, **{f"RSC_COORDINATION__{name}": value for name, value in settings.items()}) as deployment:
-        deployment.create("orders", SHARDS)
-        deployment.create("payments", 1)
-        members = [Member("orders", f"m{number}") for number in range(count)]
-        for _ in range(50):
-            if await heartbeat_all(members, deployment.port):
-                break
-        else:
-            sys.exit("the group has not settled")
-        # Restart, so that memory usage excludes the initial rebalance.
-        deployment.daemon.kill()
-        deployment.daemon.wait()
-        for member in members:
-            member.disconnect()
-        deployment.serve()
-        bystander = Member("payments", "bystander")
-        await bystander.heartbeat(deployment.port)
-        await members[0].heartbeat(deployment.port)
-        alone = Process(deployment.daemon.pid)
-        await heartbeat_all(members, deployment.port)
-        before = Process(deployment.daemon.pid)
-        for member in members:
-            await member.send(deployment.port, 190_000)
-        await asyncio.sleep(5)
-        waiting = Process(deployment.daemon.pid)
-        await asyncio.sleep(10)
-        later = Process(deployment.daemon.pid)
-        # Scrape last: it loads the group, which would inflate the memory measurement.
-        if deployment.metric("rsc_long_polls") != count:
-            sys.exit("not all heartbeats are parked")
-        latencies = []
-        for _ in range(100):
-            started = time.monotonic()
-            await bystander.heartbeat(deployment.port)
-            latencies.append((time.monotonic() - started) * 1_000)
-    print(f"\n| {count} parked heartbeats on one coordinator | |\n| --- | ---: |")
-    print(f"| base memory, MB | {alone.memory_kb / 1_024:.0f} |")
-    print(f"| memory per connection, KB | {(before.memory_kb - alone.memory_kb) / count:.1f} |")
-    print(f"| additional memory per long poll, KB | {(max(waiting.memory_kb, later.memory_kb) - before.memory_kb) / count:.1f} |")
-    print(f"| threads before and during long polling | {before.threads}, {waiting.threads} |")
-    print(f"| CPU during long polling, % of a core | {(later.cpu - waiting.cpu) * 10:.1f} |")
-    print(f"| another group's heartbeat meanwhile, median, ms | {statistics.median(latencies):.1f} |")
-
-
 def main():
     arguments = argparse.ArgumentParser()
     arguments.add_argument("--rsc", default="target/release/rsc")
     arguments.add_argument("--hand-overs", type=int, default=10)
-    arguments.add_argument("--members", type=int, default=5_000)
     args = arguments.parse_args()
-    if args.hand_overs:
-        print("| milliseconds, heartbeat interval 3 s | number | median | 90 % | longest |\n| --- | ---: | ---: | ---: | ---: |")
-        for how, flags in (("long polling", []), ("periodic", ["--max-wait", "0s"])):
-            until_assigned, latencies, joins = measure_handoffs(args.rsc, args.hand_overs, flags)
-            row(f"{how}: from `REVOKED` until the next owner reads", until_assigned)
-            row(f"{how}: from `REVOKED` to the next owner's first message", latencies)
-            row(f"{how}: from a consumer's start to messages from all its shards", joins)
-    if args.members:
-        asyncio.run(measure_parked(args.rsc, args.members))
+    print("| milliseconds, heartbeat interval 3 s | number | median | 90 % | longest |\n| --- | ---: | ---: | ---: | ---: |")
+    for how, flags in (("long polling", []), ("periodic", ["--max-wait", "0s"])):
+        until_assigned, latencies, joins = measure_handoffs(args.rsc, args.hand_overs, flags)
+        row(f"{how}: from `REVOKED` until the next owner reads", until_assigned)
+        row(f"{how}: from `REVOKED` to the next owner's first message", latencies)
+        row(f"{how}: from a consumer's start to messages from all its shards", joins)
 
 
 if __name__ == "__main__":

@@ -26,8 +26,10 @@ pub(crate) struct Deployment {
 /// The server under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Server<'a> {
-    /// The coordinator binary and the number of instances.
+    /// The coordinator binary and the number of instances. Each group prefers one instance.
     Coordinators(&'a Path, usize),
+    /// Like `Coordinators`, but each group's members are spread over all instances.
+    RoundRobin(&'a Path, usize),
     HttpOnly,
     PersistOnly,
     /// The naive baseline, with the number of members per group.
@@ -44,7 +46,7 @@ impl Deployment {
         };
         let current_exe = std::env::current_exe()?;
         match server {
-            Server::Coordinators(rsc, count) => {
+            Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count) => {
                 for _ in 0..count {
                     deployment.start_coordinator(rsc)?;
                 }
@@ -151,10 +153,10 @@ mutations-per-minute = 0
         Ok(self.redis()?.call_count(command))
     }
 
-    /// Returns a counter from `INFO stats`.
+    /// Returns a number from `INFO`.
     pub(crate) fn stat(&self, name: &str) -> Result<u64> {
-        let stats = self.redis()?.info("stats")?;
-        Ok(stats.get(name).with_context(|| format!("INFO stats has no field {name}"))?.parse()?)
+        let stats = self.redis()?.info("default")?;
+        Ok(stats.get(name).with_context(|| format!("INFO has no field {name}"))?.parse()?)
     }
 
     fn redis(&self) -> Result<&RedisServer> {

@@ -13,6 +13,8 @@ use crate::member::{Member, ResponseKind};
 /// A connection that sends heartbeats for its members in round-robin order.
 pub(crate) struct LoadConnection {
     connection: Connection,
+    port: u16,
+    authorization: Option<String>,
     members: Vec<Member>,
     next: usize,
 }
@@ -54,7 +56,24 @@ impl LoadConnection {
     }
 
     pub(crate) async fn open(port: u16, authorization: Option<&str>, members: Vec<Member>) -> Result<Self> {
-        Ok(LoadConnection { connection: Connection::open(port, authorization).await?, members, next: 0 })
+        let connection = Connection::open(port, authorization).await?;
+        Ok(LoadConnection {
+            connection,
+            port,
+            authorization: authorization.map(str::to_owned),
+            members,
+            next: 0,
+        })
+    }
+
+    /// Gives each member its own connection, on which it long polls for up to `wait`.
+    pub(crate) async fn into_long_polls(self, wait: Duration) -> Result<Vec<Self>> {
+        let mut connections = Vec::new();
+        for mut member in self.members {
+            member.long_poll(u64::try_from(wait.as_millis())?);
+            connections.push(Self::open(self.port, self.authorization.as_deref(), vec![member]).await?);
+        }
+        Ok(connections)
     }
 
     /// Sends the next member's heartbeat and applies the response.

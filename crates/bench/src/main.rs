@@ -18,6 +18,7 @@ mod naive;
 mod process;
 mod reads;
 mod report;
+mod sizing;
 mod throughput;
 
 use std::path::PathBuf;
@@ -35,6 +36,14 @@ struct Arguments {
 enum Command {
     /// Compare the coordinator with the baselines and write a report.
     Run(Run),
+    /// Measure CPU and memory at the default heartbeat interval. Needs `ulimit -n` above 10,000.
+    Sizing {
+        #[command(flatten)]
+        program: Program,
+        /// Where sizing.svg is written.
+        #[arg(long, default_value = "target/bench")]
+        out: PathBuf,
+    },
     /// Measure a member joining and leaving a large group.
     Growth(Program),
     /// Measure the cost of idle groups.
@@ -116,6 +125,9 @@ pub(crate) struct Run {
     /// With --brief: number of coordinators that share the load.
     #[arg(long, default_value_t = 1, requires = "brief", value_parser = clap::value_parser!(u8).range(1..=8))]
     pub(crate) coordinators: u8,
+    /// With --brief: spread each group over the coordinators instead of using group affinity.
+    #[arg(long, requires = "brief")]
+    pub(crate) round_robin: bool,
 }
 
 #[derive(clap::Args)]
@@ -131,6 +143,7 @@ pub(crate) struct ServerArgs {
 fn main() -> anyhow::Result<()> {
     match Arguments::parse().command {
         Command::Run(run) => throughput::run(&run),
+        Command::Sizing { program, out } => sizing::run(&program.rsc, &out),
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),

@@ -80,7 +80,10 @@ pub(crate) struct Row {
     /// The `--baseline` build, in steady state and with 5% changes.
     pub(crate) baseline: Vec<Measurement>,
     pub(crate) naive: Option<Measurement>,
+    /// With group affinity.
     pub(crate) two_coordinators: Option<Measurement>,
+    /// Two coordinators without group affinity.
+    pub(crate) round_robin: Option<Measurement>,
     /// At half of the steady rate.
     pub(crate) latencies: Option<Latencies>,
     pub(crate) http_only_latencies: Option<Latencies>,
@@ -97,6 +100,7 @@ impl Row {
             baseline: Vec::new(),
             naive: None,
             two_coordinators: None,
+            round_robin: None,
             latencies: None,
             http_only_latencies: None,
         }
@@ -147,8 +151,8 @@ impl Report {
     pub(crate) fn to_markdown(&self) -> String {
         let mut text = String::from(
             "Efficiency: CPU per heartbeat of the HTTP-only baseline, divided by that of each server.\n\n\
-             | groups x members | steady | 1 % change | 5 % change | two coordinators | persist-only | naive |\n\
-             | --- | ---: | ---: | ---: | ---: | ---: | ---: |\n",
+             | groups x members | steady | 1 % change | 5 % change | two coordinators | round robin | persist-only | naive |\n\
+             | --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n",
         );
         for row in &self.rows {
             let cells = [
@@ -156,6 +160,7 @@ impl Report {
                 row.changing.first(),
                 row.changing.get(1),
                 row.two_coordinators.as_ref(),
+                row.round_robin.as_ref(),
                 row.persist_only.as_ref(),
                 row.naive.as_ref(),
             ];
@@ -171,6 +176,7 @@ impl Report {
                 ("1 % change", row.changing.first()),
                 ("5 % change", row.changing.get(1)),
                 ("two coordinators", row.two_coordinators.as_ref()),
+                ("two, round robin", row.round_robin.as_ref()),
                 ("HTTP-only", row.http_only.as_ref()),
                 ("baseline, steady", row.baseline.first()),
                 ("baseline, 5 % change", row.baseline.get(1)),

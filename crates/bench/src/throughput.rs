@@ -1,9 +1,11 @@
 //! The main benchmark: runs every load against each combination of group count and size.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
 use rsc_protocol::auth::LoginResponse;
+use rsc_protocol::hash::affinity_score;
 use serde_json::json;
 
 use crate::Run;
@@ -68,8 +70,11 @@ pub(crate) fn run(run: &Run) -> Result<()> {
 async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     let seconds = Duration::from_secs(run.seconds);
     let coordinator = |count| Testbed::open(Server::Coordinators(&run.program.rsc, count), shape, None);
+    let round_robin = |count| Testbed::open(Server::RoundRobin(&run.program.rsc, count), shape, None);
     if run.brief {
-        let mut testbed = coordinator(run.coordinators.into()).await?;
+        let count = run.coordinators.into();
+        let mut testbed =
+            if run.round_robin { round_robin(count).await? } else { coordinator(count).await? };
         let usage = testbed.send(seconds, Pace::Saturated, f64::from(run.changing) / 100.0).await?;
         return Ok(Row::new(shape, usage.measurement()));
     }
@@ -84,9 +89,10 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
         two,
         other(Server::PersistOnly).await?,
         coordinator(1).await?,
+        round_robin(2).await?,
     ];
     // Each load has its own server, so deferred work is attributed to the load that caused it.
-    let mut loads = vec![(0, 0.0), (1, 0.0), (2, 0.01), (5, 0.05), (3, 0.0), (4, 0.0)];
+    let mut loads = vec![(0, 0.0), (1, 0.0), (2, 0.01), (5, 0.05), (3, 0.0), (4, 0.0), (6, 0.0)];
     if let Some(baseline) = &run.baseline {
         for changing in [0.0, 0.05] {
             loads.push((testbeds.len(), changing));
@@ -99,7 +105,8 @@ async fn measure(run: &Run, shape: Shape) -> Result<Row> {
     row.changing = vec![usage[2].measurement(), usage[3].measurement()];
     row.two_coordinators = Some(usage[4].measurement());
     row.persist_only = Some(usage[5].measurement());
-    row.baseline = usage[6..].iter().map(Usage::measurement).collect();
+    row.round_robin = Some(usage[6].measurement());
+    row.baseline = usage[7..].iter().map(Usage::measurement).collect();
 
     testbeds.truncate(2);
     let half = Pace::PerSecond(row.steady.per_second / 2.0);
@@ -138,7 +145,7 @@ async fn measure_interleaved(
 }
 
 /// The resources used by a load.
-struct Usage {
+pub(crate) struct Usage {
     outcome: Outcome,
     /// CPU time of the load generator, the servers and Redis.
     cpu: [Duration; 3],
@@ -152,7 +159,7 @@ impl Usage {
         self.outcome.add(&more.outcome)
     }
 
-    fn measurement(&self) -> Measurement {
+    pub(crate) fn measurement(&self) -> Measurement {
         Measurement::new(&self.outcome, self.cpu, self.scripts)
     }
 }
@@ -180,23 +187,23 @@ impl Testbed {
         header: Option<String>,
     ) -> Result<Self> {
         let deployment = Deployment::start(server)?;
-        let is_coordinator = matches!(server, Server::Coordinators(..));
+        let is_coordinator = matches!(server, Server::Coordinators(..) | Server::RoundRobin(..));
         let authorization = match is_coordinator {
             true => Some(prepare(deployment.ports[0], shape.groups, shards).await?),
             false => header,
         };
-        let count = CONNECTIONS.min(shape.groups * shape.members);
-        let mut members_by_connection: Vec<Vec<Member>> = (0..count).map(|_| Vec::new()).collect();
-        // Spread each group over the connections, so that its members send concurrently.
-        let members = (0..shape.groups).flat_map(|group| {
-            (0..shape.members).map(move |member| (format!("s{group}"), format!("m{member}")))
-        });
-        for ((stream, name), index) in members.zip((0..count).cycle()) {
-            members_by_connection[index].push(Member::new(&stream, &name));
-        }
         let mut connections = Vec::new();
-        for (members, port) in members_by_connection.into_iter().zip(deployment.ports.iter().cycle()) {
-            connections.push(LoadConnection::open(*port, authorization.as_deref(), members).await?);
+        for (port, members) in members_by_port(server, shape, &deployment.ports) {
+            let count =
+                (CONNECTIONS * members.len()).div_ceil(shape.groups * shape.members).min(members.len());
+            let mut members_by_connection: Vec<Vec<Member>> = (0..count).map(|_| Vec::new()).collect();
+            // Spread each group over the connections, so that its members send concurrently.
+            for (member, index) in members.into_iter().zip((0..count).cycle()) {
+                members_by_connection[index].push(member);
+            }
+            for members in members_by_connection {
+                connections.push(LoadConnection::open(port, authorization.as_deref(), members).await?);
+            }
         }
         // The naive baseline starts with its members assigned, and settling would take minutes.
         if !matches!(server, Server::Naive(_)) {
@@ -210,7 +217,7 @@ impl Testbed {
         Ok(Latencies::of(&self.send(duration, pace, 0.0).await?.outcome))
     }
 
-    async fn send(&mut self, duration: Duration, pace: Pace, changing: f64) -> Result<Usage> {
+    pub(crate) async fn send(&mut self, duration: Duration, pace: Pace, changing: f64) -> Result<Usage> {
         let (redis, servers) = (self.deployment.redis_pid(), self.deployment.server_pids());
         let times =
             || anyhow::Ok([cpu(std::process::id())?, total_cpu(&servers)?, total_cpu(redis.as_slice())?]);
@@ -225,6 +232,22 @@ impl Testbed {
         let cpu = [0, 1, 2].map(|at| after[at].saturating_sub(before[at]));
         Ok(Usage { outcome, cpu, scripts: scripts_after - scripts_before })
     }
+}
+
+/// Creates the members and decides which server each one uses.
+fn members_by_port(server: Server<'_>, shape: Shape, ports: &[u16]) -> BTreeMap<u16, Vec<Member>> {
+    let mut by_port: BTreeMap<u16, Vec<Member>> = BTreeMap::new();
+    for index in 0..shape.groups * shape.members {
+        // Each stream has one group, with the same name.
+        let stream = format!("s{}", index / shape.members);
+        let port = match server {
+            Server::RoundRobin(..) => ports.get(index % ports.len()),
+            _ => ports.iter().max_by_key(|port| affinity_score("127.0.0.1", **port, &stream, &stream)),
+        };
+        let member = Member::new(&stream, &format!("m{}", index % shape.members));
+        by_port.entry(port.copied().unwrap_or_default()).or_default().push(member);
+    }
+    by_port
 }
 
 /// Logs in and creates the streams. Returns the `Authorization` header.
