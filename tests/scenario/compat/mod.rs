@@ -3,3 +3,4 @@
 mod foreign_metadata;
 mod legacy_clients;
 mod legacy_clients_lost_writes;
+mod upgrade;
