@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rsc_client::Credentials;
 use rsc_client::consumer::{BoxError, Message};
 use rsc_testkit::{Daemon, Proxy, RedisServer, Stream, wait_until};
 
@@ -155,6 +156,33 @@ async fn lost_shard_cancels_handler_and_redelivers() {
     assert!(!ended.load(Ordering::Relaxed));
     assert_eq!(stream.api.group(stream.group()).await.shard_count, 1);
     consumer.stop().await;
+}
+
+#[tokio::test]
+async fn drain_that_ends_after_lease_expiry_calls_on_lost() {
+    static PAUSE: AtomicBool = AtomicBool::new(false);
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(3_000, 20_000)).await;
+    // The provider runs on the background thread, where a slow log then acts like a process pause.
+    let provider = Credentials::provider(|| async {
+        let writer = || {
+            if PAUSE.swap(false, Ordering::Relaxed) {
+                std::thread::sleep(ms(3_000));
+            }
+            std::io::sink()
+        };
+        let subscriber = tracing_subscriber::fmt().with_writer(writer).finish();
+        std::mem::forget(tracing::subscriber::set_default(subscriber));
+        Ok::<_, BoxError>("unused".to_owned())
+    });
+    let consumer = consumer_builder(&daemon, &redis, &log, "a").credentials(provider);
+    let consumer = consumer.start(recording_handler(&log)).await.unwrap();
+    wait_until("the shard is assigned", async || log.shard_events() == ["+0"]).await;
+    wait_for_heartbeats(&consumer, 2).await;
+    // The next log line announces the drain.
+    PAUSE.store(true, Ordering::Relaxed);
+    consumer.stop().await;
+    wait_until("the session ends", async || log.shard_events().len() == 2).await;
+    assert_eq!(log.shard_events(), ["+0", "!0"]);
 }
 
 #[tokio::test]

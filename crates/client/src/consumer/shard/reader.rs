@@ -417,7 +417,9 @@ impl<'a> Reader<'a> {
             }
             let has_timed_out = lease.has_drain_timed_out();
             if is_released && (has_timed_out || session.in_flight() == 0) {
-                let outcome = if has_timed_out { Outcome::Abandoned } else { Outcome::Drained };
+                // After a process pause, the heartbeat loop may not have noticed the expiry yet.
+                let is_abandoned = has_timed_out || !lease.is_valid();
+                let outcome = if is_abandoned { Outcome::Abandoned } else { Outcome::Drained };
                 return lease.transition(&[Phase::Draining], Phase::Revoked).then_some(outcome);
             }
             let timeout = context.options.drain_timeout.min(lease.member.max_drain_time());
