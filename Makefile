@@ -1,7 +1,7 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev test verify check lint fix docs redis simulate chaos delivery fuzz bench \
+.PHONY: help dev test verify check lint fix docs redis simulate chaos delivery soak fuzz bench \
   upgrade-test container-test kubernetes-test
 
 CARGO ?= cargo
@@ -60,6 +60,10 @@ MESSAGES ?= 10000000
 delivery: redis ## Account for every message through crashes and resharding (MESSAGES, TEST_SEED)
 	MESSAGES=$(MESSAGES) $(CARGO) test --locked --release --test client -- \
 	  --ignored --nocapture delivery::crashes::long_run
+
+SOAK_MINUTES ?= 30
+soak: redis ## Look for loss and leaks on a cluster with failovers (SOAK_MINUTES, TEST_SEED)
+	SOAK_MINUTES=$(SOAK_MINUTES) scripts/python soak
 
 FUZZ ?= 3400000
 fuzz: ## Fuzz metadata and HTTP requests with libFuzzer (FUZZ inputs per test)

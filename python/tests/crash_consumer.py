@@ -13,8 +13,11 @@ import rsc
 
 parser = argparse.ArgumentParser()
 parser.add_argument("api", choices=["sync", "async"])
-for name in "command", "stream", "group", "--log", "--member-id", "--redis-url", "--retry-delay":
+for name in "command", "stream", "group", "--log", "--member-id", "--redis-url", "--user":
     parser.add_argument(name)
+for name in "--retry-delay", "--handler-delay":
+    parser.add_argument(name, type=lambda text: int(text.removesuffix("ms")) / 1000, default=0)
+parser.add_argument("--redis-mode", default="standalone")
 parser.add_argument("--coordinator", action="append")
 parser.add_argument("--concurrency", type=int)
 parser.add_argument("--fail-every", type=int)
@@ -39,33 +42,41 @@ def callback(event: str) -> Any:
     return log_shard
 
 
-def handle(message: rsc.Message) -> None:
-    def log_message(event: str) -> None:
-        fields = {"id": message.id, "deliveries": message.delivery_count}
-        fields |= {"key": (message.key or b"").decode(), "sequence": message.json("sequence")}
-        with lock:
-            if not message.is_current:
-                raise RuntimeError("the shard was lost")
-            log(event, message.shard, message.fencing_token, **fields)
+def log_message(event: str, message: rsc.Message) -> None:
+    fields = {"id": message.id, "deliveries": message.delivery_count}
+    fields |= {"key": (message.key or b"").decode(), "sequence": message.json("sequence")}
+    with lock:
+        if not message.is_current:
+            raise RuntimeError("the shard was lost")
+        log(event, message.shard, message.fencing_token, **fields)
 
-    log_message("delivered")
+
+def finish(message: rsc.Message) -> None:
     if next(attempts) % arguments.fail_every == 0 and message.delivery_count == 1:
-        log_message("failed")
+        log_message("failed", message)
         raise RuntimeError("--fail-every")
-    log_message("handled")
+    log_message("handled", message)
+
+
+def handle(message: rsc.Message) -> None:
+    log_message("delivered", message)
+    time.sleep(arguments.handler_delay)
+    finish(message)
 
 
 async def handle_async(message: rsc.Message) -> None:
-    await asyncio.sleep(0)
-    handle(message)
+    log_message("delivered", message)
+    await asyncio.sleep(arguments.handler_delay)
+    finish(message)
 
 
 options: dict[str, Any] = {
     "coordinator": arguments.coordinator,
-    "redis": arguments.redis_url,
+    "redis": rsc.RedisSettings(arguments.redis_url, mode=arguments.redis_mode),
+    "credentials": rsc.Credentials.login(arguments.user, os.environ["RSC_PASSWORD"]),
     "member_id": arguments.member_id,
     "concurrency": arguments.concurrency,
-    "retry_delay": int(arguments.retry_delay.removesuffix("ms")) / 1000,
+    "retry_delay": arguments.retry_delay,
     **{f"on_{event}": callback(event) for event in ("assigned", "revoked", "lost")},
 }
 if arguments.api == "sync":

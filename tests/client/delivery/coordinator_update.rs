@@ -75,11 +75,7 @@ async fn moves_no_shard_and_delivers_exactly_once() {
     let handled = deployment.consumers.handled();
     let mut producers = JoinSet::new();
     for _ in 0..PRODUCERS {
-        let mut producer = Producer::builder().redis(deployment.redis.url()).stream("orders").group("g");
-        for url in deployment.coordinators.urls() {
-            producer = producer.coordinator(url);
-        }
-        let producer = producer.start().await.unwrap();
+        let producer = deployment.producer().group("g").start().await.unwrap();
         producers.spawn(publish(producer, Arc::clone(&next), Arc::clone(&handled), Arc::clone(&ends)));
     }
     let started_us = now_us();
@@ -98,7 +94,7 @@ async fn moves_no_shard_and_delivers_exactly_once() {
     let after = deployment.coordinators.api(0).group(&group).await;
     assert_eq!((after.group_epoch, after.metadata_version), (before.group_epoch, before.metadata_version));
     assert_eq!(after.state, GroupState::Stable);
-    deployment.coordinators.assert_clean_logs();
+    assert_eq!(deployment.coordinators.log_errors(), Vec::<String>::new());
     let histories = deployment.consumers.end().await;
     assert_eq!(moved(&histories, started_us, ended_us), BTreeSet::new());
     let messages = usize::try_from(next.load(Ordering::Relaxed)).unwrap();

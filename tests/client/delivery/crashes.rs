@@ -7,82 +7,125 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::delivery::harness::{
-    Deployment, FaultInjector, Load, Published, Report, Resizer, Servers, Status, check,
+    Consumers, Deployment, FaultInjector, Load, Published, Report, Resizer, Resizes, Servers, Status,
+    Timeline, check, unfinished_report,
 };
-use rsc_client::producer::Producer;
 use rsc_testkit::{DaemonBuilder, seed, wait_until};
 
 /// The members' lease.
-const LEASE: Duration = Duration::from_secs(2);
+const LEASE_MS: u64 = 2_000;
+/// Long enough for a machine that is busy with other work.
+const SOAK_LEASE_MS: u64 = 5_000;
 /// The coordinators' `publish-margin`.
 const MARGIN: Duration = Duration::from_millis(300);
 
 struct Plan {
     seed: u64,
-    /// The run lasts until this many messages are published and every fault has been injected.
+    /// The run lasts at least this long.
+    duration: Duration,
+    /// It also lasts until this many messages are published and every fault has been injected.
     messages: u32,
     /// It also lasts until the routing has changed this many times.
     resizes: usize,
-    backlog: u64,
-    batch: u32,
+    load: Load,
     /// The range of delays between faults.
     pause_ms: (u64, u64),
     timeout: Duration,
+    configure: fn(DaemonBuilder) -> DaemonBuilder,
+    /// The lease that `configure` sets.
+    lease_ms: u64,
     arguments: &'static [&'static str],
-    trims: bool,
+    /// The stream's replay window, if retention is on.
+    retention: Option<Duration>,
+    /// The number of Redis failovers in each round of faults.
+    failovers: usize,
+    /// Whether some processes live through the whole run and are checked for leaks.
+    has_survivors: bool,
     /// The interpreter for Python consumers, if the group is mixed.
     python: Option<String>,
+    /// The path of the report, relative to the repository.
+    report: Option<&'static str>,
+}
+
+impl Plan {
+    /// Returns what the run still lacks to be a meaningful test. All of it depends on timing.
+    fn missing_coverage(
+        &self,
+        consumers: &Consumers,
+        published: &Published,
+        resizes: &Resizes,
+        timeline: &Timeline,
+    ) -> Option<&'static str> {
+        let (over_backlog, counters) = (resizes.over_backlog(consumers, published), timeline.counters());
+        let conditions = [
+            (resizes.len() >= self.resizes && resizes.has_every_kind(), "enough resizes of every kind"),
+            (over_backlog.resizes >= self.resizes / 2, "enough resizes over a backlog"),
+            (over_backlog.back_to_back >= self.resizes / 10, "enough consecutive resizes over one backlog"),
+            (consumers.were_interrupted(), "faults that interrupt work"),
+            (published.stale_handoffs > 0, "a handoff to a producer with stale routing"),
+            (published.count(Status::Raw) > 0, "a plain XADD in time"),
+            (self.retention.is_none() || counters.trimmed > 0, "trimming"),
+            (
+                !self.has_survivors || counters.survivor_heartbeats >= counters.heartbeats / 4,
+                "enough heartbeats on the surviving coordinator",
+            ),
+        ];
+        conditions.into_iter().find(|(holds, _)| !holds).map(|(_, missing)| missing)
+    }
+
+    fn write_report(&self, text: &str) {
+        if let Some(path) = self.report {
+            std::fs::create_dir_all(Path::new(path).parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+    }
 }
 
 /// A migration lasts for at least the routing TTL plus the margin, so both are short. Producers
 /// refresh their routing at most every 500 ms, so they use it for almost the whole TTL.
 fn timing(daemon: DaemonBuilder) -> DaemonBuilder {
     let margin = format!("{}ms", MARGIN.as_millis());
-    daemon.lease(2_000, 20_000).set("producer", "routing-cache-ttl", "600ms").set(
+    daemon.lease(LEASE_MS, 20_000).set("producer", "routing-cache-ttl", "600ms").set(
         "producer",
         "publish-margin",
         &margin,
     )
 }
 
-async fn run(redis: Servers, plan: &Plan, report: Option<&Path>) {
-    let mut deployment = Deployment::start_on(redis, true, 2, 4, timing, plan.arguments).await;
+async fn run(redis: Servers, plan: &Plan) {
+    let mut deployment = Deployment::start_on(redis, true, 2, 4, plan.configure, plan.arguments).await;
     if let Some(interpreter) = &plan.python {
         deployment.consumers.mix_in_python(interpreter.into());
     }
+    if plan.has_survivors {
+        deployment.coordinators.spare_one();
+        deployment.consumers.spare_one_of_each_kind();
+    }
+    if let Some(window) = plan.retention {
+        deployment.set_retention(window).await;
+    }
     let started = Instant::now();
-    for _ in 0..3 {
+    for _ in 0..=deployment.consumers.limits().0 {
         deployment.consumers.start();
     }
-    let load = Load { max_messages: u32::MAX, batch: plan.batch, backlog: plan.backlog, margin: MARGIN };
-    let publisher = deployment.publish_with_producers(load, plan.seed).await;
-    let trimming = plan.trims.then(|| {
-        let shards = deployment.shards.clone();
-        tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(Duration::from_millis(500)).await;
-                shards.trim().await;
-            }
-        })
-    });
-    let mut injector = FaultInjector::new(plan.seed, LEASE);
+    let publisher = deployment.publish_with_producers(plan.load, plan.seed).await;
+    let mut injector = FaultInjector::new(plan.seed, Duration::from_millis(plan.lease_ms), plan.failovers);
     let mut resizer = Resizer::new(&deployment, plan.seed).await;
-    while publisher.accepted() < u64::from(plan.messages)
-        || !injector.faults.is_complete()
-        || resizer.resizes.len() < plan.resizes
-        || !resizer.resizes.has_every_kind()
-        || !publisher.has_stale_handoff()
-    {
-        assert!(
-            started.elapsed() < plan.timeout,
-            "after {:?} {} messages are published, with {} resizes and {:?}",
-            started.elapsed(),
-            publisher.accepted(),
-            resizer.resizes.len(),
-            injector.faults
-        );
+    let mut timeline = Timeline::default();
+    loop {
         injector.pause(plan.pause_ms).await;
         deployment.consumers.assert_all_running();
+        timeline.sample(&mut deployment, started.elapsed()).await;
+        plan.write_report(&unfinished_report(plan.seed, injector.faults, &timeline));
+        let missing = if started.elapsed() < plan.duration || publisher.accepted() < plan.messages.into() {
+            Some("enough messages")
+        } else if !injector.is_complete() {
+            Some("every kind of fault")
+        } else {
+            plan.missing_coverage(&deployment.consumers, &publisher.published(), &resizer.resizes, &timeline)
+        };
+        let Some(missing) = missing else { break };
+        assert!(started.elapsed() < plan.timeout, "after {:?}, the run still lacks {missing}", plan.timeout);
         // Migrations follow each other for as long as the fault lasts.
         let is_injected = Cell::new(false);
         let injecting = async {
@@ -99,20 +142,20 @@ async fn run(redis: Servers, plan: &Plan, report: Option<&Path>) {
     let published = publisher.end().await;
     deployment.wait_until_caught_up().await;
     let elapsed = started.elapsed();
-    if let Some(trimming) = trimming {
-        trimming.abort();
-    }
-    deployment.coordinators.assert_clean_logs();
-    let Deployment { redis, consumers, coordinators, .. } = deployment;
+    let resizes = resizer.resizes;
+    let over_backlog = resizes.over_backlog(&deployment.consumers, &published);
+    let Deployment { redis, consumers, mut coordinators, .. } = deployment;
     let histories = consumers.end().await;
     let mut findings = check(&histories, &published);
-    let resizes = resizer.resizes;
+    findings.violations.extend(published.errors.iter().cloned().chain(coordinators.log_errors()));
+    if plan.has_survivors {
+        findings.violations.extend(timeline.leaks());
+    }
     for sequence in &resizes.stranded {
         if published.status(*sequence).is_some_and(Status::must_be_handled) {
             findings.violations.push(format!("message {sequence} was left in a removed shard"));
         }
     }
-    let over_backlog = resizes.over_backlog(&histories, &published);
     let text = Report {
         seed: plan.seed,
         elapsed,
@@ -122,33 +165,38 @@ async fn run(redis: Servers, plan: &Plan, report: Option<&Path>) {
         resizes: &resizes,
         over_backlog,
         histories: &histories,
+        timeline: &timeline,
         coordinators_rss_kb: coordinators.peak_rss_kb,
         redis_bytes: (redis.statistic("total_net_input_bytes"), redis.statistic("total_net_output_bytes")),
         redis_peak_bytes: redis.statistic("used_memory_peak"),
     }
     .text();
     println!("{text}");
-    if let Some(path) = report {
-        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-        std::fs::write(path, &text).unwrap();
-    }
+    plan.write_report(&text);
     findings.assert_no_violations();
-    // Ensure that the faults interrupted work, and that the resizes could have reordered keys.
-    assert!(findings.in_flight_at_kills > 0 && findings.losses > 0, "{findings:?}");
-    assert!(over_backlog.resizes >= plan.resizes / 2 && over_backlog.back_to_back >= plan.resizes / 10);
+    // A single resize moves about half of the 28 keys.
     assert!(findings.key_moves >= plan.resizes);
-    assert!(published.count(Status::Raw) > 0);
+}
+
+fn python() -> Option<String> {
+    Some(std::env::var("RSC_TEST_PYTHON").expect("RSC_TEST_PYTHON names an interpreter"))
+}
+
+fn load(batch: u32, backlog: u64) -> Load {
+    Load { max_messages: u32::MAX, batch, backlog, rate: None, margin: MARGIN }
 }
 
 fn short_plan() -> Plan {
     Plan {
         seed: seed(),
+        duration: Duration::ZERO,
         messages: 10_000,
         resizes: 50,
-        backlog: 400,
-        batch: 16,
+        load: load(16, 400),
         pause_ms: (0, 50),
         timeout: Duration::from_secs(14 * 60),
+        configure: timing,
+        lease_ms: LEASE_MS,
         // The delay keeps a backlog without using up the CPU.
         arguments: &[
             "--concurrency",
@@ -160,19 +208,22 @@ fn short_plan() -> Plan {
             "--retry-delay",
             "20ms",
         ],
-        trims: false,
+        retention: None,
+        failovers: 0,
+        has_survivors: false,
         python: None,
+        report: None,
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_key_order_and_loses_nothing_on_one_server() {
-    run(Servers::single(), &short_plan(), None).await;
+    run(Servers::single(), &short_plan()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keeps_key_order_and_loses_nothing_on_cluster() {
-    run(Servers::cluster(), &short_plan(), None).await;
+    run(Servers::cluster(), &short_plan()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,14 +231,13 @@ async fn keeps_key_order_and_loses_nothing_on_cluster() {
 async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
     let plan = Plan {
         resizes: 20,
-        // The Python consumer has no handler delay, so it takes more messages to keep it busy.
-        backlog: 2_000,
-        batch: 50,
+        // Without a handler delay, it takes more messages to keep the consumers busy.
+        load: load(50, 2_000),
         arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
-        python: Some(std::env::var("RSC_TEST_PYTHON").expect("RSC_TEST_PYTHON names an interpreter")),
+        python: python(),
         ..short_plan()
     };
-    run(Servers::single(), &plan, None).await;
+    run(Servers::single(), &plan).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -196,9 +246,7 @@ async fn order_check_fails_if_unordered_stream_is_resized() {
     let timing = |daemon| timing(daemon).long_lease();
     let arguments = ["--handler-delay", "20ms"];
     let mut deployment = Deployment::start_on(Servers::single(), false, 1, 1, timing, &arguments).await;
-    let mut producer = Producer::builder().redis_settings(deployment.redis.settings("test")).stream("orders");
-    producer = producer.coordinator(&deployment.coordinators.urls()[0]);
-    let producer = producer.start().await.unwrap();
+    let producer = deployment.producer().start().await.unwrap();
     let publish = async |sequence: usize| {
         producer.publish("key", [("sequence", sequence.to_string())]).await.unwrap().shard
     };
@@ -224,8 +272,7 @@ async fn order_check_fails_if_retries_are_not_in_place() {
     let arguments = ["--fail-every", "100", "--failure-mode", "leave-pending", "--redeliver-after", "200ms"];
     let mut deployment = Deployment::start(1, 2, DaemonBuilder::long_lease, &arguments).await;
     deployment.consumers.start();
-    let publisher =
-        deployment.publish(Load { max_messages: 3_000, batch: 50, backlog: 3_000, margin: MARGIN }).await;
+    let publisher = deployment.publish(Load { max_messages: 3_000, ..load(50, 3_000) }).await;
     wait_until("all messages are published", async || publisher.accepted() == 3_000).await;
     let published = publisher.end().await;
     deployment.wait_until_caught_up().await;
@@ -239,17 +286,54 @@ async fn order_check_fails_if_retries_are_not_in_place() {
 async fn long_run() {
     let messages = std::env::var("MESSAGES").map_or(10_000_000, |text| text.parse().unwrap());
     let plan = Plan {
-        seed: seed(),
         messages,
-        resizes: 50,
-        backlog: 100_000,
-        batch: 500,
+        load: load(500, 100_000),
         pause_ms: (1_000, 8_000),
         timeout: Duration::from_secs(3_600),
         arguments: &["--concurrency", "8", "--fail-every", "997", "--retry-delay", "20ms"],
-        trims: true,
-        python: None,
+        retention: Some(Duration::ZERO),
+        report: Some("target/delivery-report.md"),
+        ..short_plan()
     };
-    let report = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/delivery-report.md");
-    run(Servers::single(), &plan, Some(&report)).await;
+    run(Servers::single(), &plan).await;
+}
+
+/// Configured by `SOAK_MINUTES` and `TEST_SEED`. Writes `target/soak-report.md`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "takes half an hour: make soak"]
+async fn soak() {
+    let minutes: u64 = std::env::var("SOAK_MINUTES").map_or(30, |text| text.parse().unwrap());
+    let configure = |daemon| {
+        timing(daemon)
+            .lease(SOAK_LEASE_MS, 20_000)
+            .set("coordination", "index-refresh-interval", "1s")
+            .set("security", "token-ttl", "10s")
+            .set("telemetry", "log-filter", "info")
+    };
+    let plan = Plan {
+        duration: Duration::from_secs(minutes * 60),
+        resizes: 10,
+        load: Load { rate: Some(500), ..load(16, 20_000) },
+        pause_ms: (4_000, 10_000),
+        timeout: Duration::from_secs((minutes + 10) * 60),
+        configure,
+        lease_ms: SOAK_LEASE_MS,
+        arguments: &[
+            "--concurrency",
+            "8",
+            "--handler-delay",
+            "5ms",
+            "--fail-every",
+            "997",
+            "--retry-delay",
+            "20ms",
+        ],
+        retention: Some(Duration::from_secs(10)),
+        failovers: 2,
+        has_survivors: true,
+        python: python(),
+        report: Some("target/soak-report.md"),
+        ..short_plan()
+    };
+    run(Servers::cluster_with_manual_failover(), &plan).await;
 }

@@ -34,6 +34,8 @@ pub fn monitoring_path(group: &GroupKey) -> String {
 pub struct Api {
     client: reqwest::Client,
     base: String,
+    /// The user name and password.
+    credentials: Option<(String, String)>,
 }
 
 /// A fully buffered HTTP response.
@@ -98,12 +100,21 @@ impl Api {
         // Skip loading the system certificates, which is slow.
         let client =
             reqwest::Client::builder().tls_certs_only([]).timeout(DEADLINE).no_proxy().build().unwrap();
-        Api { client, base: format!("http://{address}") }
+        Api { client, base: format!("http://{address}"), credentials: None }
+    }
+
+    /// Sends these credentials with every request.
+    pub fn with_basic_auth(self, username: &str, password: &str) -> Self {
+        Api { credentials: Some((username.to_owned(), password.to_owned())), ..self }
     }
 
     /// Starts a request to a path that is already encoded.
     pub fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
-        self.client.request(method, format!("{}{path}", self.base))
+        let request = self.client.request(method, format!("{}{path}", self.base));
+        match &self.credentials {
+            Some((username, password)) => request.basic_auth(username, Some(password)),
+            None => request,
+        }
     }
 
     /// Sends a request, returning transport errors.

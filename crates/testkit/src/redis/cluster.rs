@@ -486,7 +486,8 @@ impl Row {
             id: (*id).to_owned(),
             port: port.to_owned(),
             is_myself: flags.contains("myself"),
-            is_healthy: *link == "connected" && !flags.contains("fail") && !flags.contains("handshake"),
+            is_healthy: *link == "connected"
+                && !flags.split(',').any(|flag| matches!(flag, "fail" | "fail?" | "handshake")),
             master: (*master).to_owned(),
             slots: slots.map(range).collect::<Option<_>>()?,
         })

@@ -13,8 +13,9 @@
 //!      process logged, plus the handlers that were running.
 //! 4. The nth delivery has a delivery count of at least n.
 //! 5. A shard's sessions do not overlap and have increasing fencing tokens. A paused process may
-//!    log one more delivery per handler after losing the shard. A shard may return to the same member with the
-//!    same token if the coordinator cancelled the revocation.
+//!    log one more delivery per handler, and its last callback, after losing the shard;
+//!    [`Tolerated`] counts those. A shard may return to the same member with the same token if the
+//!    coordinator cancelled the revocation.
 //! 6. Across all shards, the confirmed messages of a key are handled in the order of publishing.
 //!    Once the key is handled in another shard, no earlier message is repeated. See
 //!    [`find_overtaking`].
@@ -30,7 +31,7 @@ use super::publish_order::{Delivery, find_overtaking};
 use super::publisher::{Published, Status};
 
 /// The maximum number of violations printed.
-const MAX_SHOWN: usize = 20;
+pub(super) const MAX_SHOWN: usize = 20;
 
 /// Statistics and invariant violations.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +45,8 @@ pub(crate) struct Findings {
     pub(crate) after_failure: u64,
     pub(crate) after_kill: u64,
     pub(crate) after_loss: u64,
+    /// Redeliveries that violate invariant 3.
+    pub(crate) unexplained: u64,
     /// Messages that were handled successfully more than once.
     pub(crate) handled_again: usize,
     pub(crate) kills: usize,
@@ -60,13 +63,36 @@ pub(crate) struct Findings {
     pub(crate) overtaking: usize,
     /// Consecutive confirmed messages of a key that are in different shards.
     pub(crate) key_moves: usize,
+    pub(crate) tolerated: Tolerated,
     pub(crate) violations: Vec<String>,
+}
+
+/// Counts the events that invariant 5 allows a previous owner after the next owner has started.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Tolerated {
+    pub(crate) deliveries: usize,
+    /// The sessions that ended only then, by how they ended.
+    pub(crate) revoked: usize,
+    pub(crate) lost: usize,
+    pub(crate) killed: usize,
+}
+
+impl Tolerated {
+    fn add(&mut self, before: &Ownership<'_>, next_assigned_us: u64) {
+        let calls = before.session.calls.iter();
+        self.deliveries += calls.filter(|call| call.started_us > next_assigned_us).count();
+        match before.session.end {
+            Some((SessionEnd::Revoked, at_us)) => self.revoked += usize::from(at_us > next_assigned_us),
+            Some((SessionEnd::Lost, _)) => self.lost += usize::from(before.is_superseded),
+            None => self.killed += usize::from(before.is_superseded),
+        }
+    }
 }
 
 impl Findings {
     /// Returns the total number of redeliveries.
     pub(crate) fn duplicates(&self) -> u64 {
-        self.after_failure + self.after_kill + self.after_loss
+        self.after_failure + self.after_kill + self.after_loss + self.unexplained
     }
 
     pub(crate) fn assert_no_violations(&self) {
@@ -207,7 +233,7 @@ fn at(sequence: u32) -> usize {
 /// Checks invariant 5.
 fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findings) {
     for ownership in ownerships {
-        findings.losses += usize::from(ownership.session.end.is_some_and(|(end, _)| end == SessionEnd::Lost));
+        findings.losses += usize::from(ownership.session.is_lost());
         if ownership.session.end.is_none() && matches!(ownership.history.end, ProcessExit::Stopped) {
             findings.violations.push(format!("{} has no end", ownership.describe()));
         }
@@ -226,6 +252,8 @@ fn check_exclusive_ownership(ownerships: &[Ownership<'_>], findings: &mut Findin
         if !is_higher || overlap_us > 0 {
             let (before, after) = (before.describe(), after.describe());
             findings.violations.push(format!("two readers for {overlap_us} µs: {before}, {after}"));
+        } else {
+            findings.tolerated.add(before, after.session.assigned_us);
         }
     }
 }
@@ -335,6 +363,7 @@ fn check_redelivery(
             findings.after_kill += 1;
         }
         _ => {
+            findings.unexplained += 1;
             let (before, now) = (ownerships[before].describe(), ownerships[now].describe());
             findings
                 .violations
@@ -352,9 +381,11 @@ fn check_losses(ownerships: &[Ownership<'_>], redeliveries: &Redeliveries, findi
     }
     for (process, repeated) in by_process {
         let history = ownerships.iter().find(|ownership| ownership.process == process).unwrap().history;
-        let is_lost = |session: &&Session| session.end.is_some_and(|(end, _)| end == SessionEnd::Lost);
-        let losses = u64::try_from(history.sessions.iter().filter(is_lost).count()).unwrap();
-        if repeated > history.unacknowledged + losses * MAX_CONCURRENCY as u64 {
+        let losses = history.sessions.iter().filter(|session| session.is_lost()).count();
+        let excess = repeated.saturating_sub(history.unacknowledged + (losses * MAX_CONCURRENCY) as u64);
+        if excess > 0 {
+            findings.after_loss -= excess;
+            findings.unexplained += excess;
             let unacked = history.unacknowledged;
             findings.violations.push(format!(
                 "{}: {repeated} were redelivered after {losses} losses, and {unacked} were not acknowledged",

@@ -8,17 +8,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
+use super::coordinators::{MEMBER, PASSWORD};
 use super::history;
-use super::history::{ParsedLog, ProcessExit, ProcessHistory};
+use super::history::{ParsedLog, ProcessExit, ProcessHistory, Session};
+use super::process::{handles_sigterm, peak_rss_kb};
 use super::shards::Shards;
-use rsc_testkit::wait_until;
+use rsc_testkit::{rsc_path, wait_until};
 
-/// Identifies the warning for acknowledgements skipped after lease expiry.
-const UNACKNOWLEDGED_WARNING: &str = "reason=\"lease expired\"";
+/// Identifies the warning for acknowledgements that were skipped or late.
+const UNACKNOWLEDGED_WARNING: &str = "handled messages not acknowledged";
+/// The kinds of consumer in a mixed group, in the order in which they are started.
+const KINDS: [&str; 3] = ["Python consumer", "asyncio consumer", "Rust consumer"];
 
 #[derive(Clone, Debug)]
 pub(crate) struct ConsumerConfig {
@@ -39,12 +44,15 @@ pub(crate) struct Consumers {
     directory: TempDir,
     /// An interpreter that has the Python package, if the group is mixed.
     python: Option<PathBuf>,
+    /// The number of consumers at the start of `running` that are never stopped or killed.
+    pub(super) survivors: usize,
 }
 
 struct Process {
     name: String,
     child: Child,
-    reading: Option<JoinHandle<ParsedLog>>,
+    log: Arc<Mutex<ParsedLog>>,
+    reading: Option<JoinHandle<()>>,
     stderr: PathBuf,
 }
 
@@ -59,6 +67,7 @@ impl Consumers {
             started: 0,
             directory: tempfile::tempdir().unwrap(),
             python: None,
+            survivors: 0,
         }
     }
 
@@ -67,13 +76,50 @@ impl Consumers {
         self.python = Some(interpreter);
     }
 
+    /// Makes the first consumer of each kind a survivor, which is never stopped or killed.
+    pub(crate) fn spare_one_of_each_kind(&mut self) {
+        assert!(self.python.is_some() && self.started == 0);
+        self.survivors = KINDS.len();
+    }
+
+    /// Returns the minimum and maximum number of consumers.
+    pub(crate) fn limits(&self) -> (usize, usize) {
+        let min = self.survivors.max(1) + 1;
+        (min, min + 3)
+    }
+
+    /// Returns the kind and process ID of each survivor, and the process IDs of the others.
+    pub(super) fn pids(&self) -> (Vec<(&'static str, u32)>, Vec<u32>) {
+        let mut pids: Vec<u32> = self.running.iter().map(|process| process.child.id()).collect();
+        (KINDS.into_iter().zip(pids.drain(..self.survivors)).collect(), pids)
+    }
+
+    /// Calls `visit` for every session that has been logged so far.
+    pub(crate) fn visit_sessions(&self, mut visit: impl FnMut(&Session)) {
+        self.ended.iter().flat_map(|history| &history.sessions).for_each(&mut visit);
+        for process in &self.running {
+            process.log.lock().sessions.iter().for_each(&mut visit);
+        }
+    }
+
+    /// Returns whether a kill has left messages pending, and a consumer has lost a shard.
+    pub(crate) fn were_interrupted(&self) -> bool {
+        let mut has_lost = false;
+        self.visit_sessions(|session| has_lost |= session.is_lost());
+        let left_pending = |history: &ProcessHistory| match &history.end {
+            ProcessExit::Killed { in_flight, .. } => !in_flight.is_empty(),
+            ProcessExit::Stopped => false,
+        };
+        has_lost && self.ended.iter().any(left_pending)
+    }
+
     /// Returns the command for the next process, without the arguments of `rsc`.
     fn command(&self) -> Command {
         let (Some(python), api @ 1..) = (&self.python, self.started % 3) else {
-            return Command::new(env!("CARGO_BIN_EXE_rsc"));
+            return Command::new(rsc_path());
         };
         let mut command = Command::new(python);
-        command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/python/tests/crash_consumer.py"));
+        command.arg("python/tests/crash_consumer.py");
         command.arg(if api == 1 { "sync" } else { "async" });
         command
     }
@@ -99,6 +145,7 @@ impl Consumers {
         let mut command = self.command();
         command.args(["consume", "orders", "g", "--log", "-", "--member-id", name]);
         command.args(["--redis-url", &self.config.redis_url]);
+        command.args(["--user", MEMBER]).env("RSC_PASSWORD", PASSWORD);
         for url in &self.config.coordinators {
             command.args(["--coordinator", url]);
         }
@@ -106,9 +153,10 @@ impl Consumers {
         // Lines written before a kill remain readable in the pipe.
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
         let mut child = command.spawn().unwrap();
-        let (log, handled) = (child.stdout.take().unwrap(), self.handled());
-        let reading = Some(thread::spawn(move || history::read(log, &handled)));
-        self.running.push(Process { name: name.to_owned(), child, reading, stderr });
+        let log = Arc::<Mutex<ParsedLog>>::default();
+        let (stdout, parsed, handled) = (child.stdout.take().unwrap(), Arc::clone(&log), self.handled());
+        let reading = Some(thread::spawn(move || history::read(stdout, &parsed, &handled)));
+        self.running.push(Process { name: name.to_owned(), child, log, reading, stderr });
     }
 
     /// Sends SIGKILL and returns the member ID.
@@ -125,6 +173,8 @@ impl Consumers {
     /// Sends SIGTERM, waits for a successful exit and returns the member ID.
     pub(crate) async fn stop(&mut self, index: usize) -> String {
         let mut process = self.running.remove(index);
+        wait_until(&format!("{} has started", process.name), async || handles_sigterm(process.child.id()))
+            .await;
         let peak_rss_kb = peak_rss_kb(process.child.id());
         kill_process(Pid::from_child(&process.child), Signal::TERM).unwrap();
         let mut code = None;
@@ -154,8 +204,8 @@ impl Consumers {
 
     async fn record_exit(&mut self, mut process: Process, end: ProcessExit, peak_rss_kb: u64) -> String {
         let reading = process.reading.take().unwrap();
-        let ParsedLog { sessions, log_errors, .. } =
-            spawn_blocking(move || reading.join().unwrap()).await.unwrap();
+        spawn_blocking(move || reading.join().unwrap()).await.unwrap();
+        let ParsedLog { sessions, log_errors, .. } = std::mem::take(&mut *process.log.lock());
         let name = process.name.clone();
         let unacknowledged = unacknowledged(&process.read_stderr());
         let history =
@@ -211,13 +261,6 @@ fn unacknowledged(stderr: &str) -> u64 {
 /// Returns the time in the format of `--log`: microseconds since the Unix epoch.
 pub(crate) fn now_us() -> u64 {
     u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros()).unwrap()
-}
-
-/// Returns a process's peak resident memory in kB, or 0 if unavailable.
-pub(crate) fn peak_rss_kb(pid: u32) -> u64 {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    line.and_then(|line| line.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
 
 pub(crate) fn count(handled: &Arc<AtomicU64>) -> u64 {

@@ -1,12 +1,29 @@
 //! Coordinators that keep their address when they are killed or replaced.
 
+use std::collections::HashMap;
+
 use tokio::task::spawn_blocking;
 
-use super::consumers::peak_rss_kb;
+use super::process::peak_rss_kb;
 use super::servers::Servers;
 use rsc_testkit::{Api, Daemon, DaemonBuilder, Proxy, wait_until};
 
 const FORBIDDEN_LOG_MESSAGES: [&str; 3] = ["invariants do not hold", "panicked", "group actor crashed"];
+
+/// The user of the consumers and library producers.
+pub(super) const MEMBER: &str = "app";
+pub(super) const PASSWORD: &str = "secret";
+const ADMIN: &str = "admin";
+
+/// Counters from `/metrics`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) heartbeats: u64,
+    /// The part of `heartbeats` that the survivor handled.
+    pub(crate) survivor_heartbeats: u64,
+    pub(crate) logins: u64,
+    pub(crate) trimmed: u64,
+}
 
 /// Coordinators that share one Redis, each behind its own proxy.
 pub(crate) struct Coordinators {
@@ -14,6 +31,11 @@ pub(crate) struct Coordinators {
     redis_url: String,
     redis_flags: &'static [&'static str],
     instances: Vec<(Proxy, Daemon)>,
+    /// The index of the coordinator that is never killed.
+    survivor: Option<usize>,
+    /// The last counters of every process so far, by process ID.
+    counters: HashMap<u32, Counters>,
+    log_errors: Vec<String>,
     pub(crate) peak_rss_kb: u64,
 }
 
@@ -22,10 +44,16 @@ async fn start(
     url: &str,
     flags: &'static [&'static str],
 ) -> Daemon {
-    let url = url.to_owned();
-    spawn_blocking(move || configure(Daemon::builder(&[&["--redis-url", &url], flags].concat())).start())
-        .await
-        .unwrap()
+    let file = format!(
+        "[security]
+        token-secret = '0123456789abcdef0123456789abcdef'
+        users = [
+            {{ username = '{ADMIN}', password = '{PASSWORD}', roles = ['ADMIN'] }},
+            {{ username = '{MEMBER}', password = '{PASSWORD}', roles = ['MEMBER'], streams = ['orders'] }},
+        ]"
+    );
+    let daemon = configure(Daemon::builder(&[&["--redis-url", url], flags].concat()).secure(&file));
+    spawn_blocking(move || daemon.start()).await.unwrap()
 }
 
 impl Coordinators {
@@ -40,7 +68,70 @@ impl Coordinators {
             let daemon = start(configure, &redis_url, redis_flags).await;
             instances.push((Proxy::start(daemon.port()), daemon));
         }
-        Coordinators { configure, redis_url, redis_flags, instances, peak_rss_kb: 0 }
+        Coordinators {
+            configure,
+            redis_url,
+            redis_flags,
+            instances,
+            survivor: None,
+            counters: HashMap::new(),
+            log_errors: Vec::new(),
+            peak_rss_kb: 0,
+        }
+    }
+
+    /// Makes one coordinator the survivor, which is never killed.
+    pub(crate) fn spare_one(&mut self) {
+        self.survivor = Some(0);
+    }
+
+    /// Returns `index`, or the next one if that is the survivor.
+    pub(super) fn victim(&self, index: usize) -> usize {
+        (index + usize::from(self.survivor == Some(index))) % self.len()
+    }
+
+    /// Swaps the survivor's address with that of the coordinator at `index`.
+    ///
+    /// Whichever address the clients prefer, the survivor then serves them for part of the run.
+    pub(super) fn move_survivor(&mut self, index: usize) {
+        let Some(survivor) = self.survivor else { return };
+        let [one, other] = self.instances.get_disjoint_mut([survivor, index]).unwrap();
+        std::mem::swap(&mut one.1, &mut other.1);
+        for (proxy, daemon) in [one, other] {
+            proxy.set_upstream(Some(daemon.port()));
+        }
+        self.survivor = Some(index);
+    }
+
+    /// Returns the process IDs of the survivor and of the others.
+    pub(super) fn pids(&self) -> (Option<u32>, Vec<u32>) {
+        let mut pids: Vec<u32> = self.instances.iter().map(|(_, daemon)| daemon.pid()).collect();
+        (self.survivor.map(|index| pids.remove(index)), pids)
+    }
+
+    /// Returns the totals of all processes. A killed one counts as of the last call before its end.
+    pub(super) async fn counters(&mut self) -> Counters {
+        for (index, (_, daemon)) in self.instances.iter().enumerate() {
+            let text = String::from_utf8(daemon.api().get("/metrics").await.body).unwrap();
+            let sum = |name: &str, label: &str| -> u64 {
+                let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
+                lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum()
+            };
+            let heartbeats = sum("rsc_heartbeat_total", "");
+            let counters = Counters {
+                heartbeats,
+                survivor_heartbeats: if self.survivor == Some(index) { heartbeats } else { 0 },
+                logins: sum("rsc_http_requests_total", "login"),
+                trimmed: sum("rsc_trimmed_messages_total", ""),
+            };
+            self.counters.insert(daemon.pid(), counters);
+        }
+        self.counters.values().fold(Counters::default(), |total, one| Counters {
+            heartbeats: total.heartbeats + one.heartbeats,
+            survivor_heartbeats: total.survivor_heartbeats + one.survivor_heartbeats,
+            logins: total.logins + one.logins,
+            trimmed: total.trimmed + one.trimmed,
+        })
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -52,27 +143,29 @@ impl Coordinators {
     }
 
     pub(crate) fn api(&self, index: usize) -> Api {
-        Api::new(&format!("127.0.0.1:{}", self.instances[index].0.port()))
+        Api::new(&format!("127.0.0.1:{}", self.instances[index].0.port())).with_basic_auth(ADMIN, PASSWORD)
     }
 
     pub(crate) fn apis(&self) -> Vec<Api> {
         (0..self.len()).map(|index| self.api(index)).collect()
     }
 
-    /// Sends SIGKILL.
+    /// Sends SIGKILL. The survivor only becomes unreachable.
     pub(crate) fn kill(&mut self, index: usize) {
-        self.inspect(index);
-        let (proxy, daemon) = &mut self.instances[index];
-        daemon.kill();
-        proxy.set_upstream(None);
+        if self.survivor != Some(index) {
+            self.inspect(index);
+            self.instances[index].1.kill();
+        }
+        self.instances[index].0.set_upstream(None);
     }
 
-    /// Restarts a killed coordinator.
+    /// Reverts [`Self::kill`].
     pub(crate) async fn start_again(&mut self, index: usize) {
-        let daemon = start(self.configure, &self.redis_url, self.redis_flags).await;
-        let (proxy, killed) = &mut self.instances[index];
+        if self.survivor != Some(index) {
+            self.instances[index].1 = start(self.configure, &self.redis_url, self.redis_flags).await;
+        }
+        let (proxy, daemon) = &self.instances[index];
         proxy.set_upstream(Some(daemon.port()));
-        *killed = daemon;
     }
 
     /// Starts a successor, stops the old coordinator gracefully, then switches the address over.
@@ -87,10 +180,12 @@ impl Coordinators {
         self.instances[index].1 = successor;
     }
 
-    pub(crate) fn assert_clean_logs(&mut self) {
+    /// Returns the log lines of all processes that indicate a bug.
+    pub(crate) fn log_errors(&mut self) -> Vec<String> {
         for index in 0..self.instances.len() {
             self.inspect(index);
         }
+        std::mem::take(&mut self.log_errors)
     }
 
     fn inspect(&mut self, index: usize) {
@@ -99,6 +194,6 @@ impl Coordinators {
         let log = daemon.log();
         let forbidden =
             log.lines().find(|line| FORBIDDEN_LOG_MESSAGES.iter().any(|never| line.contains(never)));
-        assert!(forbidden.is_none(), "{forbidden:?}");
+        self.log_errors.extend(forbidden.map(str::to_owned));
     }
 }

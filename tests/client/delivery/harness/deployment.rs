@@ -2,12 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use rsc_client::Credentials;
+use rsc_client::producer::{Producer, ProducerBuilder};
 use rsc_protocol::GroupKey;
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::consumers::{ConsumerConfig, Consumers};
-use super::coordinators::Coordinators;
+use super::coordinators::{Coordinators, MEMBER, PASSWORD};
 use super::producers;
 use super::publisher::{Load, Publisher};
 use super::raw_producer::RawProducer;
@@ -70,6 +72,21 @@ impl Deployment {
             consumers,
             resize_request: watch::Sender::new(None),
         }
+    }
+
+    /// Configures a library producer.
+    pub(crate) fn producer(&self) -> ProducerBuilder {
+        let builder = Producer::builder()
+            .redis_settings(self.redis.settings(producers::CLIENT_NAME))
+            .credentials(Credentials::login(MEMBER, PASSWORD))
+            .stream(&self.stream.prefix);
+        self.coordinators.urls().into_iter().fold(builder, |builder, url| builder.coordinator(url))
+    }
+
+    /// Makes the coordinators trim the acknowledged messages that are older than `window`.
+    pub(crate) async fn set_retention(&self, window: Duration) {
+        let body = json!({"windowMs": window.as_millis(), "requestedBy": "test", "reason": "limit memory"});
+        self.stream.api.post("/coord/v1/streams/orders/retention", &body).await.success();
     }
 
     /// Starts publishing with plain `XADD`.

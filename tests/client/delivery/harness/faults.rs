@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::deployment::Deployment;
 use super::producers;
+use super::shards::MAX_SHARDS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -25,6 +26,8 @@ enum Fault {
     Outage,
     /// Closes the producers' Redis connections, which can leave a publish without a reply.
     Disconnect,
+    /// Replaces a Redis master with its replica, without losing writes.
+    Failover,
 }
 
 /// Each round injects every fault once, in random order.
@@ -39,8 +42,6 @@ const ROUND: [Fault; 8] = [
     Fault::Disconnect,
 ];
 
-/// The minimum and maximum number of consumers.
-const CONSUMERS: (usize, usize) = (2, 5);
 /// How long a fault that is aimed at a resize waits for one.
 const MAX_RESIZE_WAIT: Duration = Duration::from_millis(1_500);
 
@@ -53,31 +54,34 @@ pub(crate) struct FaultCounts {
     pub(crate) pauses: usize,
     pub(crate) outages: usize,
     pub(crate) disconnects: usize,
-}
-
-impl FaultCounts {
-    /// Returns whether every kind of fault has been injected.
-    pub(crate) fn is_complete(&self) -> bool {
-        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, disconnects } = *self;
-        [joins, leaves, kills, coordinator_kills, pauses, outages, disconnects].iter().all(|count| *count > 0)
-    }
+    pub(crate) failovers: usize,
 }
 
 pub(crate) struct FaultInjector {
     rng: StdRng,
     lease: Duration,
+    failovers_per_round: usize,
     round: Vec<Fault>,
     pub(crate) faults: FaultCounts,
 }
 
 impl FaultInjector {
-    pub(crate) fn new(seed: u64, lease: Duration) -> Self {
+    pub(crate) fn new(seed: u64, lease: Duration, failovers_per_round: usize) -> Self {
         FaultInjector {
             rng: StdRng::seed_from_u64(seed),
             lease,
+            failovers_per_round,
             round: Vec::new(),
             faults: FaultCounts::default(),
         }
+    }
+
+    /// Returns whether every kind of fault has been injected.
+    pub(crate) fn is_complete(&self) -> bool {
+        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, disconnects, failovers } =
+            self.faults;
+        [joins, leaves, kills, coordinator_kills, pauses, outages, disconnects].iter().all(|count| *count > 0)
+            && failovers >= self.failovers_per_round
     }
 
     /// Sleeps for a random time in the given range.
@@ -89,20 +93,22 @@ impl FaultInjector {
     pub(crate) async fn inject(&mut self, deployment: &mut Deployment) {
         if self.round.is_empty() {
             self.round = ROUND.to_vec();
+            self.round.extend(std::iter::repeat_n(Fault::Failover, self.failovers_per_round));
             self.round.shuffle(&mut self.rng);
         }
         let fault = self.round.pop().unwrap();
-        let running = deployment.consumers.len();
-        let victim = self.rng.random_range(0..running);
+        let (running, (min, max)) = (deployment.consumers.len(), deployment.consumers.limits());
+        let spared = if fault == Fault::Pause { 0 } else { deployment.consumers.survivors };
+        let victim = self.rng.random_range(spared..running);
         let is_aimed = matches!(fault, Fault::KillCoordinator | Fault::Outage | Fault::Disconnect);
         let resizing = if is_aimed { wait_for_resize(deployment).await } else { None };
         self.pause((0, if is_aimed { 20 } else { 500 })).await;
         match fault {
-            Fault::Join if running < CONSUMERS.1 => {
+            Fault::Join if running < max => {
                 deployment.consumers.start();
                 self.faults.joins += 1;
             }
-            Fault::Leave if running > CONSUMERS.0 => {
+            Fault::Leave if running > min => {
                 deployment.consumers.stop(victim).await;
                 self.faults.leaves += 1;
             }
@@ -119,10 +125,11 @@ impl FaultInjector {
             }
             Fault::KillCoordinator => {
                 let any = self.rng.random_range(0..deployment.coordinators.len());
-                let index = resizing.unwrap_or(any);
+                let index = deployment.coordinators.victim(resizing.unwrap_or(any));
                 deployment.coordinators.kill(index);
                 self.pause((0, 300)).await;
                 deployment.coordinators.start_again(index).await;
+                deployment.coordinators.move_survivor(index);
                 self.faults.coordinator_kills += 1;
             }
             Fault::Pause => {
@@ -144,6 +151,11 @@ impl FaultInjector {
             Fault::Disconnect => {
                 deployment.redis.disconnect(producers::CLIENT_NAME).await;
                 self.faults.disconnects += 1;
+            }
+            Fault::Failover => {
+                let shard = deployment.shards.get(self.rng.random_range(0..MAX_SHARDS));
+                deployment.redis.fail_over(shard.key.clone()).await;
+                self.faults.failovers += 1;
             }
         }
     }

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{BufRead, BufReader, Read};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 /// The highest `--concurrency` that the tests use.
@@ -101,6 +101,12 @@ pub(crate) struct Session {
     running: BTreeMap<u64, usize>,
 }
 
+impl Session {
+    pub(crate) fn is_lost(&self) -> bool {
+        self.end.is_some_and(|(end, _)| end == SessionEnd::Lost)
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) enum ProcessExit {
     /// Killed by `at_us`, leaving `in_flight` pending in Redis.
@@ -130,11 +136,11 @@ pub(crate) struct ParsedLog {
 }
 
 /// Parses a log until EOF, incrementing `handled` along the way.
-pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> ParsedLog {
-    let mut parsed = ParsedLog::default();
+pub(crate) fn read(log: impl Read, parsed: &Mutex<ParsedLog>, handled: &AtomicU64) {
     let mut log = BufReader::new(log);
     let mut text = Vec::new();
     while log.read_until(b'\n', &mut text).is_ok_and(|read| read > 0) {
+        let mut parsed = parsed.lock();
         match serde_json::from_slice::<Line<'_>>(&text) {
             Ok(line) => {
                 if line.event == Event::Handled {
@@ -150,7 +156,6 @@ pub(crate) fn read(log: impl Read, handled: &Arc<AtomicU64>) -> ParsedLog {
         }
         text.clear();
     }
-    parsed
 }
 
 impl ParsedLog {

@@ -9,6 +9,7 @@ mod coordinators;
 mod deployment;
 mod faults;
 mod history;
+mod process;
 mod producers;
 mod publish_order;
 mod publisher;
@@ -17,15 +18,17 @@ mod report;
 mod resizer;
 mod servers;
 mod shards;
+mod usage;
 
 pub(crate) use check::check;
 
-pub(crate) use consumers::{count, now_us};
+pub(crate) use consumers::{Consumers, count, now_us};
 pub(crate) use history::{ProcessExit, ProcessHistory};
 pub(crate) use publisher::{Load, Published, Status};
-pub(crate) use report::Report;
+pub(crate) use report::{Report, unfinished_report};
 
 pub(crate) use deployment::Deployment;
 pub(crate) use faults::FaultInjector;
-pub(crate) use resizer::Resizer;
+pub(crate) use resizer::{Resizer, Resizes};
 pub(crate) use servers::Servers;
+pub(crate) use usage::Timeline;

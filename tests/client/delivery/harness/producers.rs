@@ -25,17 +25,13 @@ const KEYS_PER_TASK: u32 = 7;
 /// A batch is submitted in this many parts, so that calls start while earlier ones are in flight.
 const PARTS: u32 = 4;
 
+type PublishResult = Result<(), PublishError>;
+
 /// Starts the producers and adds their tasks to `publisher`.
 pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, seed: u64) {
     let mut producers = Vec::new();
     for _ in 0..PRODUCERS {
-        let mut builder = Producer::builder()
-            .redis_settings(deployment.redis.settings(CLIENT_NAME))
-            .stream(&deployment.stream.prefix)
-            .publish_timeout(Duration::from_millis(500));
-        for url in deployment.coordinators.urls() {
-            builder = builder.coordinator(url);
-        }
+        let builder = deployment.producer().publish_timeout(Duration::from_millis(500));
         producers.push(builder.start().await.unwrap());
     }
     for task in 0..TASKS {
@@ -56,11 +52,12 @@ async fn run(task: u64, producers: Vec<Producer>, mut ledger: Ledger, mut rng: S
         let index = (0..PRODUCERS).find(|index| disagrees(*index) && rng.random_bool(0.3));
         let index = index.unwrap_or_else(|| (0..PRODUCERS - 1).take_while(|_| rng.random_bool(0.5)).count());
         let disagreed = disagrees(index);
-        let statuses = if rng.random_ratio(1, 5) {
+        let results = if rng.random_ratio(1, 5) {
             publish_batch(&producers[index], task, sequences.clone()).await
         } else {
             publish_concurrently(&producers[index], task, sequences.clone()).await
         };
+        let statuses: Vec<Status> = results.into_iter().map(|result| status(result, &ledger)).collect();
         for (sequence, status) in sequences.zip(&statuses) {
             ledger.record(sequence, *status);
         }
@@ -79,13 +76,18 @@ fn key(task: u64, sequence: u32) -> String {
     format!("{task}/{}", sequence % KEYS_PER_TASK)
 }
 
-async fn publish_batch(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<Status> {
+async fn publish_batch(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<PublishResult> {
     let message = |sequence: u32| Message::new(key(task, sequence)).field("sequence", sequence.to_string());
-    producer.publish_batch(sequences.map(message).collect()).await.into_iter().map(status).collect()
+    producer
+        .publish_batch(sequences.map(message).collect())
+        .await
+        .into_iter()
+        .map(|result| result.map(drop))
+        .collect()
 }
 
 /// Calls `publish` for each message without waiting for earlier calls. They are first polled in order.
-async fn publish_concurrently(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<Status> {
+async fn publish_concurrently(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<PublishResult> {
     let (start, part) = (sequences.start, (sequences.end - sequences.start).div_ceil(PARTS));
     let paced = stream::iter(sequences).then(move |sequence| async move {
         if sequence > start && (sequence - start).is_multiple_of(part) {
@@ -94,18 +96,21 @@ async fn publish_concurrently(producer: &Producer, task: u64, sequences: Range<u
         sequence
     });
     let calls = paced.map(move |sequence| async move {
-        status(producer.publish(key(task, sequence), [("sequence", sequence.to_string())]).await)
+        producer.publish(key(task, sequence), [("sequence", sequence.to_string())]).await.map(drop)
     });
     calls.buffered(usize::MAX).collect().await
 }
 
-fn status<T>(result: Result<T, PublishError>) -> Status {
+fn status(result: PublishResult, ledger: &Ledger) -> Status {
     match result {
-        Ok(_) => Status::Confirmed,
+        Ok(()) => Status::Confirmed,
         Err(error) if error.may_be_published() => Status::Unknown,
         // A shard was deleted, and no coordinator could supply the new routing.
         Err(PublishError::StaleRoute { .. }) => Status::Failed,
         Err(error) if error.is_retryable() => Status::Failed,
-        Err(error) => panic!("{error}"),
+        Err(error) => {
+            ledger.published().errors.push(error.to_string());
+            Status::Failed
+        }
     }
 }

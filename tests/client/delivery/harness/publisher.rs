@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -23,6 +23,8 @@ pub(crate) struct Load {
     pub(crate) batch: u32,
     /// The number of unhandled messages at which publishing waits.
     pub(crate) backlog: u64,
+    /// The average number of messages per second, or `None` for as many as the backlog allows.
+    pub(crate) rate: Option<u32>,
     /// The coordinators' `publish-margin`.
     pub(crate) margin: Duration,
 }
@@ -64,6 +66,8 @@ pub(crate) struct Published {
     pub(crate) handoffs: u64,
     /// The handoffs to a producer that still had an older shard count.
     pub(crate) stale_handoffs: u64,
+    /// The publish errors that no injected fault explains.
+    pub(crate) errors: Vec<String>,
 }
 
 impl Published {
@@ -90,6 +94,7 @@ pub(super) struct Ledger {
     handled: Arc<AtomicU64>,
     resize_request: watch::Receiver<Option<usize>>,
     extra_batches: u32,
+    started: Instant,
 }
 
 #[derive(Default)]
@@ -106,7 +111,8 @@ impl Publisher {
         handled: Arc<AtomicU64>,
         resize_request: watch::Receiver<Option<usize>>,
     ) -> Self {
-        let ledger = Ledger { load, shared: Arc::default(), handled, resize_request, extra_batches: 0 };
+        let (shared, started) = (Arc::default(), Instant::now());
+        let ledger = Ledger { load, shared, handled, resize_request, extra_batches: 0, started };
         Publisher { ledger, tasks: JoinSet::new() }
     }
 
@@ -119,8 +125,9 @@ impl Publisher {
         self.ledger.shared.accepted.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn has_stale_handoff(&self) -> bool {
-        self.ledger.published().stale_handoffs > 0
+    /// Returns the results so far.
+    pub(crate) fn published(&self) -> Published {
+        self.ledger.published().clone()
     }
 
     pub(crate) async fn end(self) -> Published {
@@ -142,7 +149,8 @@ impl Ledger {
                 self.extra_batches = BATCHES_PER_RESIZE;
             }
             let accepted = self.shared.accepted.load(Ordering::Relaxed);
-            if self.extra_batches > 0 || accepted <= count(&self.handled) + self.load.backlog {
+            let has_capacity = accepted <= count(&self.handled) + self.load.backlog;
+            if self.extra_batches > 0 || (has_capacity && self.is_due()) {
                 break;
             }
             sleep(Duration::from_millis(5)).await;
@@ -153,6 +161,11 @@ impl Ledger {
         let end = (start + self.load.batch).min(self.load.max_messages);
         statuses.resize(usize::try_from(end).unwrap(), Status::Unknown);
         (start < end).then_some(start..end)
+    }
+
+    fn is_due(&self) -> bool {
+        let submitted = u64::try_from(self.published().statuses.len()).unwrap();
+        self.load.rate.is_none_or(|rate| self.started.elapsed() * rate >= Duration::from_secs(submitted))
     }
 
     pub(super) fn record(&self, sequence: u32, status: Status) {

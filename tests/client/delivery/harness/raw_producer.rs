@@ -84,12 +84,13 @@ impl RawProducer {
     /// Appends messages with routing that is valid `until` then. Returns those that found no key.
     async fn append(&self, shard: u32, sequences: Vec<u32>, until: Instant) -> Vec<u32> {
         let shard = self.shards.get(shard);
-        let mut pipeline = redis::pipe();
-        for sequence in &sequences {
-            pipeline.cmd("XADD").arg(&shard.key).arg("NOMKSTREAM").arg("*").arg("sequence").arg(sequence);
-            pipeline.arg(envelope::KEY).arg(key(*sequence));
-        }
-        let ids: Vec<Option<String>> = pipeline.query_async(&mut shard.connection.clone()).await.unwrap();
+        let append = |sequence: u32| async move {
+            let mut command = redis::cmd("XADD");
+            command.arg(&shard.key).arg("NOMKSTREAM").arg("*").arg("sequence").arg(sequence);
+            command.arg(envelope::KEY).arg(key(sequence));
+            shard.query::<Option<String>>(&command).await.flatten()
+        };
+        let ids = join_all(sequences.iter().copied().map(append)).await;
         let status =
             if Instant::now() < until + self.ledger.load.margin { Status::Raw } else { Status::Late };
         let mut rejected = Vec::new();

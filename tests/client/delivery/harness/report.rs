@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use rsc_protocol::resharding::Retire;
 
-use super::check::Findings;
+use super::check::{Findings, MAX_SHOWN};
 use super::faults::FaultCounts;
 use super::history::ProcessHistory;
 use super::producers::PRODUCERS;
 use super::publisher::{Published, Status};
 use super::resizer::{Kind, OverBacklog, Resizes};
+use super::usage::Timeline;
 
 pub(crate) struct Report<'r> {
     pub(crate) seed: u64,
@@ -20,10 +21,17 @@ pub(crate) struct Report<'r> {
     pub(crate) resizes: &'r Resizes,
     pub(crate) over_backlog: OverBacklog,
     pub(crate) histories: &'r [ProcessHistory],
+    pub(crate) timeline: &'r Timeline,
     pub(crate) coordinators_rss_kb: u64,
     /// Network bytes received and sent by Redis.
     pub(crate) redis_bytes: (u64, u64),
     pub(crate) redis_peak_bytes: u64,
+}
+
+/// Renders the report of a run that has not reached its checks.
+pub(crate) fn unfinished_report(seed: u64, faults: FaultCounts, timeline: &Timeline) -> String {
+    let result = "**unfinished**. The test is still running, or its output shows why it stopped";
+    format!("# Delivery test, TEST_SEED={seed}\n\nResult: {result}.\n\n`{faults:?}`\n\n{}", timeline.text())
 }
 
 impl Report<'_> {
@@ -40,6 +48,7 @@ impl Report<'_> {
             0 => "no violations".to_owned(),
             count => format!("**{count} violations**"),
         };
+        let (counters, tolerated) = (self.timeline.counters(), findings.tolerated);
         let rows = [
             ("messages", findings.messages.to_string()),
             ("lost", findings.lost.to_string()),
@@ -47,6 +56,7 @@ impl Report<'_> {
                 "out of key order: within a shard, across shards",
                 format!("{}, {}", findings.reordered, findings.overtaking),
             ),
+            ("duplicates, unexplained ones", format!("{}, {}", findings.duplicates(), findings.unexplained)),
             ("library producers, disconnections", format!("{PRODUCERS}, {}", faults.disconnects)),
             (
                 "their messages: confirmed, failed, unknown outcome",
@@ -66,6 +76,13 @@ impl Report<'_> {
                 format!("{}, {}, {}", faults.joins, faults.leaves, faults.pauses),
             ),
             ("coordinator kills, full outages", format!("{}, {}", faults.coordinator_kills, faults.outages)),
+            ("Redis failovers", faults.failovers.to_string()),
+            (
+                "heartbeats, on a coordinator that was never killed",
+                format!("{}, {}", counters.heartbeats, counters.survivor_heartbeats),
+            ),
+            ("logins", counters.logins.to_string()),
+            ("messages trimmed by retention", counters.trimmed.to_string()),
             (
                 "resizes, over a backlog, back to back over one",
                 format!("{}, {}, {}", resizes.len(), over_backlog.resizes, over_backlog.back_to_back),
@@ -78,6 +95,11 @@ impl Report<'_> {
             ),
             ("moves of a key to another shard", findings.key_moves.to_string()),
             ("shard sessions, lost sessions", format!("{}, {}", findings.sessions, findings.losses)),
+            (
+                "sessions that ended after the next one started: lost, revoked, killed",
+                format!("{}, {}, {}", tolerated.lost, tolerated.revoked, tolerated.killed),
+            ),
+            ("their deliveries after the next one started", tolerated.deliveries.to_string()),
             (
                 "redelivered after a kill, in flight at kills",
                 format!("{}, {}", findings.after_kill, findings.in_flight_at_kills),
@@ -103,6 +125,12 @@ impl Report<'_> {
             ),
         ];
         let rows: String = rows.iter().map(|(text, figure)| format!("| {text} | {figure} |\n")).collect();
-        format!("# Delivery test, TEST_SEED={seed}\n\nResult: {verdict}.\n\n| | |\n| --- | --- |\n{rows}")
+        let violations: String =
+            findings.violations.iter().take(MAX_SHOWN).map(|text| format!("- `{text}`\n")).collect();
+        format!(
+            "# Delivery test, TEST_SEED={seed}\n\nResult: {verdict}.\n{violations}\n\
+             | | |\n| --- | --- |\n{rows}\n{}",
+            self.timeline.text()
+        )
     }
 }

@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::consumers::now_us;
+use super::consumers::{Consumers, now_us};
 use super::deployment::Deployment;
-use super::history::ProcessHistory;
+use super::history::HandlerCall;
 use super::publisher::{Published, Status};
 use super::shards::{MAX_SHARDS, Shards};
 use rsc_testkit::{Api, group_path, scale_body};
@@ -82,12 +82,14 @@ impl Resizes {
         ROUND.iter().map(|(kind, _)| *kind).chain([Kind::Rollback]).all(|kind| self.count(kind) > 0)
     }
 
-    pub(crate) fn over_backlog(&self, histories: &[ProcessHistory], published: &Published) -> OverBacklog {
+    pub(crate) fn over_backlog(&self, consumers: &Consumers, published: &Published) -> OverBacklog {
         // For each resize, the most resizes up to that one that a single message waited through.
         let mut depths = vec![0; self.len()];
-        let calls = histories.iter().flat_map(|history| &history.sessions).flat_map(|session| &session.calls);
-        for call in calls {
-            if call.deliveries == 1 && published.status(call.sequence) == Some(Status::Confirmed) {
+        let is_first_delivery = |call: &&HandlerCall| {
+            call.deliveries == 1 && published.status(call.sequence) == Some(Status::Confirmed)
+        };
+        consumers.visit_sessions(|session| {
+            for call in session.calls.iter().filter(is_first_delivery) {
                 let written_by_us = (call.id().0 + 1) * 1_000;
                 let first = self.all.partition_point(|resize| resize.requested_us < written_by_us);
                 let end = self.all.partition_point(|resize| resize.routed_us < call.started_us);
@@ -95,7 +97,7 @@ impl Resizes {
                     depths[index] = depths[index].max(depth);
                 }
             }
-        }
+        });
         let at_least = |min: u32| depths.iter().filter(|depth| **depth >= min).count();
         OverBacklog { resizes: at_least(1), back_to_back: at_least(2) }
     }
@@ -177,17 +179,18 @@ impl Resizer {
             self.request.send_replace(Some(self.current));
             let response = api.try_send(api.request(Method::POST, path).json(body)).await;
             let response = response.map(|it| (it.status, String::from_utf8_lossy(&it.body).into_owned()));
-            match response {
-                Ok((StatusCode::UNPROCESSABLE_ENTITY, _)) if kind == Kind::Rollback => break,
-                Ok((StatusCode::ACCEPTED | StatusCode::CONFLICT | StatusCode::SERVICE_UNAVAILABLE, _))
-                | Err(_) => {}
-                Ok(unexpected) => panic!("{path}: {unexpected:?}"),
-            }
+            // Whatever the response says, this or an earlier attempt may have taken effect.
             let routing: ProducerRouting = self.get("/producer-routing").await;
             if routing.shard_count == target && routing.metadata_version > self.routing.metadata_version {
                 self.routing = routing;
                 self.resizes.all.push(Resize { kind, requested_us, routed_us: now_us() });
                 break;
+            }
+            match response {
+                Ok((StatusCode::UNPROCESSABLE_ENTITY, _)) if kind == Kind::Rollback => break,
+                Ok((StatusCode::ACCEPTED | StatusCode::CONFLICT, _)) | Err(_) => {}
+                Ok((status, _)) if is_transient(status) => {}
+                Ok(unexpected) => panic!("{path}: {unexpected:?}"),
             }
             assert!(started.elapsed() < TIMEOUT, "{path} did not change the routing: {response:?}");
             sleep(POLL_INTERVAL).await;
@@ -225,7 +228,7 @@ impl Resizer {
         loop {
             let api = self.next_api();
             match api.try_send(api.request(Method::GET, &path)).await {
-                Ok(response) if response.status != StatusCode::SERVICE_UNAVAILABLE => {
+                Ok(response) if !is_transient(response.status) => {
                     return response.parse();
                 }
                 failure => assert!(started.elapsed() < TIMEOUT, "{path}: {failure:?}"),
@@ -238,4 +241,8 @@ impl Resizer {
         self.current = self.rng.random_range(0..self.apis.len());
         self.apis[self.current].clone()
     }
+}
+
+fn is_transient(status: StatusCode) -> bool {
+    matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
 }

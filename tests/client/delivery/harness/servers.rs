@@ -1,13 +1,15 @@
 //! The Redis deployment under test: one server or a cluster.
 
-use redis::aio::MultiplexedConnection;
-use rsc_client::{ConnectionSettings, RedisMode};
+use std::sync::Arc;
 
-use rsc_testkit::{RedisCluster, RedisServer};
+use rsc_client::{ConnectionSettings, RedisMode};
+use tokio::task::spawn_blocking;
+
+use rsc_testkit::{RedisCluster, RedisServer, wait_for};
 
 pub(crate) enum Servers {
     Single(Box<RedisServer>),
-    Cluster(RedisCluster),
+    Cluster(Arc<RedisCluster>),
 }
 
 impl Servers {
@@ -17,25 +19,34 @@ impl Servers {
 
     /// Starts a cluster of three masters that never fails over, because a failover can lose writes.
     pub(crate) fn cluster() -> Self {
-        let cluster = RedisCluster::start();
-        for index in cluster.indices() {
-            cluster.node(index).exec(&["CONFIG", "SET", "cluster-node-timeout", "3600000"]);
-        }
-        Servers::Cluster(cluster)
+        Self::cluster_with("cluster-node-timeout", "3600000")
     }
 
-    fn masters(&self) -> Vec<&RedisServer> {
+    /// Starts a cluster that fails over only on request. It keeps the short node timeout, which is
+    /// also the basis of the minimum time between elections.
+    pub(crate) fn cluster_with_manual_failover() -> Self {
+        Self::cluster_with("cluster-replica-no-failover", "yes")
+    }
+
+    fn cluster_with(setting: &str, value: &str) -> Self {
+        let servers = Servers::Cluster(Arc::new(RedisCluster::start()));
+        for node in servers.nodes() {
+            node.exec(&["CONFIG", "SET", setting, value]);
+        }
+        servers
+    }
+
+    /// Returns the masters and replicas, whose roles may change.
+    pub(super) fn nodes(&self) -> Vec<&RedisServer> {
         match self {
             Servers::Single(server) => vec![server],
-            Servers::Cluster(cluster) => {
-                cluster.masters().into_iter().map(|index| cluster.node(index)).collect()
-            }
+            Servers::Cluster(cluster) => cluster.indices().map(|index| cluster.node(index)).collect(),
         }
     }
 
-    /// Returns the URL of one master, from which clients discover the others.
+    /// Returns the URL of one node, from which clients discover the others.
     pub(crate) fn url(&self) -> String {
-        self.masters()[0].url()
+        self.nodes()[0].url()
     }
 
     /// Returns the flags that `rsc` needs in addition to `--redis-url`.
@@ -58,26 +69,32 @@ impl Servers {
         }
     }
 
-    /// Connects to the master of `key`.
-    pub(crate) async fn connection_for(&self, key: &str) -> MultiplexedConnection {
-        match self {
-            Servers::Single(server) => server.connection().await,
-            Servers::Cluster(cluster) => cluster.node(cluster.master_of(key)).connection().await,
-        }
+    /// Replaces the master of `key` with its synchronized replica, which loses no writes.
+    pub(super) async fn fail_over(&self, key: String) {
+        let Servers::Cluster(cluster) = self else { panic!("a single server cannot fail over") };
+        let cluster = Arc::clone(cluster);
+        let failover = spawn_blocking(move || {
+            cluster.wait_until_healthy();
+            cluster.take_over(cluster.replica_of(cluster.master_of(&key)));
+        });
+        failover.await.unwrap();
     }
 
     /// Closes all connections of the clients with this name.
     pub(crate) async fn disconnect(&self, client_name: &str) {
-        for master in self.masters() {
-            for port in master.client_ports(client_name).await {
-                let _: u64 = master.command(&["CLIENT", "KILL", "ADDR", &format!("127.0.0.1:{port}")]).await;
+        for node in self.nodes() {
+            for port in node.client_ports(client_name).await {
+                let _: u64 = node.command(&["CLIENT", "KILL", "ADDR", &format!("127.0.0.1:{port}")]).await;
             }
         }
     }
 
-    /// Sums a field of `INFO` over the masters.
+    /// Sums a field of `INFO` over all nodes.
     pub(crate) fn statistic(&self, name: &str) -> u64 {
-        let value = |master: &RedisServer| master.info("default").unwrap()[name].parse::<u64>().unwrap();
-        self.masters().into_iter().map(value).sum()
+        let value = |node: &RedisServer| {
+            let info = wait_for("Redis replies", || node.info("default").map_err(|error| error.to_string()));
+            info[name].parse::<u64>().unwrap()
+        };
+        self.nodes().into_iter().map(value).sum()
     }
 }

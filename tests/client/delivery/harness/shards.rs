@@ -1,17 +1,22 @@
 //! Accesses a stream's shards directly in Redis.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::{Duration, Instant};
 
 use redis::aio::MultiplexedConnection;
 use redis::streams::{
     StreamInfoConsumersReply, StreamInfoGroupsReply, StreamInfoStreamReply, StreamPendingCountReply,
-    StreamPendingReply, StreamRangeReply,
+    StreamRangeReply,
 };
 use redis::{Cmd, FromRedisValue};
 use rsc_protocol::keys::shard_key;
+use tokio::time::sleep;
 
 use super::history::{Id, id};
 use super::servers::Servers;
+use rsc_testkit::DEADLINE;
 
 /// The highest shard count that the tests use.
 pub(super) const MAX_SHARDS: u32 = 12;
@@ -28,7 +33,10 @@ pub(super) struct Shard {
     index: u32,
     pub(super) key: String,
     group: String,
-    pub(super) connection: MultiplexedConnection,
+    /// A connection to every node, by port.
+    nodes: Arc<HashMap<u16, MultiplexedConnection>>,
+    /// The port of the node that is assumed to be the key's master.
+    master: Arc<AtomicU16>,
 }
 
 /// The unfinished work in one shard.
@@ -42,13 +50,19 @@ pub(crate) struct Backlog {
 
 impl Shards {
     pub(crate) async fn of(redis: &Servers, prefix: &str, group: &str) -> Self {
-        let mut shards = Vec::new();
-        for index in 0..MAX_SHARDS {
-            let key = shard_key(prefix, index);
-            let connection = redis.connection_for(&key).await;
-            shards.push(Shard { index, key, group: group.to_owned(), connection });
+        let mut nodes = HashMap::new();
+        for node in redis.nodes() {
+            nodes.insert(node.port(), node.connection().await);
         }
-        Shards(shards)
+        let nodes = Arc::new(nodes);
+        let shard = |index| Shard {
+            index,
+            key: shard_key(prefix, index),
+            group: group.to_owned(),
+            nodes: Arc::clone(&nodes),
+            master: Arc::new(redis.nodes()[0].port().into()),
+        };
+        Shards((0..MAX_SHARDS).map(shard).collect())
     }
 
     pub(super) fn get(&self, index: u32) -> &Shard {
@@ -74,21 +88,36 @@ impl Shards {
         backlog
     }
 
-    /// Trims the messages that the group has acknowledged.
-    pub(crate) async fn trim(&self) {
+    /// Returns the number of messages in all shards.
+    pub(super) async fn stored(&self) -> u64 {
+        let mut stored = 0;
         for shard in &self.0 {
-            shard.trim().await;
+            stored += shard.query::<u64>(redis::cmd("XLEN").arg(&shard.key)).await.unwrap_or(0);
         }
+        stored
     }
 }
 
 impl Shard {
-    /// Returns `None` if the key does not exist.
-    async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Option<T> {
-        match command.query_async(&mut self.connection.clone()).await {
-            Ok(reply) => Some(reply),
-            Err(error) if error.code() == Some("NOGROUP") || error.detail() == Some("no such key") => None,
-            Err(error) => panic!("{}: {error}", self.key),
+    /// Runs a command on the key's current master. Returns `None` if the key does not exist.
+    pub(super) async fn query<T: FromRedisValue>(&self, command: &Cmd) -> Option<T> {
+        let started = Instant::now();
+        loop {
+            let mut connection = self.nodes[&self.master.load(Ordering::Relaxed)].clone();
+            let error = match command.query_async(&mut connection).await {
+                Ok(reply) => return Some(reply),
+                Err(error) => error,
+            };
+            if error.code() == Some("NOGROUP") || error.detail() == Some("no such key") {
+                return None;
+            }
+            // After these errors, the command has not run.
+            let is_retryable = matches!(error.code(), Some("MOVED" | "CLUSTERDOWN" | "LOADING"));
+            assert!(is_retryable && started.elapsed() < DEADLINE, "{}: {error}", self.key);
+            if let Some((address, _)) = error.redirect_node() {
+                self.master.store(address.rsplit_once(':').unwrap().1.parse().unwrap(), Ordering::Relaxed);
+            }
+            sleep(Duration::from_millis(5)).await;
         }
     }
 
@@ -128,16 +157,5 @@ impl Shard {
         let rows: StreamRangeReply =
             self.query(redis::cmd("XRANGE").arg(&self.key).arg(format!("({ms}-{number}")).arg("+")).await?;
         Some(rows.ids.iter().map(|row| row.get("sequence").unwrap()).collect())
-    }
-
-    async fn trim(&self) -> Option<u64> {
-        // Query this first: anything delivered between the two queries has a higher ID.
-        let (delivered, _) = self.delivered_until().await?;
-        let (ms, number) = match self.query(redis::cmd("XPENDING").arg(&self.key).arg(&self.group)).await? {
-            StreamPendingReply::Data(data) => id(&data.start_id).min(delivered),
-            _ => delivered,
-        };
-        self.query(redis::cmd("XTRIM").arg(&self.key).arg("MINID").arg("~").arg(format!("{ms}-{number}")))
-            .await
     }
 }
