@@ -80,7 +80,7 @@ def test_authentication_and_tls(servers: Servers) -> None:
             certificate_file=certificate,
             key_file=key,
         )
-        # The first coordinator is down.
+        # One coordinator is down.
         urls = [f"https://127.0.0.1:{free_port()}", url] if credentials is login else url
         return dict(coordinator=urls, coordinator_ca_file=ca, redis=redis, credentials=credentials)
 

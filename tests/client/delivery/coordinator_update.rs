@@ -10,6 +10,7 @@ use rsc_protocol::admin::GroupState;
 use tokio::task::JoinSet;
 
 use crate::delivery::harness::{Deployment, ProcessHistory, Published, Status, check, count, now_us};
+use crate::support::affinity_rank;
 use rsc_testkit::{DaemonBuilder, wait_until};
 
 const COORDINATORS: usize = 10;
@@ -79,7 +80,10 @@ async fn moves_no_shard_and_delivers_exactly_once() {
         producers.spawn(publish(producer, Arc::clone(&next), Arc::clone(&handled), Arc::clone(&ends)));
     }
     let started_us = now_us();
-    for index in 0..COORDINATORS {
+    // Follow the clients from one coordinator to the next.
+    let mut indexes = Vec::from_iter(0..COORDINATORS);
+    indexes.sort_by_key(|index| affinity_rank(deployment.coordinators.port(*index), "g"));
+    for index in indexes {
         let so_far = count(&handled);
         deployment.coordinators.replace(index).await;
         wait_until("messages are handled", async || count(&handled) >= so_far + 100).await;

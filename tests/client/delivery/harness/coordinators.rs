@@ -138,6 +138,10 @@ impl Coordinators {
         self.instances.len()
     }
 
+    pub(crate) fn port(&self, index: usize) -> u16 {
+        self.instances[index].0.port()
+    }
+
     pub(crate) fn urls(&self) -> Vec<String> {
         self.instances.iter().map(|(proxy, _)| format!("http://127.0.0.1:{}", proxy.port())).collect()
     }
