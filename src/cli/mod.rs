@@ -143,6 +143,14 @@ pub(crate) enum ConfigCommand {
     Show(ConfigArguments),
 }
 
+/// Subcommands of `rsc repair`.
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum RepairCommand {
+    /// Rebuild the group index by scanning all keys
+    Index(Box<RepairIndexArguments>),
+    Shards(Box<RepairShardsArguments>),
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -180,12 +188,4 @@ mod tests {
             assert!(parsed("--redis-url").is_ok(), "{tool:?}");
         }
     }
-}
-
-/// Subcommands of `rsc repair`.
-#[derive(Clone, Debug, Subcommand)]
-pub(crate) enum RepairCommand {
-    /// Rebuild the group index by scanning all keys
-    Index(Box<RepairIndexArguments>),
-    Shards(Box<RepairShardsArguments>),
 }
