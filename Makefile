@@ -34,6 +34,8 @@ check: test
 
 lint: ## Run clippy and rustdoc with warnings as errors
 	$(CARGO) clippy --locked --workspace --all-targets --features rsc-python/extension -- -D warnings
+	@# Unlike the test builds, this gets no features from dev-dependencies.
+	$(CARGO) check --locked --bin rsc
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
 fix: ## Apply clippy fixes and format the code
