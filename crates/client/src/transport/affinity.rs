@@ -44,6 +44,10 @@ impl Affinity {
         &self.urls[instance]
     }
 
+    pub(super) fn has_alternative(&self) -> bool {
+        self.urls.len() > 1
+    }
+
     /// Switches to the next instance, unless a concurrent request already has.
     pub(super) fn fail_over(&self, from: usize, now: Instant) {
         let mut state = self.state.lock();

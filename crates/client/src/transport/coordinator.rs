@@ -150,8 +150,8 @@ impl CoordinatorClient {
                 if let Ok(mut segments) = url.path_segments_mut() {
                     segments.pop_if_empty().push("readyz");
                 }
-                let response = client.get(url).timeout(timeout).send().await;
-                if response.is_ok_and(|response| response.status() == StatusCode::OK) {
+                let probe = async { client.get(url).timeout(timeout).send().await?.json().await };
+                if probe.await.is_ok_and(|body: serde_json::Value| body["status"] == "UP") {
                     return affinity.fail_back(instance);
                 }
             }
@@ -281,8 +281,14 @@ impl CoordinatorClient {
             .get(RETRY_AFTER)
             .and_then(|seconds| seconds.to_str().ok()?.parse().ok())
             .map(Duration::from_secs);
+        let http_error = response.error_for_status_ref().err();
         let ErrorBody { error_code, message } = response.json().await.unwrap_or_default();
-        if status.is_server_error() {
+        // Without a code, the response is not from a coordinator, and another URL may reach one.
+        let is_foreign = error_code.is_empty() && retry_after.is_none() && self.affinity.has_alternative();
+        if let Some(error) = http_error.filter(|_| is_foreign) {
+            return Err(self.on_transport_error(instance, error));
+        }
+        if status.is_server_error() || status.is_redirection() {
             self.affinity.fail_over(instance, Instant::now());
         }
         let code = if error_code.is_empty() { status.to_string() } else { error_code };
