@@ -40,7 +40,7 @@ def optional_text(name: str, value: object) -> str | None:
 def texts(name: str, value: object) -> list[str]:
     """Accepts one string or several."""
     if isinstance(value, str):
-        return [value]
+        return [text(name, value)]
     if not isinstance(value, list | tuple):
         raise wrong_type(name, "str or a list of str", value)
     return [text(f"each item of {name}", item) for item in value]

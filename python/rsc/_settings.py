@@ -120,10 +120,11 @@ def connection(
         raise check.wrong_type("redis", "a URL or RedisSettings", redis)
     if not isinstance(credentials, Credentials | None):
         raise check.wrong_type("credentials", "Credentials", credentials)
+    settings = RedisSettings(check.text("redis", redis)) if isinstance(redis, str) else redis
     return {
         "stream": check.text("stream", stream),
         "coordinators": check.texts("coordinator", coordinator),
-        "redis": (RedisSettings(redis) if isinstance(redis, str) else redis)._values,
+        "redis": {**settings._values, "is_url": isinstance(redis, str)},
         "credentials": credentials._call if credentials else (),
         "coordinator_ca_file": check.optional_path("coordinator_ca_file", coordinator_ca_file),
         **check.durations(command_timeout=command_timeout, request_timeout=request_timeout),

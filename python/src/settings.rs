@@ -61,6 +61,8 @@ pub(crate) fn credentials(call: Vec<String>) -> Credentials {
 #[pyo3(from_item_all)]
 pub(crate) struct Redis {
     pub(crate) urls: Vec<String>,
+    /// Whether the application passed a plain URL instead of `RedisSettings`.
+    is_url: bool,
     is_cluster: bool,
     pub(crate) sentinel_master: Option<String>,
     username: Option<String>,
@@ -96,7 +98,11 @@ impl Redis {
             node_mappings: self.node_mappings,
             client_name: client_name.to_owned(),
             connect_timeout: self.connect_timeout.unwrap_or(defaults.connect_timeout),
-            name_style: SettingNameStyle::PythonArguments,
+            name_style: if self.is_url {
+                SettingNameStyle::PythonUrl
+            } else {
+                SettingNameStyle::PythonArguments
+            },
             ..defaults
         }
     }

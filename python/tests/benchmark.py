@@ -2,11 +2,13 @@
 
 Run it with `scripts/python bench`. Every contender reads the same backlog in its own group, and
 reads each message's payload. The clock runs from the first message to the last acknowledgement.
+Exits with code 1 if a consumer misses its target.
 """
 
 import argparse
 import asyncio
 import statistics
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -115,10 +117,15 @@ def main() -> None:
     parser_name = "hiredis" if redis.utils.HIREDIS_AVAILABLE else "its Python parser"
     print(f"{arguments.messages:,} messages; redis-py {redis.__version__} with {parser_name}\n")
     print("| Consumer | Messages per second | Of the loop | Target |\n| --- | ---: | ---: | ---: |")
+    missed = []
     for name, _, target in CONTENDERS:
         ratio = rates[name] / rates[BASELINE]
         verdict = f"{target:.0%}, {'met' if ratio >= target else 'MISSED'}" if target else ""
         print(f"| {name} | {rates[name]:,.0f} | {ratio:.0%} | {verdict} |")
+        if target and ratio < target:
+            missed.append(name)
+    if missed:
+        sys.exit(f"error: missed the target: {', '.join(missed)}")
 
 
 if __name__ == "__main__":

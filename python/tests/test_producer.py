@@ -134,6 +134,11 @@ def test_accepts_huge_limits(stream: Stream) -> None:
         assert number(consumer.receive(2**63 - 1, timeout=math.inf)[0]) == 0
 
 
+def test_names_the_argument_of_an_invalid_url() -> None:
+    with pytest.raises(rsc.ConfigError, match="^redis: not a redis URL"):
+        rsc.Producer("orders", coordinator="http://a", redis="localhost").start()
+
+
 def test_omits_secrets_from_reprs_and_errors() -> None:
     redis = rsc.RedisSettings("redis://:secret@a:port", password="secret")
     credentials = rsc.Credentials.login("user", "secret")

@@ -12,6 +12,8 @@ pub enum SettingNameStyle {
     StructFields,
     /// Arguments of `RedisSettings` in the Python package: `urls`.
     PythonArguments,
+    /// Like `PythonArguments`, for a client whose `redis` argument is a plain URL: `redis`.
+    PythonUrl,
 }
 
 /// A setting that an error refers to.
@@ -69,8 +71,11 @@ impl Setting {
             SettingNameStyle::ConfigKeys => key,
             SettingNameStyle::CliFlags => flag,
             SettingNameStyle::StructFields => field,
-            SettingNameStyle::PythonArguments if self == Self::SentinelMaster => "sentinel_master",
-            SettingNameStyle::PythonArguments => field.rsplit_once("::").map_or(field, |(_, name)| name),
+            SettingNameStyle::PythonUrl if self == Self::Urls => "redis",
+            SettingNameStyle::PythonArguments | SettingNameStyle::PythonUrl => match self {
+                Self::SentinelMaster => "sentinel_master",
+                _ => field.rsplit_once("::").map_or(field, |(_, name)| name),
+            },
         }
     }
 }
@@ -113,7 +118,11 @@ impl Hint {
     /// Formats the hint with setting names in `style`.
     #[must_use]
     pub fn render(&self, style: SettingNameStyle) -> String {
-        let name = |setting: Setting| setting.name(style);
+        let name = |setting: Setting| match (setting, style) {
+            // In a sentence, `redis` alone would mean the server.
+            (Setting::Urls, SettingNameStyle::PythonUrl) => "the redis URL",
+            _ => setting.name(style),
+        };
         let (urls, mode) = (name(Setting::Urls), name(Setting::Mode));
         match self {
             Self::Check(settings) => {
