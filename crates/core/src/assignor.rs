@@ -7,15 +7,6 @@ use rsc_protocol::ShardSet;
 use crate::model::group::Group;
 use crate::model::member_map::Targets;
 
-/// Assigns each of `shards` to one of `members`, which must be distinct.
-///
-/// Shard counts differ by at most one, and as few shards as possible move relative to `previous`.
-/// The result is deterministic, and empty if there are no members.
-#[must_use]
-pub fn assign(previous: &Targets, members: &[&str], shards: impl Into<ShardSet>) -> Targets {
-    assign_with_history(previous, members, shards, |_, _| Some(MetadataVersion(0)), &Targets::default())
-}
-
 /// Calls [`assign_with_history`] with the grant history of `group`.
 pub(crate) fn assign_for_group(
     group: &Group,
@@ -28,7 +19,10 @@ pub(crate) fn assign_for_group(
     assign_with_history(previous, members, shards, granted_at, returning)
 }
 
-/// Like [`assign`], but uses history to choose which shards move.
+/// Assigns each of `shards` to one of `members`, which must be distinct.
+///
+/// Shard counts differ by at most one, and as few shards as possible move relative to `previous`.
+/// The result is deterministic, and empty if there are no members.
 ///
 /// `granted_at` returns the version at which a member received a shard, or `None` if the shard is
 /// still pending. `returning` contains the former targets of rejoining members.

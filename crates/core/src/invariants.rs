@@ -118,7 +118,7 @@ impl Group {
     }
 
     fn validate_owners(&self, findings: &mut Findings) {
-        // Runs after every metadata change; a vector is ten times faster than a map here.
+        // Runs after every metadata change; a vector avoids the lookups of a map.
         let mut owners: Vec<Option<&str>> = vec![None; self.read_set().end()];
         let mut beyond: BTreeMap<u32, &str> = BTreeMap::new();
         for (id, member) in self.live_members() {

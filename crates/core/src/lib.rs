@@ -78,7 +78,7 @@ pub mod mutants;
 pub mod resharding;
 mod serde_util;
 
-pub use assignor::{assign, assign_with_history};
+pub use assignor::assign_with_history;
 pub use codec::changelog::{CHANGELOG_LEN, Changes, changelog_fields, changes_since, has_changelog};
 pub use codec::delta::catch_up;
 pub use codec::error::LoadError;

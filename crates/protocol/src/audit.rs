@@ -3,8 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::entry_id::EntryId;
 use crate::error::ErrorCode;
-use crate::monitoring::EntryId;
 use crate::time::Timestamp;
 
 /// An attempted mutation and its outcome.

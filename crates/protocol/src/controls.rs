@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::monitoring::EntryId;
+use crate::entry_id::EntryId;
 use crate::{ShardSet, Timestamp};
 
 /// The upper bound on any group's own lease, in milliseconds.

@@ -3,9 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The recommended client reaction to an error.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAction {
     /// The request is invalid; retrying it unchanged will not help.
     FixRequest,
@@ -175,8 +173,8 @@ error_codes! {
     GroupMaxSizeReached = ("GROUP_MAX_SIZE_REACHED", 422, CallOperator),
     /// There were too many failed logins from this address, or mutations by this user.
     ///
-    /// The limits are under `security.rate-limit`. Behind a proxy all callers share one address, so
-    /// prefer tokens to Basic authentication.
+    /// The limits are under `security.rate-limit`. Behind a proxy all callers share one address,
+    /// unless the proxy is listed in `security.trusted-proxies`.
     RateLimitExceeded = ("RATE_LIMIT_EXCEEDED", 429, Retry),
     /// The coordinator hit a bug.
     ///

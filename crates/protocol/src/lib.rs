@@ -10,6 +10,7 @@ pub mod auth;
 pub mod controls;
 mod counters;
 pub mod diagnostics;
+mod entry_id;
 pub mod envelope;
 pub mod error;
 pub mod hash;

@@ -21,11 +21,7 @@ impl PartialSchema for ErrorCode {
     }
 }
 
-impl ToSchema for ErrorCode {
-    fn name() -> Cow<'static, str> {
-        "ErrorCode".into()
-    }
-}
+impl ToSchema for ErrorCode {}
 
 impl PartialSchema for Timestamp {
     fn schema() -> RefOr<Schema> {
@@ -37,11 +33,7 @@ impl PartialSchema for Timestamp {
     }
 }
 
-impl ToSchema for Timestamp {
-    fn name() -> Cow<'static, str> {
-        "Timestamp".into()
-    }
-}
+impl ToSchema for Timestamp {}
 
 impl PartialSchema for EntryId {
     fn schema() -> RefOr<Schema> {
@@ -71,8 +63,4 @@ impl PartialSchema for FieldText {
     }
 }
 
-impl ToSchema for FieldText {
-    fn name() -> Cow<'static, str> {
-        "FieldText".into()
-    }
-}
+impl ToSchema for FieldText {}

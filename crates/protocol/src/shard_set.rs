@@ -161,10 +161,6 @@ impl utoipa::PartialSchema for ShardSet {
 
 #[cfg(feature = "openapi")]
 impl utoipa::ToSchema for ShardSet {
-    fn name() -> std::borrow::Cow<'static, str> {
-        "ShardSet".into()
-    }
-
     fn schemas(schemas: &mut Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::schema::Schema>)>) {
         schemas.push((ShardRef::name().into_owned(), <ShardRef as utoipa::PartialSchema>::schema()));
     }

@@ -30,5 +30,5 @@ pub use error::{
 };
 pub use topology::cluster::Cluster;
 pub use topology::sentinel::Sentinels;
-pub use topology::slots::{key_slot, parse_slotless_nodes, parse_slotless_shards};
+pub use topology::slots::{parse_slotless_nodes, parse_slotless_shards};
 pub use values::{text, unexpected};

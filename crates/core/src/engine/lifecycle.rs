@@ -25,6 +25,7 @@ use crate::model::member_map::Members;
 use crate::model::migration::Migration;
 use crate::model::ordering::KeyOrder;
 use crate::model::tombstone::Tombstone;
+pub use crate::model::tombstone::absent_group_version;
 
 /// Tombstone times further in the future than this are treated as corrupt and clamped.
 const MAX_TOMBSTONE_LEAD_MS: u64 = 3_600_000;
@@ -142,15 +143,6 @@ pub fn create_in_stream(
         ..Write::new(full_write(&group), None, group.updated_at)
     };
     Creation { group, write }
-}
-
-/// Returns the `metadataVersion` of routing requested through a group that does not exist.
-///
-/// Older producers ignore a version below the one they have cached. The Unix time in milliseconds
-/// exceeds every version of the deleted group, and keeps increasing when other groups are deleted.
-#[must_use]
-pub fn absent_group_version(now: Timestamp) -> MetadataVersion {
-    MetadataVersion(u64::try_from(now.as_millis()).unwrap_or(0))
 }
 
 /// Returns the last time at which any consumer may still read a shard of `group`.

@@ -289,6 +289,11 @@ impl Group {
         self.metadata_correction.is_some()
     }
 
+    /// Returns the start time of the active correction, which also identifies it.
+    pub(crate) fn correction_started_at(&self) -> Option<Timestamp> {
+        self.metadata_correction.as_ref().map(|correction| correction.requested_at)
+    }
+
     /// Returns whether the targets partition the unpaused shards among the assignable members.
     pub(crate) fn has_valid_targets(&self) -> bool {
         let (read_set, paused) = (self.read_set(), self.paused_shards());

@@ -105,7 +105,7 @@ pub struct LeaseState {
 
 impl LeaseState {
     pub(crate) fn to_json(&self) -> Option<String> {
-        // Preallocate: growing the buffer costs as much as serialising.
+        // Runs for every heartbeat, so avoid growing the buffer.
         let mut json = Vec::with_capacity(320 + 192 * self.shard_progress.len());
         serde_json::to_writer(&mut json, self).ok()?;
         String::from_utf8(json).ok()

@@ -1,6 +1,6 @@
 //! A map from member id with hashed lookup and sorted iteration.
 //!
-//! A heartbeat looks up its member about twenty times, which is too slow with a `BTreeMap` in large
+//! A heartbeat looks up its member many times, which is too slow with a `BTreeMap` in large
 //! groups (ADR 0028).
 
 use std::cmp::Ordering;

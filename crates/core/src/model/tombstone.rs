@@ -36,3 +36,12 @@ impl Tombstone {
         self.stream_prefix == group.stream_prefix() && self.consumer_group == group.consumer_group()
     }
 }
+
+/// Returns the `metadataVersion` of routing requested through a group that does not exist.
+///
+/// Older producers ignore a version below the one they have cached. The Unix time in milliseconds
+/// exceeds every version of the deleted group, and keeps increasing when other groups are deleted.
+#[must_use]
+pub fn absent_group_version(now: Timestamp) -> MetadataVersion {
+    MetadataVersion(u64::try_from(now.as_millis()).unwrap_or(0))
+}

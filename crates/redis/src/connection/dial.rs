@@ -218,7 +218,7 @@ impl Dialer {
         Ok((connection, Driver(tokio::spawn(driver))))
     }
 
-    /// Names the connection, preloads scripts and checks the server's mode. Returns the client ID.
+    /// Names the connection, preloads scripts and checks the server's mode.
     ///
     /// Most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
     /// affected reports them with more context.

@@ -1,14 +1,13 @@
 //! The cluster slot map and parsers for the `CLUSTER` commands.
 
 use redis::Value;
+use rsc_protocol::hash::CLUSTER_SLOTS;
 
 use crate::config::address::{Address, NodeMappings};
 use crate::values::text;
 
-const SLOTS: u16 = 16_384;
-
 /// Returns the cluster slot of `key`, honouring hash tags.
-pub fn key_slot(key: &str) -> u16 {
+pub(crate) fn key_slot(key: &str) -> u16 {
     let tag = key.split_once('{').and_then(|(_, rest)| rest.split_once('}')).map(|(tag, _)| tag);
     rsc_protocol::hash::redis_slot(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))
 }
@@ -60,7 +59,7 @@ impl SlotMap {
     /// Returns the number of slots without a master.
     pub(crate) fn unserved(&self) -> u32 {
         let served: u32 = self.0.iter().map(|range| u32::from(range.last - range.first) + 1).sum();
-        u32::from(SLOTS).saturating_sub(served)
+        u32::from(CLUSTER_SLOTS).saturating_sub(served)
     }
 }
 
@@ -118,7 +117,7 @@ fn is_text(value: &Value, wanted: &str) -> bool {
 
 fn slot(value: Value) -> Option<u16> {
     match value {
-        Value::Int(number) => u16::try_from(number).ok().filter(|slot| *slot < SLOTS),
+        Value::Int(number) => u16::try_from(number).ok().filter(|slot| *slot < CLUSTER_SLOTS),
         _ => None,
     }
 }

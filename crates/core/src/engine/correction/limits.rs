@@ -4,7 +4,7 @@
 //! adds to a *debt*: twice the time for which it suspends grants. The debt is repaid in real time
 //! while no correction runs, and evidence is ignored while it is too high.
 
-use rsc_protocol::{HeartbeatRequest, Timestamp};
+use rsc_protocol::HeartbeatRequest;
 
 use crate::engine::txn::GroupTxn;
 
@@ -39,7 +39,8 @@ pub(super) fn allow_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> boo
 pub(super) fn charge_start(txn: &mut GroupTxn<'_>) {
     // A restart costs at most as much as a start, even if the clock has jumped in between.
     let lease = txn.longest_lease();
-    let suspended = active_since(txn).map_or(lease, |since| txn.now.since(since).clamp(0, lease));
+    let suspended =
+        txn.group.correction_started_at().map_or(lease, |since| txn.now.since(since).clamp(0, lease));
     set_debt(txn, debt(txn).saturating_add(suspended.saturating_mul(DEBT_PER_SUSPENDED_MS)));
 }
 
@@ -48,13 +49,9 @@ pub(super) fn resume_repayment(txn: &mut GroupTxn<'_>) {
     set_debt(txn, debt(txn));
 }
 
-fn active_since(txn: &GroupTxn<'_>) -> Option<Timestamp> {
-    txn.group.metadata_correction.as_ref().map(|correction| correction.requested_at)
-}
-
 /// Returns the debt in milliseconds. During a correction it keeps the value of the last start.
 fn debt(txn: &GroupTxn<'_>) -> i64 {
-    let at = active_since(txn).unwrap_or(txn.now);
+    let at = txn.group.correction_started_at().unwrap_or(txn.now);
     txn.group.correction_debt_until.map_or(0, |until| until.since(at).max(0))
 }
 

@@ -17,7 +17,6 @@ use rsc_protocol::{
 
 use super::command::{Command, Outcome};
 use super::event::Transition;
-use super::lifecycle::absent_group_version;
 use super::txn::GroupTxn;
 use super::{holds, membership, ownership};
 use crate::engine::correction::claims::{
@@ -25,6 +24,7 @@ use crate::engine::correction::claims::{
 };
 use crate::model::group::{Correction, CorrectionStarter, HoldCause};
 use crate::model::member::{Member, Termination};
+use crate::model::tombstone::absent_group_version;
 
 /// An unknown member further ahead than this is assumed to belong to a different group.
 const MAX_PLAUSIBLE_VERSION_LEAD: u64 = 1_000_000;
@@ -133,10 +133,6 @@ fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
     txn.emit(Transition::CorrectionBegun { observed_metadata_version: observed.max(version), again });
 }
 
-fn correction_id(txn: &GroupTxn<'_>) -> Option<Timestamp> {
-    txn.group.metadata_correction.as_ref().map(|correction| correction.requested_at)
-}
-
 /// Returns the response status for an accepted heartbeat.
 ///
 /// Joins and leaves get `OK` even during a correction, but with no shards assigned.
@@ -155,7 +151,7 @@ pub(crate) fn status(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Status {
 
 /// Records that the member has synchronised.
 pub(crate) fn acknowledge(txn: &mut GroupTxn<'_>, id: &str) {
-    let Some(started_at) = correction_id(txn) else { return };
+    let Some(started_at) = txn.group.correction_started_at() else { return };
     if let Some(member) = txn.touch(id) {
         member.lease.synchronised_in_correction = Some(started_at);
     }
@@ -186,7 +182,7 @@ fn is_in_sync(txn: &GroupTxn<'_>, request: &HeartbeatRequest, member: &Member) -
         return false;
     }
     let current = request.metadata_version == txn.stored_version && token_matches(request, &txn.stored_token);
-    let matches_last_response = member.lease.sent_in_correction == correction_id(txn)
+    let matches_last_response = member.lease.sent_in_correction == txn.group.correction_started_at()
         && member.lease.sent_version == Some(request.metadata_version)
         && token_matches(request, member.lease.sent_token.as_deref().unwrap_or_default());
     current || (matches_last_response && !mutant!(AcknowledgementsVoid))
@@ -321,7 +317,7 @@ pub(crate) fn update_acknowledged_members(txn: &mut GroupTxn<'_>) {
 /// Stores the version and token sent to a member, for [`is_in_sync`].
 pub(crate) fn record_response(txn: &mut GroupTxn<'_>, id: &str) {
     let (version, token) = (txn.group.metadata_version, txn.group.metadata_token.clone());
-    let started_at = correction_id(txn);
+    let started_at = txn.group.correction_started_at();
     if let Some(member) = txn.touch(id) {
         member.lease.sent_in_correction = started_at;
         member.lease.sent_version = Some(version);

@@ -3,8 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use rsc_core::{ShardSet, Targets, assign, assign_with_history};
+use rsc_core::{ShardSet, Targets, assign_with_history};
 use rsc_protocol::MetadataVersion;
+
+/// Assigns shards as if all previous targets had been granted at the same time.
+fn assign(previous: &Targets, members: &[&str], shards: impl Into<ShardSet>) -> Targets {
+    assign_with_history(previous, members, shards, |_, _| Some(MetadataVersion(0)), &Targets::default())
+}
 
 fn targets(rows: &[(&str, &[u32])]) -> Targets {
     rows.iter().map(|(id, shards)| ((*id).to_owned(), shards.iter().copied().collect())).collect()

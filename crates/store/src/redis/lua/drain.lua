@@ -8,7 +8,7 @@
 local MAX_COUNT = 100
 -- XRANGE returns payloads, so counting also stops at this size.
 local MAX_COUNT_BYTES = 262144
--- Commands (about 8 µs each) that one script call may spend on pending entries.
+-- Commands that one script call may spend on pending entries.
 local RESUMABLE_BUDGET = 2000
 local ATOMIC_BUDGET = 10000
 -- The budget when the shard is known to be blocked and only the counts are needed.
