@@ -172,7 +172,7 @@ pub trait GroupIndex: Send + Sync + 'static {
 /// Locks streams, and creates, checks and deletes their shards.
 #[async_trait]
 pub trait StreamAdmin: Send + Sync + 'static {
-    /// Acquires the stream mutex, which serializes group creation on one stream prefix.
+    /// Acquires the stream mutex, which serializes creation, resharding and data operations.
     ///
     /// Returns the holder if another token has it.
     async fn lock_stream(

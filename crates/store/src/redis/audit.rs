@@ -1,17 +1,12 @@
 //! The audit trail as a Redis stream.
 
-use std::time::Instant as Clock;
-
 use async_trait::async_trait;
 use rsc_protocol::monitoring::EntryId;
-use rsc_redis::{CommandError, ConnectionRole};
-use tokio::time::Instant;
 
 use super::RedisStore;
 use crate::api::audit::AuditTrail;
 use crate::api::stream_reads::HistoryPage;
 use crate::api::types::StoreError;
-use crate::metrics;
 
 #[async_trait]
 impl AuditTrail for RedisStore {
@@ -20,12 +15,7 @@ impl AuditTrail for RedisStore {
         let max_len = max_len.to_string();
         let arguments = ["XADD", "MAXLEN", "~", &max_len, "*", "entry", entry];
         let command = redis::cmd(arguments[0]).arg(&key).arg(&arguments[1..]).to_owned();
-        let started = Clock::now();
-        let deadline = Instant::now() + self.command_timeout;
-        let replies =
-            self.client.multi_key_pipeline(ConnectionRole::Bulk, &[(key.clone(), command)], deadline).await;
-        metrics::record_latency("append_audit", started.elapsed());
-        match replies.map_err(CommandError::into_error)?.pop() {
+        match self.monitoring_pipeline("append_audit", &[(key.clone(), command)]).await?.pop() {
             Some(Err(error)) if error.is_out_of_memory() => self.write_when_full(&key, &arguments).await,
             Some(Err(server_error)) => Err(server_error.with_key(&key).into_error()),
             _ => Ok(()),

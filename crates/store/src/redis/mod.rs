@@ -11,7 +11,6 @@ mod admin;
 mod audit;
 mod commit;
 mod cursors;
-mod drain;
 mod fences;
 mod preflight;
 mod provision;
@@ -20,10 +19,10 @@ mod routing;
 mod sample;
 mod scripts;
 mod settings;
+mod stream_admin;
 mod stream_data;
 mod stream_reads;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -31,7 +30,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use redis::{Cmd, ToRedisArgs, Value};
-use rsc_core::{RoutingState, ShardSet, StoreVersion, Tombstone, Write, WriteKind};
+use rsc_core::{RoutingState, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
@@ -44,11 +43,9 @@ pub use self::preflight::commands::REQUIRED_COMMANDS;
 use self::reply::{ScriptReply, WriteReply};
 use self::scripts::{SCRIPTS, Script};
 pub use self::settings::RedisSettings;
-use crate::api::drain::{DrainStatus, ShardDeletion};
-use crate::api::traits::{GroupIndex, HealthCheck, MetadataStore, StreamAdmin};
+use crate::api::traits::{GroupIndex, MetadataStore};
 use crate::api::types::{
-    AccessCheck, LockResult, MutexToken, ProvisionError, ReadResult, RenewOutcome, ReplicaShortfall,
-    StoreError, WriteOutcome,
+    LockResult, MutexToken, ReadResult, RenewOutcome, ReplicaShortfall, StoreError, WriteOutcome,
 };
 use crate::fields::{
     HashUpdate, TOMBSTONE_IDENTITY_LEN, initial_version, partial_create, tombstone_fields, wrong_index_type,
@@ -433,87 +430,5 @@ impl GroupIndex for RedisStore {
 
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
         self.index_command("SREM", "index_remove", group).await.map(|_| ())
-    }
-}
-
-#[async_trait]
-impl StreamAdmin for RedisStore {
-    async fn lock_stream(
-        &self,
-        stream_prefix: &str,
-        token: &MutexToken,
-    ) -> Result<Option<String>, StoreError> {
-        let mutex = self.keys.stream_mutex(stream_prefix);
-        let result = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
-        let (kind, mut reply) = ScriptReply::parse(result.map_err(CommandError::into_error)?, &mutex)?;
-        if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
-    }
-
-    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
-        self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token).await
-    }
-
-    async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
-        self.release_mutex(&self.keys.stream_mutex(stream_prefix), token).await
-    }
-
-    async fn provision(
-        &self,
-        stream_prefix: &str,
-        consumer_group: &str,
-        shards: &ShardSet,
-    ) -> Result<(), ProvisionError> {
-        provision::provision(&self.client, stream_prefix, consumer_group, shards, self.command_timeout).await
-    }
-
-    async fn check_drained(
-        &self,
-        stream_prefix: &str,
-        shards: &ShardSet,
-        coordinated: &[String],
-    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-        drain::check_drained(self, stream_prefix, shards, coordinated).await
-    }
-
-    async fn shard_times(
-        &self,
-        stream_prefix: &str,
-        shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
-        drain::shard_times(self, stream_prefix, shards).await
-    }
-
-    async fn delete_shard(
-        &self,
-        stream_prefix: &str,
-        shard: u32,
-        coordinated: &[String],
-        not_after: Timestamp,
-    ) -> Result<ShardDeletion, StoreError> {
-        drain::delete(self, stream_prefix, shard, coordinated, not_after).await
-    }
-}
-
-#[async_trait]
-impl HealthCheck for RedisStore {
-    async fn ping(&self) -> Result<Timestamp, StoreError> {
-        reply::parse_time(self.run_command("ping", &self.keys.groups(), &redis::cmd("TIME")).await?)
-    }
-
-    async fn preflight(&self) -> Result<(), StoreError> {
-        preflight::preflight(self).await
-    }
-
-    async fn check_access(
-        &self,
-        groups: &[GroupKey],
-        ordered_streams: &BTreeSet<&str>,
-        provisioning: bool,
-    ) -> Result<AccessCheck, StoreError> {
-        preflight::check_access(self, groups, ordered_streams, provisioning).await
-    }
-
-    fn kind(&self) -> &'static str {
-        "redis"
     }
 }

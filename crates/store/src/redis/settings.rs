@@ -60,8 +60,7 @@ impl RedisSettings {
                 return Err(self.connection.invalid(Setting::Other(name), InvalidValue::TooShort));
             }
         }
-        let scripts = SCRIPTS.all().iter().map(|script| script.source).collect();
-        let connection = ConnectionSettings { scripts, ..self.connection.clone() };
+        let connection = ConnectionSettings { scripts: SCRIPTS.sources(), ..self.connection.clone() };
         connection.check()?;
         Ok(connection)
     }

@@ -15,9 +15,9 @@ use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
 
 use super::RedisStore;
-use super::drain::parse_blocker;
 use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
+use super::stream_admin::parse_blocker;
 use crate::api::sample::{SampleOptions, ShardSample};
 use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,

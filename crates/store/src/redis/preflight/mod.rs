@@ -7,27 +7,79 @@ pub(crate) mod key_acl;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use rsc_protocol::GroupKey;
+use async_trait::async_trait;
+use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClient, ServerError, text};
 use tokio::time::Instant;
 
 use super::RedisStore;
+use super::reply::parse_time;
+use crate::api::traits::HealthCheck;
 use crate::api::types::{AccessCheck, StoreError};
 
 #[derive(Debug, thiserror::Error)]
 #[error("the redis user may not run WAIT, which redis.wait-replicas requires: {0}")]
 struct WaitDenied(ServerError);
 
-/// Connects to every master and checks its commands and permissions.
-///
-/// Shard permissions depend on stream names, so only [`check_access`] covers them.
-pub(super) async fn preflight(store: &RedisStore) -> Result<(), StoreError> {
-    store.suppress_warnings.store(true, Ordering::Relaxed);
-    let result = run_preflight(store).await;
-    store.suppress_warnings.store(false, Ordering::Relaxed);
-    // The first real request must not fail with an error cached during startup.
-    store.client.reset_backoff();
-    result
+#[async_trait]
+impl HealthCheck for RedisStore {
+    async fn ping(&self) -> Result<Timestamp, StoreError> {
+        parse_time(self.run_command("ping", &self.keys.groups(), &redis::cmd("TIME")).await?)
+    }
+
+    /// Connects to every master and checks its commands and permissions.
+    ///
+    /// Shard permissions depend on stream names, so only [`Self::check_access`] covers them.
+    async fn preflight(&self) -> Result<(), StoreError> {
+        self.suppress_warnings.store(true, Ordering::Relaxed);
+        let result = run_preflight(self).await;
+        self.suppress_warnings.store(false, Ordering::Relaxed);
+        // The first real request must not fail with an error cached during startup.
+        self.client.reset_backoff();
+        result
+    }
+
+    /// Finds revoked permissions, many of which are used too rarely for a failed command to show them.
+    async fn check_access(
+        &self,
+        groups: &[GroupKey],
+        ordered_streams: &BTreeSet<&str>,
+        provisioning: bool,
+    ) -> Result<AccessCheck, StoreError> {
+        let mut check = AccessCheck {
+            missing_permissions: Vec::new(),
+            write_error: self.missing_commands().await?,
+            all_masters_affected: true,
+            out_of_memory: None,
+        };
+        if check.write_error.is_some() {
+            return Ok(check);
+        }
+        for key in self.probe_keys() {
+            let probe = self.probe_acl(&key).await?;
+            let write_error = probe.write_error();
+            check.all_masters_affected &= write_error.is_some();
+            check.write_error = check.write_error.or(write_error);
+            check.out_of_memory = check.out_of_memory.or_else(|| probe.out_of_memory().cloned());
+            if let Some(missing) = probe.missing_permissions(self.keys.prefix()) {
+                check.missing_permissions.push(missing);
+                break;
+            }
+        }
+        // Commands denied on the whole prefix would only be reported again for each key.
+        if check.missing_permissions.is_empty() {
+            check.missing_permissions = self.missing_metadata_permissions(groups).await?;
+        }
+        let streams = groups.iter().map(GroupKey::stream_prefix).collect();
+        check
+            .missing_permissions
+            .extend(self.missing_shard_permissions(&streams, ordered_streams, provisioning).await?);
+        Ok(check)
+    }
+
+    fn kind(&self) -> &'static str {
+        "redis"
+    }
 }
 
 async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
@@ -54,44 +106,6 @@ async fn run_preflight(store: &RedisStore) -> Result<(), StoreError> {
     }
     warn_if_replica(store, deadline).await;
     Ok(())
-}
-
-/// Finds revoked permissions, many of which are used too rarely for a failed command to show them.
-pub(super) async fn check_access(
-    store: &RedisStore,
-    groups: &[GroupKey],
-    ordered_streams: &BTreeSet<&str>,
-    provisioning: bool,
-) -> Result<AccessCheck, StoreError> {
-    let mut check = AccessCheck {
-        missing_permissions: Vec::new(),
-        write_error: store.missing_commands().await?,
-        all_masters_affected: true,
-        out_of_memory: None,
-    };
-    if check.write_error.is_some() {
-        return Ok(check);
-    }
-    for key in store.probe_keys() {
-        let probe = store.probe_acl(&key).await?;
-        let write_error = probe.write_error();
-        check.all_masters_affected &= write_error.is_some();
-        check.write_error = check.write_error.or(write_error);
-        check.out_of_memory = check.out_of_memory.or_else(|| probe.out_of_memory().cloned());
-        if let Some(missing) = probe.missing_permissions(store.keys.prefix()) {
-            check.missing_permissions.push(missing);
-            break;
-        }
-    }
-    // Commands denied on the whole prefix would only be reported again for each key.
-    if check.missing_permissions.is_empty() {
-        check.missing_permissions = store.missing_metadata_permissions(groups).await?;
-    }
-    let streams = groups.iter().map(GroupKey::stream_prefix).collect();
-    check
-        .missing_permissions
-        .extend(store.missing_shard_permissions(&streams, ordered_streams, provisioning).await?);
-    Ok(check)
 }
 
 async fn check_wait_permission(store: &RedisStore, key: &str, deadline: Instant) -> Result<(), StoreError> {

@@ -1,7 +1,8 @@
-//! Drain checks and deletion of removed shards (protocol: "Resharding").
+//! The stream mutex, and the drain check and deletion of removed shards (protocol: "Resharding").
 
 use std::collections::BTreeMap;
 
+use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
 use rsc_core::ShardSet;
@@ -9,11 +10,12 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_redis::CommandError;
 
-use super::RedisStore;
-use super::reply::{self, bytes, list, number, row, text, unexpected};
+use super::reply::{ScriptReply, bytes, list, number, parse_time, row, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
+use super::{RedisStore, provision};
 use crate::api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
-use crate::api::types::StoreError;
+use crate::api::traits::StreamAdmin;
+use crate::api::types::{MutexToken, ProvisionError, StoreError};
 
 /// Number of shards checked concurrently.
 const MAX_IN_FLIGHT: usize = 16;
@@ -33,20 +35,83 @@ enum DrainReply {
     Undecided(Vec<DrainBlocker>, Vec<Vec<u8>>),
 }
 
-pub(super) async fn check_drained(
-    store: &RedisStore,
-    stream_prefix: &str,
-    shards: &ShardSet,
-    coordinated: &[String],
-) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
-    stream::iter(shards.iter())
-        .map(|shard| async move {
-            let status = check_shard(store, &shard_key(stream_prefix, shard), coordinated).await?;
-            Ok((shard, status))
+#[async_trait]
+impl StreamAdmin for RedisStore {
+    async fn lock_stream(
+        &self,
+        stream_prefix: &str,
+        token: &MutexToken,
+    ) -> Result<Option<String>, StoreError> {
+        let mutex = self.keys.stream_mutex(stream_prefix);
+        let result = self.run(&SCRIPTS.lock, &[&mutex], &[token.as_str(), &self.mutex_ttl]).await;
+        let (kind, mut reply) = ScriptReply::parse(result.map_err(CommandError::into_error)?, &mutex)?;
+        if kind == "busy" { reply.text().map(Some) } else { Ok(None) }
+    }
+
+    async fn extend_stream_lock(&self, stream_prefix: &str, token: &MutexToken) -> Result<bool, StoreError> {
+        self.renew_mutex(&self.keys.stream_mutex(stream_prefix), token).await
+    }
+
+    async fn unlock_stream(&self, stream_prefix: &str, token: &MutexToken) -> Result<(), StoreError> {
+        self.release_mutex(&self.keys.stream_mutex(stream_prefix), token).await
+    }
+
+    async fn provision(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<(), ProvisionError> {
+        provision::provision(&self.client, stream_prefix, consumer_group, shards, self.command_timeout).await
+    }
+
+    async fn check_drained(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        coordinated: &[String],
+    ) -> Result<BTreeMap<u32, DrainStatus>, StoreError> {
+        stream::iter(shards.iter())
+            .map(|shard| async move {
+                let status = check_shard(self, &shard_key(stream_prefix, shard), coordinated).await?;
+                Ok((shard, status))
+            })
+            .buffer_unordered(MAX_IN_FLIGHT)
+            .try_collect()
+            .await
+    }
+
+    async fn shard_times(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
+        let times = shards.iter().map(|shard| async move {
+            let key = shard_key(stream_prefix, shard);
+            let reply = self.run::<&str>(&SCRIPTS.shard_time, &[&key], &[]).await;
+            Ok((shard, parse_time(reply.map_err(CommandError::into_error)?)?))
+        });
+        stream::iter(times).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+    }
+
+    async fn delete_shard(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        coordinated: &[String],
+        not_after: Timestamp,
+    ) -> Result<ShardDeletion, StoreError> {
+        let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
+        let not_after = vec![not_after.as_millis().to_string().into_bytes()];
+        Ok(match run_check(self, &SCRIPTS.delete_shard, &[&key, &fence], coordinated, &not_after).await? {
+            DrainReply::TooLate => ShardDeletion::TooLate,
+            DrainReply::Absent => ShardDeletion::Absent,
+            DrainReply::Drained { .. } => ShardDeletion::Deleted,
+            DrainReply::Blocked(blockers) | DrainReply::Undecided(blockers, _) => {
+                ShardDeletion::NotEmpty { blockers }
+            }
         })
-        .buffer_unordered(MAX_IN_FLIGHT)
-        .try_collect()
-        .await
+    }
 }
 
 async fn check_shard(
@@ -73,38 +138,6 @@ fn into_status(reply: DrainReply) -> DrainStatus {
             DrainStatus::NotEmpty { blockers }
         }
     }
-}
-
-pub(super) async fn shard_times(
-    store: &RedisStore,
-    stream_prefix: &str,
-    shards: &ShardSet,
-) -> Result<BTreeMap<u32, Timestamp>, StoreError> {
-    let times = shards.iter().map(|shard| async move {
-        let key = shard_key(stream_prefix, shard);
-        let reply = store.run::<&str>(&SCRIPTS.shard_time, &[&key], &[]).await;
-        Ok((shard, reply::parse_time(reply.map_err(CommandError::into_error)?)?))
-    });
-    stream::iter(times).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
-}
-
-pub(super) async fn delete(
-    store: &RedisStore,
-    stream_prefix: &str,
-    shard: u32,
-    coordinated: &[String],
-    not_after: Timestamp,
-) -> Result<ShardDeletion, StoreError> {
-    let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
-    let not_after = vec![not_after.as_millis().to_string().into_bytes()];
-    Ok(match run_check(store, &SCRIPTS.delete_shard, &[&key, &fence], coordinated, &not_after).await? {
-        DrainReply::TooLate => ShardDeletion::TooLate,
-        DrainReply::Absent => ShardDeletion::Absent,
-        DrainReply::Drained { .. } => ShardDeletion::Deleted,
-        DrainReply::Blocked(blockers) | DrainReply::Undecided(blockers, _) => {
-            ShardDeletion::NotEmpty { blockers }
-        }
-    })
 }
 
 async fn run_check(
