@@ -179,12 +179,14 @@ pub enum HeartbeatError {
         field: &'static str,
     },
     /// An optional string is too long.
-    #[error("{field} has {bytes} bytes: at most {MAX_NAME_BYTES} are allowed")]
+    #[error("{field} has {bytes} bytes: at most {max} are allowed")]
     TextTooLong {
         /// The JSON name of the field.
         field: &'static str,
         /// Its length in bytes.
         bytes: usize,
+        /// The limit in bytes.
+        max: usize,
     },
     /// An optional identifier was sent empty.
     #[error("{field} is empty: omit it or set a value")]
@@ -222,7 +224,7 @@ impl HeartbeatRequest {
         for (field, text, must_not_be_empty) in texts {
             let Some(text) = text else { continue };
             if text.len() > MAX_NAME_BYTES {
-                return Err(HeartbeatError::TextTooLong { field, bytes: text.len() });
+                return Err(HeartbeatError::TextTooLong { field, bytes: text.len(), max: MAX_NAME_BYTES });
             }
             if must_not_be_empty && text.is_empty() {
                 return Err(HeartbeatError::TextEmpty { field });
@@ -235,9 +237,9 @@ impl HeartbeatRequest {
                 ("shardProgress.lastAckedId", row.last_acked_id.as_ref()),
             ];
             for (field, text) in texts {
-                let bytes = text.map_or(0, String::len);
-                if bytes > MAX_NAME_BYTES * 2 {
-                    return Err(HeartbeatError::TextTooLong { field, bytes });
+                let (bytes, max) = (text.map_or(0, String::len), MAX_NAME_BYTES * 2);
+                if bytes > max {
+                    return Err(HeartbeatError::TextTooLong { field, bytes, max });
                 }
             }
         }
