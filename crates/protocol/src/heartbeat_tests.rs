@@ -107,3 +107,11 @@ fn only_revoked_with_nothing_in_flight_is_finished() {
     assert!(!report(RevokingState::Revoked, 1).is_finished());
     assert!(!report(RevokingState::Draining, 0).is_finished());
 }
+
+#[test]
+fn reports_the_limit_of_long_progress_fields() {
+    let row =
+        serde_json::json!({"shard": {"shardIndex": 1}, "streamKey": "x".repeat(1025), "pendingCount": 0});
+    let error = parse(with("shardProgress", serde_json::json!([row]))).unwrap_err();
+    assert!(error.contains("streamKey has 1025 bytes: at most 1024 are allowed"), "{error}");
+}
