@@ -57,6 +57,13 @@ fn no_violation_with_rollbacks() {
     assert_no_violations(FaultMix::Rollback);
 }
 
+/// Redis loses the metadata of a resize, and its fences several seconds later.
+#[test]
+fn allows_unread_messages_for_one_ttl_after_the_fences_are_lost() {
+    let plan = StreamPlan { seed: 91_000_427, faults: FaultMix::Rollback, mutant: None };
+    assert_eq!(run_stream(plan, false).violation, None);
+}
+
 #[test]
 fn no_violation_with_all_faults() {
     assert_no_violations(FaultMix::All);

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use rsc_protocol::ordering::ShardLayout;
+
 use super::ledger::LostActivation;
 use super::world::{Event, GroupStorage, MAX_SHARDS, StreamWorld};
 
@@ -109,19 +111,31 @@ impl StreamWorld {
         if self.rng.chance(0.7) {
             self.lose_raise(shard);
         } else if let Some(stream) = self.streams.keys.get_mut(&shard) {
-            self.counts.lost_fences += 1;
+            let layout = stream.fence.layout;
             (stream.fence, stream.before_raise) = Default::default();
             // Consumers take a stamp above the fence for a copy, and stop waiting.
             stream.messages.iter().for_each(|id| self.order.exempt(*id));
+            self.on_fence_lost(layout);
             self.log(|_| format!("REDIS LOSES THE KEY of fence {shard}"));
         }
     }
 
     pub(super) fn lose_raise(&mut self, shard: u32) {
+        let layout = self.streams.keys.get(&shard).and_then(|stream| stream.fence.layout);
         let Some(ids) = self.streams.undo_raise(shard) else { return };
-        self.counts.lost_fences += 1;
+        self.on_fence_lost(layout);
         ids.iter().for_each(|id| self.ledger.deleted(*id));
         self.log(|_| format!("REDIS LOSES the last raise of fence {shard}, and messages {ids:?}"));
+    }
+
+    /// A fence that outlived its activation has kept passing the lost layout to producers, so they
+    /// may use that layout for another routing TTL.
+    fn on_fence_lost(&mut self, layout: Option<ShardLayout>) {
+        self.counts.lost_fences += 1;
+        let until = self.now + self.params.routing_ttl + self.params.max_publish_delay;
+        let added = layout.map(|layout| layout.previous_shard_count..layout.shard_count);
+        let activations = self.ledger.lost_activations.iter_mut();
+        activations.filter(|it| Some(&it.shards) == added.as_ref()).for_each(|it| it.until = until);
     }
 
     pub(crate) fn restore(&mut self, group: usize) {
