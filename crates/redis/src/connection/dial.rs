@@ -165,7 +165,22 @@ impl Dialer {
         };
         let (mut connection, driver) = opened.map_err(|error| self.connect_error(error, endpoint))?;
         self.initialize(&mut connection, endpoint).await?;
+        // Not earlier: Redis disconnects an unauthenticated client that sends a long script, which
+        // can discard its `NOAUTH` reply.
+        self.preload_scripts(&mut connection).await.map_err(|error| self.connect_error(error, endpoint))?;
         Ok(Established { connection, driver })
+    }
+
+    /// Ignores error replies, because a script that is not loaded is sent on first use.
+    async fn preload_scripts(&self, connection: &mut MultiplexedConnection) -> RedisResult<()> {
+        if self.scripts.is_empty() || matches!(self.kind, ServerKind::Sentinel | ServerKind::Any) {
+            return Ok(());
+        }
+        let mut pipeline = redis::pipe();
+        for script in &self.scripts {
+            pipeline.cmd("SCRIPT").arg("LOAD").arg(*script);
+        }
+        pipeline.ignore_errors().query_async::<Vec<RedisResult<Value>>>(connection).await.map(drop)
     }
 
     /// Performs the TLS handshake, probing for a plaintext server if it is slow.
@@ -218,7 +233,7 @@ impl Dialer {
         Ok((connection, Driver(tokio::spawn(driver))))
     }
 
-    /// Names the connection, preloads scripts and checks the server's mode.
+    /// Names the connection and checks the server's mode.
     ///
     /// Most error replies (`LOADING`, `NOPERM`) are ignored here. The first command that is
     /// affected reports them with more context.
@@ -232,11 +247,6 @@ impl Dialer {
         pipeline.cmd("INFO").arg("server");
         if self.kind == ServerKind::Master {
             pipeline.cmd("ROLE");
-        }
-        if !matches!(self.kind, ServerKind::Sentinel | ServerKind::Any) {
-            for script in &self.scripts {
-                pipeline.cmd("SCRIPT").arg("LOAD").arg(*script);
-            }
         }
         let replies: Vec<RedisResult<Value>> = pipeline
             .ignore_errors()

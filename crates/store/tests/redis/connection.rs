@@ -101,6 +101,18 @@ async fn retries_authentication() {
     assert!(names.contains("name=rsc:rsc ") && names.contains("user=rsc "), "{names}");
 }
 
+/// Redis disconnects an unauthenticated client that sends an argument of more than 16 KiB.
+#[tokio::test]
+async fn reports_missing_password_despite_long_scripts() {
+    let server = RedisServer::start_with_password("s3cret");
+    let mut settings = rsc_redis::ConnectionSettings::new(server.url());
+    settings.scripts = vec![" ".repeat(16 << 20).leak()];
+    let deployment = rsc_redis::Deployment::new(&settings).unwrap();
+    let deadline = tokio::time::Instant::now() + rsc_testkit::DEADLINE;
+    let error = deployment.client.connect(deadline).await.unwrap_err();
+    assert!(error.to_string().contains("NOAUTH"), "{error:?}");
+}
+
 #[tokio::test]
 async fn reports_missing_password() {
     let server = RedisServer::start_with_password("s3cret");
