@@ -51,7 +51,12 @@ async fn waiting_messages_leave_room_for_older_ones() {
     let gate = Arc::new(Semaphore::new(0));
     let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(1).max_buffer_bytes(1);
     let _consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
-    wait_until("a new shard was read", async || !pending_entries(&redis, 3).await.is_empty()).await;
+    // The old shard may have taken the whole budget first, so let its messages finish one by one.
+    wait_until("a new shard was read", async || {
+        gate.add_permits(1);
+        !pending_entries(&redis, 3).await.is_empty()
+    })
+    .await;
     gate.add_permits(400);
     expect_in_key_order(&log, 400).await;
 }
