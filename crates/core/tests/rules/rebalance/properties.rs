@@ -22,7 +22,7 @@ struct Process {
     sends_sequence: bool,
     /// Stops revoked shards immediately and never reports them.
     legacy: bool,
-    /// When each shard was received.
+    /// When each shard was last received. It is kept while the shard drains.
     started: std::collections::BTreeMap<u32, Timestamp>,
     sequence: u64,
     epoch: HeartbeatEpoch,
@@ -124,10 +124,7 @@ impl Process {
                 if !self.legacy {
                     self.draining.extend(self.reading.difference(&assigned));
                 }
-                self.started.retain(|shard, _| self.reading.contains(shard));
-                for shard in &assigned {
-                    self.started.entry(*shard).or_insert(now);
-                }
+                self.started.extend(assigned.difference(&self.reading).map(|shard| (*shard, now)));
                 self.draining.retain(|shard| !assigned.contains(shard));
                 self.reading = assigned;
                 if self.leaving {
@@ -530,10 +527,27 @@ impl World {
     }
 }
 
+fn run(actions: &[Action]) {
+    let mut world = World::new();
+    for action in actions {
+        world.act(action);
+    }
+    world.heal();
+}
+
+/// `a` is granted the shards of `b` before the loss is detected, and drains them while it leaves.
+#[test]
+fn tolerates_overlap_while_draining_after_undetected_loss() {
+    let deliver = Action::Deliver { message: 0, keep: false, lost: false };
+    let heartbeat = |process| vec![Action::Send(process), deliver.clone()];
+    let loss = vec![Action::Advance(100), Action::Rollback(2)];
+    run(&[heartbeat(1), heartbeat(1), loss, heartbeat(0), vec![Action::Leave(0)], heartbeat(0)].concat());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
-        cases: std::env::var("RSC_PROPERTY_CASES").ok().and_then(|n| n.parse().ok()).unwrap_or(400),
-        max_shrink_iters: std::env::var("RSC_PROPERTY_SHRINK").ok().and_then(|n| n.parse().ok()).unwrap_or(20_000),
+        cases: 400,
+        max_shrink_iters: 20_000,
         failure_persistence: None,
         .. ProptestConfig::default()
     })]
@@ -542,10 +556,6 @@ proptest! {
     fn keeps_single_reader_and_converges(
         actions in prop::collection::vec(action(), 1..120),
     ) {
-        let mut world = World::new();
-        for action in &actions {
-            world.act(action);
-        }
-        world.heal();
+        run(&actions);
     }
 }
