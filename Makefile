@@ -1,8 +1,8 @@
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
-.PHONY: help dev test verify check lint fix docs redis simulate chaos delivery soak fuzz bench \
-  upgrade-test container-test kubernetes-test
+.PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery soak \
+  fuzz bench upgrade-test container-test kubernetes-test
 
 CARGO ?= cargo
 
@@ -47,6 +47,11 @@ docs: ## Regenerate the CLI, metrics and error references
 
 redis:
 	@scripts/install-tools redis
+
+CASES ?= 20000
+properties: ## Run the property tests on new random cases (CASES, PROPTEST_RNG_SEED)
+	PROPTEST_CASES=$(CASES) $(CARGO) test --locked --workspace --test rules -- \
+	  ::properties:: rebalance::assignor:: mutated_snapshot
 
 SEEDS ?= 0..10000
 WORLD ?= group
