@@ -215,21 +215,24 @@ async fn skips_url_that_is_not_a_coordinator() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 4).await;
-    let web_server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let web_port = web_server.local_addr().unwrap().port();
-    let mut proxies = [web_port, daemon.port()].map(rsc_testkit::Proxy::start);
-    proxies.sort_by_key(|proxy| crate::support::affinity_rank(proxy.port(), "billing"));
-    proxies[0].set_upstream(Some(web_port));
-    proxies[1].set_upstream(Some(daemon.port()));
-    tokio::spawn(async move {
-        while let Ok((mut socket, _)) = web_server.accept().await {
-            let _request = socket.read(&mut [0; 4096]).await;
-            let _sent = socket.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await;
-        }
-    });
-    let producer =
-        builder(&proxies[0].http_url(), &redis).coordinator(proxies[1].http_url()).start().await.unwrap();
-    publish(&producer, 0).await.unwrap();
+    for status in ["404 Not Found", "401 Unauthorized"] {
+        let web_server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let web_port = web_server.local_addr().unwrap().port();
+        let mut proxies = [web_port, daemon.port()].map(rsc_testkit::Proxy::start);
+        proxies.sort_by_key(|proxy| crate::support::affinity_rank(proxy.port(), "billing"));
+        proxies[0].set_upstream(Some(web_port));
+        proxies[1].set_upstream(Some(daemon.port()));
+        tokio::spawn(async move {
+            while let Ok((mut socket, _)) = web_server.accept().await {
+                let _request = socket.read(&mut [0; 4096]).await;
+                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
+                let _sent = socket.write_all(response.as_bytes()).await;
+            }
+        });
+        let producer =
+            builder(&proxies[0].http_url(), &redis).coordinator(proxies[1].http_url()).start().await.unwrap();
+        publish(&producer, 0).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "current_thread")]

@@ -204,7 +204,7 @@ impl CoordinatorClient {
         self.check_credentials(instance, response, hint).await
     }
 
-    /// Turns a 401 into a fatal error.
+    /// Turns a coordinator's 401 into a fatal error.
     async fn check_credentials(
         &self,
         instance: usize,
@@ -214,7 +214,7 @@ impl CoordinatorClient {
         if response.status() != StatusCode::UNAUTHORIZED {
             return Ok(response);
         }
-        let ErrorBody { message, .. } = response.json().await.unwrap_or_default();
+        let ErrorBody { message, .. } = self.read_error(instance, response).await?;
         Err(RequestError::Unauthorized { url: http::redact(self.affinity.url(instance)), message, hint })
     }
 
@@ -281,13 +281,7 @@ impl CoordinatorClient {
             .get(RETRY_AFTER)
             .and_then(|seconds| seconds.to_str().ok()?.parse().ok())
             .map(Duration::from_secs);
-        let http_error = response.error_for_status_ref().err();
-        let ErrorBody { error_code, message } = response.json().await.unwrap_or_default();
-        // Without a code, the response is not from a coordinator, and another URL may reach one.
-        let is_foreign = error_code.is_empty() && retry_after.is_none() && self.affinity.has_alternative();
-        if let Some(error) = http_error.filter(|_| is_foreign) {
-            return Err(self.on_transport_error(instance, error));
-        }
+        let ErrorBody { error_code, message } = self.read_error(instance, response).await?;
         if status.is_server_error() || status.is_redirection() {
             self.affinity.fail_over(instance, Instant::now());
         }
@@ -299,6 +293,20 @@ impl CoordinatorClient {
             message,
             retry_after,
         })
+    }
+
+    /// Reads the body of an error response.
+    ///
+    /// Without an error code or `Retry-After`, the response is not from a coordinator. It counts as
+    /// a transport error if there is another URL to try.
+    async fn read_error(&self, instance: usize, response: Response) -> Result<ErrorBody, RequestError> {
+        let may_skip = self.affinity.has_alternative() && !response.headers().contains_key(RETRY_AFTER);
+        let http_error = response.error_for_status_ref().err();
+        let body: ErrorBody = response.json().await.unwrap_or_default();
+        match http_error.filter(|_| may_skip && body.error_code.is_empty()) {
+            Some(error) => Err(self.on_transport_error(instance, error)),
+            None => Ok(body),
+        }
     }
 
     fn on_transport_error(&self, instance: usize, error: reqwest::Error) -> RequestError {
