@@ -45,7 +45,7 @@ use crate::query::lookup::StreamFilter;
 use crate::query::presence::{Presence, presence};
 use crate::query::streams::{MessagesQuery, StreamReader};
 use crate::query::{group, health, list, routing};
-use crate::resharding::commands::ScaleOutcome;
+use crate::resharding::commands::{RollbackOutcome, ScaleOutcome};
 use crate::resharding::watcher::Resharder;
 use crate::runtime::watchdog::monitor_request_thread;
 use crate::services::Services;
@@ -336,10 +336,12 @@ impl Coordinator {
         group: &GroupKey,
         resharding_id: &str,
         request: RollbackRequest,
-    ) -> Result<MigrationResponse> {
-        let mut row = resharding::commands::roll_back(&self.resharder, group, resharding_id, request).await?;
-        row.warnings = warnings::of_resharding(&self.services, group.stream_prefix(), None).await;
-        Ok(row)
+    ) -> Result<RollbackOutcome> {
+        let mut outcome =
+            resharding::commands::roll_back(&self.resharder, group, resharding_id, request).await?;
+        outcome.migration.warnings =
+            warnings::of_resharding(&self.services, group.stream_prefix(), None).await;
+        Ok(outcome)
     }
 
     /// Recreates a stream's missing shard keys and Redis consumer groups, starting at ID 0.

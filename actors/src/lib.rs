@@ -100,6 +100,6 @@ pub use query::health::{GroupHealth, GroupOverview};
 pub use query::list::{GroupList, GroupQuery};
 pub use query::lookup::StreamFilter;
 pub use query::streams::MessagesQuery;
-pub use resharding::commands::ScaleOutcome;
+pub use resharding::commands::{RollbackOutcome, ScaleOutcome};
 pub use rsc_store::DeadLetterAction;
 pub use rsc_store::TRACE_TARGET;

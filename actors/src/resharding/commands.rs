@@ -39,6 +39,15 @@ pub enum ScaleOutcome {
     Planned(ScalePlan),
 }
 
+/// The result of a rollback request.
+#[derive(Debug)]
+pub struct RollbackOutcome {
+    /// The migration's current status.
+    pub migration: MigrationResponse,
+    /// Whether an earlier request had already started the rollback.
+    pub is_repeat: bool,
+}
+
 /// Implements [`Coordinator::scale`](crate::Coordinator::scale).
 pub(crate) async fn scale(
     resharder: &Arc<Resharder>,
@@ -260,7 +269,7 @@ pub(crate) async fn roll_back(
     group: &GroupKey,
     resharding_id: &str,
     request: RollbackRequest,
-) -> Result<MigrationResponse> {
+) -> Result<RollbackOutcome> {
     check_reason(&request.requested_by, &request.reason, "the migration is rolled back")?;
     let (this, group, id) = (Arc::clone(resharder), group.clone(), resharding_id.to_owned());
     let in_doubt = Some(InDoubt::Rollback(id.clone()));
@@ -273,7 +282,7 @@ pub(crate) async fn roll_back(
         let RollbackRequest { requested_by, reason } = &request;
         metrics::admin_operation("rollback", &result);
         match &result {
-            Ok(MigrationResponse { state, .. }) => {
+            Ok(RollbackOutcome { migration: MigrationResponse { state, .. }, .. }) => {
                 tracing::info!(%group, resharding_id = id, ?state, requested_by, reason, "rolled back");
                 this.watch(WatchStream { prefix: prefix.to_owned(), immediately: true });
             }
@@ -290,7 +299,7 @@ async fn roll_back_locked(
     id: &str,
     request: &RollbackRequest,
     token: &MutexToken,
-) -> Result<MigrationResponse> {
+) -> Result<RollbackOutcome> {
     let prefix = group.stream_prefix();
     let groups = index::load_stream_groups(services, prefix).await?;
     if groups.iter().all(|found| found.key != *group) {
@@ -302,8 +311,8 @@ async fn roll_back_locked(
     }
     check_no_correction(&groups)?;
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::Rollback(id.to_owned()));
-    let is_rolling_back = migrations().any(|(_, migration)| migration.state.is_rollback());
-    if !is_rolling_back {
+    let is_repeat = migrations().any(|(_, migration)| migration.state.is_rollback());
+    if !is_repeat {
         let published = migrations().any(|(_, migration)| migration.activated_at.is_some());
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
@@ -344,5 +353,5 @@ async fn roll_back_locked(
         row.waits_for = describe_wait(&pass.next);
         row.waits_until = pass.next.wake_at;
     }
-    Ok(row)
+    Ok(RollbackOutcome { migration: row, is_repeat })
 }

@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::ScaleOutcome;
+use rsc_actors::{RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::SkipWaitRequest;
 use rsc_protocol::resharding::{MigrationResponse, RollbackRequest, ScaleRequest};
@@ -71,11 +71,14 @@ pub(crate) async fn roll_back(
     state: Data<AppState>,
     JsonBody(request): JsonBody<RollbackRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.roll_back(&group, &resharding_id, request).await?;
-    let [mut from, mut to] = audited_states(&response);
-    (to["reshardingId"], from["state"]) = (json!(response.resharding_id), json!(response.state));
-    record_change(&http, to, from);
-    Ok(json_response(HttpResponse::Accepted(), &response))
+    let RollbackOutcome { migration, is_repeat } =
+        state.coordinator.roll_back(&group, &resharding_id, request).await?;
+    if !is_repeat {
+        let [mut from, mut to] = audited_states(&migration);
+        (to["reshardingId"], from["state"]) = (json!(migration.resharding_id), json!(migration.state));
+        record_change(&http, to, from);
+    }
+    Ok(json_response(HttpResponse::Accepted(), &migration))
 }
 
 /// `GET …/migrations/{id}`.

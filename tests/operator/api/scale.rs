@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use reqwest::{Method, StatusCode};
+use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, ScalePlan, ScaleResponse};
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
@@ -241,6 +242,11 @@ async fn scale_is_idempotent_and_rejects_other_targets() {
     // Rollback is idempotent.
     let again = stream.roll_back(&id).await;
     assert_eq!((again.state, again.rollback), (MigrationState::RollingBack, row.rollback.clone()));
+    // Only the first request is audited as a change. The newest entry is listed first.
+    let audit: AuditResponse = api.get("/coord/v1/monitoring/audit").await.parse();
+    let entries = audit.entries.into_iter().filter_map(|row| row.entry).filter(|it| it.action == "roll_back");
+    let counts: Vec<_> = entries.map(|it| it.after.map(|after| after["shardCount"].clone())).collect();
+    assert_eq!(counts, [None, Some(json!(3))]);
     let note = row.rollback.unwrap();
     assert_eq!((note.requested_by.as_str(), note.reason.as_str()), ("test", "no longer needed"));
     assert!(stream.counts().await.iter().all(|(count, running)| (*count, running) == (3, &Some(id.clone()))));

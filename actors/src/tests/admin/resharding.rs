@@ -184,10 +184,10 @@ fn scales_to_zero_rolls_back_and_scales_out() {
         let rejected = coordinator.roll_back(&groups[1], &id, rollback.clone()).await;
         assert_eq!(code(rejected), "ROLLBACK_NOT_ALLOWED");
         let id = scale(&coordinator, 5).await.unwrap();
-        let row = coordinator.roll_back(&groups[1], &id, rollback.clone()).await.unwrap();
+        let row = coordinator.roll_back(&groups[1], &id, rollback.clone()).await.unwrap().migration;
         assert_eq!(row.state, MigrationState::RollingBack);
         wait_for_migration(&coordinator, &groups, &id, 0, MigrationState::RolledBack).await;
-        let again = coordinator.roll_back(&groups[0], &id, rollback.clone()).await.unwrap();
+        let again = coordinator.roll_back(&groups[0], &id, rollback.clone()).await.unwrap().migration;
         assert_eq!(again.state, MigrationState::RolledBack, "rollback is idempotent");
         assert_eq!(
             code(coordinator.roll_back(&groups[0], "reshard-x", rollback).await),
