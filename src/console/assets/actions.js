@@ -18,7 +18,7 @@ export function auditFields(session) {
     sessionStorage.setItem(REQUESTER_KEY, name.input.value.trim());
     return { requestedBy: name.input.value.trim(), reason: reason.input.value.trim() };
   };
-  return { fields: [name.element, reason.element], reason: reason.input, body };
+  return { fields: [name.element, reason.element], body };
 }
 
 /** Opens a dialog that shows a server-side dry run, and sends the change only after that. */

@@ -45,11 +45,11 @@ export function path(...segments) {
 }
 
 export function monitoringPath(group, ...rest) {
-  return `monitoring/streams/${path(group.stream)}/groups/${path(group.name)}${rest.length ? `/${path(...rest)}` : ""}`;
+  return `monitoring/${adminPath(group, ...rest)}`;
 }
 
 export function adminPath(group, ...rest) {
-  return `streams/${path(group.stream)}/groups/${path(group.name)}${rest.length ? `/${path(...rest)}` : ""}`;
+  return path("streams", group.stream, "groups", group.name, ...rest);
 }
 
 export function url(endpoint) {
@@ -75,8 +75,8 @@ export async function responseError(response, method) {
   return new ApiError(response.status, body, requestId);
 }
 
-async function send(method, endpoint, body, { signal, timeout = TIMEOUT_MS, ignoreUnauthorized = false } = {}) {
-  const signals = [AbortSignal.timeout(timeout)];
+async function send(method, endpoint, body, { signal, ignoreUnauthorized = false } = {}) {
+  const signals = [AbortSignal.timeout(TIMEOUT_MS)];
   if (signal) signals.push(signal);
   let response;
   try {
@@ -97,7 +97,7 @@ async function send(method, endpoint, body, { signal, timeout = TIMEOUT_MS, igno
       if (error.status === 401 && !ignoreUnauthorized) unauthorizedHandler();
       throw error;
     }
-    const message = error.name === "TimeoutError" ? `timed out after ${timeout / 1000} s` : "the coordinator is unreachable";
+    const message = error.name === "TimeoutError" ? `timed out after ${TIMEOUT_MS / 1000} s` : "the coordinator is unreachable";
     const suffix = method === "GET" ? "" : UNKNOWN_OUTCOME;
     throw new ApiError(0, { errorCode: "NO_ANSWER", message: message + suffix, inDoubt: method !== "GET" }, null);
   }
@@ -122,6 +122,6 @@ export function post(endpoint, body, options) {
   return send("POST", endpoint, body, options);
 }
 
-export function remove(endpoint, body, options) {
-  return send("DELETE", endpoint, body, options);
+export function remove(endpoint, body) {
+  return send("DELETE", endpoint, body);
 }

@@ -2,7 +2,7 @@
 
 import { h, badge, button, replace, table } from "./dom.js";
 import { get } from "./api.js";
-import { count, time } from "./format.js";
+import { count, isKnown, time } from "./format.js";
 import { PollStatus } from "./live.js";
 
 const PAGE_SIZE = 50;
@@ -67,7 +67,7 @@ export class AuditPage {
       [h("strong", {}, entry.action.replaceAll("_", " ")), entry.dryRun ? [" ", badge("dry run")] : null, h("small", { class: "name path", title: `${entry.method} ${entry.path}` }, readable(entry.path))],
       entry.reason ?? h("span", { class: "muted" }, "none given"),
       [badge(entry.outcome, KINDS[entry.outcome]), entry.message ? h("small", { class: "why" }, entry.message) : null, h("small", { title: `request ${entry.requestId}, instance ${entry.instanceId}` }, entry.status ? `HTTP ${entry.status}` : "no response")],
-      [entry.before !== null && entry.before !== undefined ? change("before", entry.before) : null, entry.after !== null && entry.after !== undefined ? change("after", entry.after) : null],
+      [isKnown(entry.before) ? change("before", entry.before) : null, isKnown(entry.after) ? change("after", entry.after) : null],
     ];
   }
 

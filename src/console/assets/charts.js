@@ -8,6 +8,12 @@ const WIDTH = 320;
 const HEIGHT = 72;
 const MAX_POINTS = 240;
 
+/** Formats a value with one decimal place below 10, and none otherwise. */
+function rounded(value) {
+  if (value === null) return UNKNOWN;
+  return count(value >= 10 ? Math.round(value) : Math.round(value * 10) / 10);
+}
+
 /** A time series chart. Unknown values leave a gap. */
 class Chart {
   constructor(title, series, unit) {
@@ -51,8 +57,7 @@ class Chart {
       if (last.value !== null) drawn.push(svg("circle", { cx: x(last.at).toFixed(1), cy: y(last.value).toFixed(1), r: 2.5, class: `dot dot-${number}` }));
     });
     replace(this.drawing, drawn);
-    const rounded = max >= 10 ? Math.round(max) : Math.round(max * 10) / 10;
-    const label = !known.length ? "no data" : max === 0 ? "always 0" : `up to ${count(rounded)}${this.unit}`;
+    const label = !known.length ? "no data" : max === 0 ? "always 0" : `up to ${rounded(max)}${this.unit}`;
     const elapsed = points[points.length - 1].at - first;
     setText(this.scale, elapsed ? `${label} in the last ${duration(elapsed)}` : "collecting data");
   }
@@ -78,8 +83,7 @@ export class Charts {
     const counters = (sum) => (Number.isInteger(sum?.entriesAdded) ? [sum.entriesAdded, sum.entriesAdded - sum.lag] : null);
     const [now, before] = [counters(total), flow.shards?.length === previous?.shards?.length ? counters(previous?.total) : null];
     const rates = [0, 1].map((item) => (now && before && now[item] >= before[item] ? (now[item] - before[item]) / ((at - previous.at) / 1000) : null));
-    const shown = (number) => (number === null ? UNKNOWN : count(number >= 10 ? Math.round(number) : Math.round(number * 10) / 10));
-    if (previous) this.rate.add(at, rates, `${shown(rates[0])} written, ${shown(rates[1])} read`);
+    if (previous) this.rate.add(at, rates, `${rounded(rates[0])} written, ${rounded(rates[1])} read`);
     this.previous = { ...flow, total, at };
   }
 }

@@ -14,6 +14,7 @@ const byId = (id) => document.getElementById(id);
 const main = byId("main");
 /** The event stream is suspended after the tab has been hidden for this long. */
 const HIDDEN_MS = 30_000;
+const SESSION_EXPIRED = "Your session has expired. Log in again.";
 
 let session = null;
 let page = null;
@@ -34,6 +35,12 @@ function show(next) {
   showState();
 }
 
+function createPage(pageName) {
+  if (pageName === "audit") return new AuditPage();
+  if (pageName === "streams") return new StreamsPage({ session });
+  return new OverviewPage();
+}
+
 function route() {
   if (!session) return;
   const [pageName, ...names] = location.hash.replace(/^#\/?/, "").split("/");
@@ -44,7 +51,7 @@ function route() {
     decoded = [];
   }
   const isGroup = pageName === "group" && decoded.length === 2;
-  const next = isGroup ? new GroupPage({ stream: decoded[0], name: decoded[1], session }) : pageName === "audit" ? new AuditPage() : pageName === "streams" ? new StreamsPage({ session }) : new OverviewPage();
+  const next = isGroup ? new GroupPage({ stream: decoded[0], name: decoded[1], session }) : createPage(pageName);
   for (const link of document.querySelectorAll("nav a")) setAttribute(link, "aria-current", link.dataset.page === (isGroup ? "" : pageName || "overview") ? "page" : null);
   const moved = currentHash !== "" && currentHash !== location.hash;
   currentHash = location.hash || "#/";
@@ -91,7 +98,7 @@ async function startSession() {
       // Missed events are replayed, but polled data needs a refresh.
       if (reconnected) page?.requestRefresh?.();
     },
-    onUnauthorized: () => logIn("Your session has expired. Log in again."),
+    onUnauthorized: () => logIn(SESSION_EXPIRED),
   });
   route();
   showState();
@@ -124,7 +131,7 @@ function showState() {
   setText(byId("banner-why"), reason ? ` Data may be stale: ${reason}.` : " Data may be stale.");
 }
 
-onUnauthorized(() => session && logIn("Your session has expired. Log in again."));
+onUnauthorized(() => session && logIn(SESSION_EXPIRED));
 addEventListener("hashchange", route);
 document.addEventListener("visibilitychange", () => {
   clearTimeout(suspendTimer);

@@ -15,9 +15,9 @@ export function textField(label, value, properties, hint) {
   return field(label, (id) => h("input", { id, type: "text", value, autocomplete: "off", ...properties }), hint);
 }
 
-export function checkField(label, checked) {
+export function checkField(label) {
   const id = `field-${(lastId += 1)}`;
-  const input = h("input", { id, type: "checkbox", checked });
+  const input = h("input", { id, type: "checkbox" });
   return { input, element: h("div", { class: "field check" }, input, h("label", { for: id }, label)) };
 }
 
@@ -28,8 +28,7 @@ export class Dialog {
     this.opener = document.activeElement;
     this.message = h("div", { class: "dialog-message", role: "alert" });
     this.buttons = actions.map((action) => {
-      const element = h("button", { type: "button", class: action.danger ? "danger" : "main" }, action.text);
-      element.addEventListener("click", () => this.run(action, element));
+      const element = button(action.text, () => this.run(action, element), { class: action.danger ? "danger" : "main" });
       return element;
     });
     // A form with several fields only submits on Enter if it has a submit button.
@@ -73,7 +72,7 @@ export class Dialog {
     } catch (error) {
       this.showError(error);
     } finally {
-      element.disabled = action.disabled?.() ?? false;
+      element.disabled = false;
       element.removeAttribute("aria-busy");
     }
   }

@@ -20,16 +20,14 @@ export function isolated(text) {
 function fill(element, properties, children) {
   for (const [name, value] of Object.entries(properties || {})) {
     if (value === null || value === undefined || value === false) continue;
-    if (name === "class") element.setAttribute("class", value);
-    else if (name === "on") for (const [event, handler] of Object.entries(value)) element.addEventListener(event, handler);
-    else if (name === "vars") for (const [key, text] of Object.entries(value)) element.style.setProperty(key, text);
-    else element.setAttribute(name, value === true ? "" : TEXT_ATTRIBUTES.includes(name) ? escapeInvisible(value) : String(value));
+    if (name === "on") for (const [event, handler] of Object.entries(value)) element.addEventListener(event, handler);
+    else setAttribute(element, name, value === true ? "" : value);
   }
   append(element, children);
   return element;
 }
 
-export function append(element, children) {
+function append(element, children) {
   for (const child of children.flat(Infinity)) {
     if (child === null || child === undefined || child === false) continue;
     element.append(child instanceof Node ? child : document.createTextNode(escapeInvisible(child)));
@@ -91,6 +89,11 @@ export function table(caption, columns, rows, properties) {
 
 export function badge(text, kind) {
   return h("span", { class: `badge ${kind || ""}` }, text);
+}
+
+/** Creates one entry of a `<dl class="facts">`. */
+export function fact(name, value) {
+  return h("div", {}, h("dt", {}, name), h("dd", {}, value));
 }
 
 /** Creates a titled panel, with optional `tools` next to the title. */

@@ -1,6 +1,6 @@
 // Formats numbers and times. Unknown values are shown as "unknown", never as 0.
 
-import { h } from "./dom.js";
+import { h, setText } from "./dom.js";
 import { storeNow } from "./clock.js";
 
 const numberFormat = new Intl.NumberFormat();
@@ -17,9 +17,13 @@ export function count(value) {
   return isKnown(value) ? numberFormat.format(value) : UNKNOWN;
 }
 
+export function unknown(reason) {
+  return h("span", { class: "unknown", title: reason }, UNKNOWN);
+}
+
 /** Renders a number. If it is unknown, `reason` becomes the tooltip. */
 export function amount(value, { atLeast = false, reason } = {}) {
-  if (!isKnown(value)) return h("span", { class: "unknown", title: reason || "not reported by Redis" }, UNKNOWN);
+  if (!isKnown(value)) return unknown(reason || "not reported by Redis");
   return h("span", { class: "number", title: String(value) }, (atLeast ? "≥ " : "") + numberFormat.format(value));
 }
 
@@ -52,7 +56,7 @@ export function timeText(at) {
 
 export function time(text) {
   const at = typeof text === "number" ? text : millis(text);
-  if (at === null) return h("span", { class: "unknown" }, UNKNOWN);
+  if (at === null) return unknown();
   const exact = new Date(at).toISOString();
   return h("time", { datetime: exact, title: exact }, timeText(at));
 }
@@ -60,15 +64,20 @@ export function time(text) {
 /** Renders a relative time that `tick` keeps current. */
 export function ago(text) {
   const at = typeof text === "number" ? text : millis(text);
-  if (at === null) return h("span", { class: "unknown" }, UNKNOWN);
+  if (at === null) return unknown();
   const exact = new Date(at).toISOString();
   return h("time", { datetime: exact, title: exact, "data-ago": at }, `${duration(storeNow() - at)} ago`);
+}
+
+/** Renders the time since `at`, which `tick` keeps current. */
+export function elapsed(at) {
+  return h("span", { "data-since": at }, duration(storeNow() - at));
 }
 
 /** Renders a countdown that shows `after` once it has elapsed. */
 export function countdown(until, after = "now") {
   const at = typeof until === "number" ? until : millis(until);
-  if (at === null) return h("span", { class: "unknown" }, UNKNOWN);
+  if (at === null) return unknown();
   const exact = new Date(at).toISOString();
   return h("time", { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" }, remaining(at, after));
 }
@@ -81,16 +90,13 @@ function remaining(at, after) {
 /** Updates all relative times and countdowns under `root`. */
 export function tick(root) {
   for (const element of root.querySelectorAll("[data-ago]")) {
-    const text = `${duration(storeNow() - Number(element.dataset.ago))} ago`;
-    if (element.textContent !== text) element.textContent = text;
+    setText(element, `${duration(storeNow() - Number(element.dataset.ago))} ago`);
   }
   for (const element of root.querySelectorAll("[data-until]")) {
-    const text = remaining(Number(element.dataset.until), element.dataset.after);
-    if (element.textContent !== text) element.textContent = text;
+    setText(element, remaining(Number(element.dataset.until), element.dataset.after));
   }
   for (const element of root.querySelectorAll("[data-since]")) {
-    const text = duration(storeNow() - Number(element.dataset.since));
-    if (element.textContent !== text) element.textContent = text;
+    setText(element, duration(storeNow() - Number(element.dataset.since)));
   }
 }
 

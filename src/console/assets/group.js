@@ -1,6 +1,6 @@
 // The group page: shards, members, status, history, charts, migrations and messages.
 
-import { h, badge, button, panel, replace } from "./dom.js";
+import { h, badge, button, fact, panel, replace } from "./dom.js";
 import { ApiError, get, monitoringPath } from "./api.js";
 import { observeStoreTime, storeNow } from "./clock.js";
 import { ago, amount, count, duration, millis, plural, tick } from "./format.js";
@@ -202,7 +202,6 @@ export class GroupPage {
   /** Prefers values from `assignments`, so that the header agrees with the shard map. */
   showHead(actor, assignments) {
     const summary = assignments ? { ...this.summary, ...headOf(assignments) } : this.summary;
-    const fact = (key, ...value) => h("div", {}, h("dt", {}, key), h("dd", {}, value));
     const renderKey = JSON.stringify([summary, actor]);
     if (renderKey === this.headKey) return;
     this.headKey = renderKey;

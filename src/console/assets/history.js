@@ -3,8 +3,8 @@
 import { h, badge, button, replace } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { count, plural, time } from "./format.js";
-import { CAUSES, migrationState } from "./model.js";
-import { chip } from "./map.js";
+import { CAUSES, compareIds, migrationState } from "./model.js";
+import { namedChip } from "./map.js";
 
 const PAGE_SIZE = 30;
 const MAX_ENTRIES = 300;
@@ -88,7 +88,7 @@ export class History {
   }
 
   show(newest) {
-    replace(this.list, this.entries.length ? this.entries.map((entry) => this.row(entry, newest !== undefined && isNewer(entry.id, newest))) : h("li", { class: "placeholder" }, "No events yet."));
+    replace(this.list, this.entries.length ? this.entries.map((entry) => this.row(entry, newest !== undefined && compareIds(entry.id, newest) > 0)) : h("li", { class: "placeholder" }, "No events yet."));
     replace(this.more, this.next ? button("Older", () => this.loadOlder().catch((error) => replace(this.more, error.message)), { "data-key": "history-older" }) : null);
   }
 
@@ -96,19 +96,13 @@ export class History {
     const at = entry?.at ?? Number(id.split("-")[0]);
     const transitions = Array.isArray(entry?.transitions) ? entry.transitions : [];
     const lines = transitions.length
-      ? transitions.slice(0, MAX_TRANSITIONS).map((item) => h("li", { "data-type": item.type }, describe(item).map((part) => (typeof part === "string" ? part : [chip(this.tags, part.member), " ", h("span", { class: "name" }, part.member)]))))
+      ? transitions.slice(0, MAX_TRANSITIONS).map((item) => h("li", { "data-type": item.type }, describe(item).map((part) => (typeof part === "string" ? part : namedChip(this.tags, part.member)))))
       : [h("li", {}, typeof entry === "object" && entry !== null && "state" in entry ? "metadata updated" : JSON.stringify(entry))];
     if (transitions.length > MAX_TRANSITIONS) lines.push(h("li", { class: "muted" }, `and ${count(transitions.length - MAX_TRANSITIONS)} more`));
     return h("li", { class: isNew ? "changed" : "" },
       h("div", { class: "timeline-head" }, time(at), entry?.state ? badge(entry.state, stateKind(entry.state)) : null, entry?.metadataVersion === undefined ? null : h("small", { title: `version ${entry.metadataVersion}, group epoch ${entry.groupEpoch}, assignment epoch ${entry.assignmentEpoch}` }, `v${entry.metadataVersion}`)),
       h("ul", {}, lines));
   }
-}
-
-function isNewer(id, than) {
-  const [ms, sequence] = id.split("-").map(Number);
-  const [otherMs, otherSequence] = than.split("-").map(Number);
-  return ms > otherMs || (ms === otherMs && sequence > otherSequence);
 }
 
 export function stateKind(state) {

@@ -2,7 +2,7 @@
 
 import { h, badge, button, replace, table } from "./dom.js";
 import { ago, amount, count, duration, plural } from "./format.js";
-import { chip } from "./map.js";
+import { namedChip } from "./map.js";
 import { lagText, PROBLEMS } from "./model.js";
 
 const PAGE_SIZE = 25;
@@ -81,7 +81,7 @@ export class ShardTable {
       key: shardIndex,
       cells: [
         [String(shardIndex), " ", problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null, paused ? badge("paused", "off") : null, waiting ? badge("waiting", "busy") : null, hot ? badge("hot", "busy") : null],
-        owner === null ? h("span", { class: "muted" }, "none") : [chip(this.tags, owner), " ", h("span", { class: "name" }, owner)],
+        owner === null ? h("span", { class: "muted" }, "none") : namedChip(this.tags, owner),
         lagOf(backlog), amount(backlog?.pending), amount(backlog?.length), oldestOf(backlog),
       ],
     }));

@@ -1,6 +1,6 @@
 // The login page and the current session.
 
-import { append, h } from "./dom.js";
+import { h, button, replace } from "./dom.js";
 import { get, hasToken, post, setToken } from "./api.js";
 import { textField } from "./dialog.js";
 
@@ -30,7 +30,7 @@ export class LoginPage {
         setToken(response.accessToken);
         onDone();
       } catch (error) {
-        append(message, [h("p", { class: "error" }, error.message)]);
+        replace(message, h("p", { class: "error" }, error.message));
         password.input.select();
       } finally {
         submit.disabled = false;
@@ -52,14 +52,12 @@ export class LoginPage {
 
 /** Renders the user name, roles and logout button. */
 export function renderUser(element, session, onLogout) {
-  element.replaceChildren();
-  if (!session) return;
   if (!session.authenticationRequired) {
-    append(element, [h("span", { title: "started with --insecure: authentication is disabled" }, "no login needed")]);
+    replace(element, h("span", { title: "started with --insecure: authentication is disabled" }, "no login needed"));
     return;
   }
-  append(element, [
+  replace(element, [
     h("span", {}, h("strong", {}, session.user ?? "anonymous"), " ", h("small", {}, session.roles.join(", "))),
-    hasToken() ? h("button", { type: "button", class: "small", on: { click: onLogout } }, "Log out") : null,
+    hasToken() ? button("Log out", onLogout, { class: "small" }) : null,
   ]);
 }

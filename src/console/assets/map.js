@@ -1,7 +1,7 @@
 // The shard map: one element per shard, or a single canvas for large groups.
 
-import { h, isolated, setText, setAttribute, replace } from "./dom.js";
-import { CAUSES, lagText, PROBLEMS, REASONS, STATES } from "./model.js";
+import { h, button, isolated, setText, setAttribute, replace } from "./dom.js";
+import { CAUSES, COLOURS, lagText, PROBLEMS, REASONS, STATES } from "./model.js";
 import { amount, count, countdown, duration } from "./format.js";
 import { storeNow } from "./clock.js";
 
@@ -125,7 +125,7 @@ export class ShardMap {
     const context = this.canvas.getContext("2d");
     context.scale(scale, scale);
     const style = getComputedStyle(this.element);
-    const colours = Array.from({ length: 12 }, (_, at) => style.getPropertyValue(`--member-${at}`).trim());
+    const colours = Array.from({ length: COLOURS }, (_, at) => style.getPropertyValue(`--member-${at}`).trim());
     const theme = { hot: style.getPropertyValue("--busy").trim(), HELD: style.getPropertyValue("--held").trim(), empty: style.getPropertyValue("--line").trim(), alarm: style.getPropertyValue("--alarm").trim(), text: style.getPropertyValue("--text").trim() };
     for (let at = 0; at < this.shards.length; at += 1) {
       const shard = this.shards[at];
@@ -221,11 +221,11 @@ export class ShardMap {
     this.detailText = renderKey;
     if (!shard) return replace(this.detail);
     const row = (name, ...value) => [h("dt", {}, name), h("dd", {}, value)];
-    const member = (id) => (id === null ? "none" : [this.chip(id), " ", isolated(id)]);
+    const member = (id) => (id === null ? "none" : [chip(this.tags, id), " ", isolated(id)]);
     replace(this.detail,
       h("div", { class: "detail-head" }, h("strong", {}, `Shard ${shard.index}`), h("span", { class: "badge", "data-state": shard.state }, STATES[shard.state]),
-        h("button", { type: "button", "data-key": "open-shard", on: { click: () => this.onOpen(shard.index) } }, "Messages"),
-        h("button", { type: "button", "data-key": "close-shard", on: { click: () => this.toggleSelection(shard.index) } }, "Close")),
+        button("Messages", () => this.onOpen(shard.index), { "data-key": "open-shard" }),
+        button("Close", () => this.toggleSelection(shard.index), { "data-key": "close-shard" })),
       h("dl", {},
         row("Owner", member(shard.holder)),
         row("Target owner", member(shard.target)),
@@ -236,10 +236,6 @@ export class ShardMap {
         shard.state === "HELD" ? [row("On hold for", member(shard.heldFor)), row("Cause", CAUSES[shard.cause] || "fenced"), row("Free in", countdown(shard.until, "any moment"))] : null,
         shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null));
   }
-
-  chip(id) {
-    return chip(this.tags, id);
-  }
 }
 
 /** Renders a member's coloured letter tag. */
@@ -248,10 +244,15 @@ export function chip(tags, id) {
   return h("span", { class: "chip", "data-colour": tag.colour, title: id }, tag.text);
 }
 
+/** Renders a member's tag followed by its ID. */
+export function namedChip(tags, id) {
+  return [chip(tags, id), " ", h("span", { class: "name" }, id)];
+}
+
 /** Returns the short status shown inside a cell. */
 function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
-  if (shard.state === "HELD") return shard.until === null ? "on hold" : `hold ${duration(Math.max(0, shard.until - storeNow()))}`;
+  if (shard.state === "HELD") return shard.until === null ? "on hold" : `hold ${duration(shard.until - storeNow())}`;
   if (shard.state === "OWNED" && shard.isRemoved) return shard.isReplayed ? "replaying" : "being removed";
   return PROBLEMS[shard.sample?.problem] ?? REASONS[shard.reason] ?? "";
 }

@@ -1,7 +1,7 @@
 // The paginated member table with lease countdowns.
 
 import { h, badge, button, replace, setAttribute, table } from "./dom.js";
-import { amount, ago, count, countdown, duration, plural, ranges, tick, time } from "./format.js";
+import { amount, ago, count, countdown, elapsed, plural, ranges, tick, time } from "./format.js";
 import { storeNow } from "./clock.js";
 import { chip } from "./map.js";
 import { CAUSES } from "./model.js";
@@ -58,7 +58,7 @@ export class Members {
       [badge(member.termination === "LEFT" ? "LEFT" : member.state, member.live ? (member.draining.length ? "busy" : "good") : "off"), member.termination && member.termination !== "LEFT" ? h("small", {}, CAUSES[member.termination] || member.termination) : null],
       member.live ? this.leaseBar(member) : h("small", {}, "ended ", member.endedAt === null ? "" : ago(member.endedAt)),
       !member.live && this.reportedShards.has(member.id) ? h("span", { class: "alarm-text" }, `still reports ${ranges(this.reportedShards.get(member.id), 4)}`) : [h("span", { class: "number", title: member.reads.join(", ") }, plural(member.reads.length, "shard")), member.live && member.target.length !== member.reads.length ? h("small", { title: "shards in the target assignment" }, ` target ${count(member.target.length)}`) : null, member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
-        member.unconfirmed.length ? h("small", { class: "alarm-text" }, `granted ${ranges(member.unconfirmed, 4)}, not reading yet`, member.unconfirmedSince === null ? "" : [", for ", h("span", { "data-since": member.unconfirmedSince }, duration(storeNow() - member.unconfirmedSince))]) : null],
+        member.unconfirmed.length ? h("small", { class: "alarm-text" }, `granted ${ranges(member.unconfirmed, 4)}, not reading yet`, member.unconfirmedSince === null ? "" : [", for ", elapsed(member.unconfirmedSince)]) : null],
       member.draining.length ? h("span", { class: "alarm-text" },
         plural(member.draining.length, "shard"), h("small", {}, ranges(member.draining, 4)),
         h("small", {}, amount(member.inFlight, { reason: "not reported by the member" }), " in flight"),

@@ -3,6 +3,7 @@
 import { h, button, replace, setText, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { time } from "./format.js";
+import { compareIds } from "./model.js";
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
@@ -33,11 +34,6 @@ export function messageCells(message) {
     time(Number(message.id.split("-")[0])),
     h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
   ];
-}
-
-function compareIds(one, other) {
-  const [a, b] = [one, other].map((id) => id.split("-").reduce((sum, part) => (sum << 64n) + BigInt(part), 0n));
-  return Number(a - b);
 }
 
 /** Converts an age such as `10m`, or a time, to milliseconds. The API checks any other text. */

@@ -3,7 +3,7 @@
 import { h, badge, button, replace, table } from "./dom.js";
 import { get, monitoringPath, path } from "./api.js";
 import { ago, amount, count, countdown, millis, ranges, shards, time, timeText } from "./format.js";
-import { chip } from "./map.js";
+import { namedChip } from "./map.js";
 import { migrationState, migrationTitle } from "./model.js";
 
 const MAX_ROWS = 50;
@@ -57,9 +57,8 @@ export class Migrations {
 
   row(row, isActive) {
     const isRollback = row.state === "ROLLING_BACK" || row.state === "ROLLED_BACK";
-    const at = STEPS.indexOf(row.state);
     const steps = isRollback ? ["ROLLING_BACK", "ROLLED_BACK"] : STEPS;
-    const reached = isRollback ? steps.indexOf(row.state) : at;
+    const reached = steps.indexOf(row.state);
     return h("article", { class: `migration ${isActive ? "active" : "over"}`, "data-migration": row.reshardingId },
       h("div", { class: "migration-head" },
         h("strong", {}, migrationTitle(row)),
@@ -76,10 +75,9 @@ export class Migrations {
 
   /** Renders a shard's owner and, during a handoff, its next owner. */
   holder(row, isRetired) {
-    const member = (id) => [chip(this.tags, id), " ", h("span", { class: "name" }, id)];
-    const next = row.nextOwner ? h("small", {}, "next: ", member(row.nextOwner)) : null;
+    const next = row.nextOwner ? h("small", {}, "next: ", namedChip(this.tags, row.nextOwner)) : null;
     if (row.owner === null) return ["none", next ? [" yet", next] : null];
-    return [member(row.owner), next || isRetired ? h("small", { class: "alarm-text" }, "has not released it") : null, next];
+    return [namedChip(this.tags, row.owner), next || isRetired ? h("small", { class: "alarm-text" }, "has not released it") : null, next];
   }
 
   /** Returns whether this group's owner of the shard is making no progress. */

@@ -72,7 +72,14 @@ export function lagText(backlog) {
   return `${backlog?.lagIsEstimate ? "~" : ""}${count(backlog?.lag)}`;
 }
 
-const COLOURS = 12;
+/** Compares two stream entry IDs, for sorting. */
+export function compareIds(one, other) {
+  const [a, b] = [one, other].map((id) => id.split("-").reduce((sum, part) => (sum << 64n) + BigInt(part), 0n));
+  return Number(a - b);
+}
+
+/** The number of `--member-N` colours in the style sheets. */
+export const COLOURS = 12;
 
 /** Assigns each member a letter and a colour that stay fixed while the page is open. */
 export class MemberTags {

@@ -4,7 +4,7 @@ import { h, button, isolated, replace, table } from "./dom.js";
 import { adminPath, path, post } from "./api.js";
 import { count, plural, shards } from "./format.js";
 import { confirmPlan, warnings } from "./actions.js";
-import { chip } from "./map.js";
+import { namedChip } from "./map.js";
 
 const MAX_ROWS = 25;
 
@@ -22,7 +22,7 @@ export class OrderWait {
     const blocking = status?.waitingFor ?? [];
     const rows = blocking.slice(0, MAX_ROWS).map(({ shardIndex, owner, paused, remaining, remainingIsEstimate }) => [
       String(shardIndex),
-      paused ? "paused" : owner === null ? "none" : [chip(this.tags, owner), " ", h("span", { class: "name" }, owner)],
+      paused ? "paused" : owner === null ? "none" : namedChip(this.tags, owner),
       `${remainingIsEstimate ? "~" : ""}${count(remaining)}`,
     ]);
     replace(this.element, rows.length ? [

@@ -1,8 +1,8 @@
 // Whether anything is behind or stuck, and all groups, with those that need attention first.
 
-import { h, badge, button, replace, setAttribute, setText, table } from "./dom.js";
+import { h, badge, button, fact, replace, setAttribute, setText, table } from "./dom.js";
 import { get, getAll, monitoringPath, path } from "./api.js";
-import { amount, count, duration, plural, tick } from "./format.js";
+import { amount, count, duration, plural, tick, unknown } from "./format.js";
 import { storeNow } from "./clock.js";
 import { flowBadge, isDegraded, lagOf, oldestOf, sampleAge } from "./lag.js";
 import { stateKind } from "./history.js";
@@ -216,7 +216,7 @@ export class OverviewPage {
     if (!health) return;
     const fields = [
       ["Version", health.version], ["Instance", health.instanceId], ["Up for", duration(health.uptimeMs)],
-      ["Store", `${health.store.kind}${health.store.reachable ? "" : ", unreachable"}`], ["Groups", health.groupCount === null ? "unknown" : count(health.groupCount)],
+      ["Store", `${health.store.kind}${health.store.reachable ? "" : ", unreachable"}`], ["Groups", count(health.groupCount)],
       health.unreplicatedGroups ? ["Groups without enough replicas", count(health.unreplicatedGroups)] : null,
     ].filter(Boolean);
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
@@ -225,7 +225,7 @@ export class OverviewPage {
     replace(this.instance, h("section", { class: "panel", "aria-label": "This instance" },
       h("div", { class: "panel-head" }, h("h2", {}, "This instance"), badge(health.status, kind)),
       health.reason ? h("p", { class: "error" }, health.reason) : null,
-      h("dl", { class: "facts" }, fields.map(([key, value]) => h("div", {}, h("dt", {}, key), h("dd", {}, value))))));
+      h("dl", { class: "facts" }, fields.map(([key, value]) => fact(key, value)))));
   }
 
   tick() {
@@ -245,10 +245,6 @@ function backlog({ flow }) {
 function warning({ warnings = [] }) {
   if (!warnings.length) return null;
   return [badge("needs attention", "bad"), h("p", { class: "error" }, "A consumer is misbehaving. Open the group for details.")];
-}
-
-function unknown() {
-  return h("span", { class: "unknown" }, "unknown");
 }
 
 /** Links a metadata key to its group, unless extra colons make the names ambiguous. */

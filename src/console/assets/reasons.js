@@ -1,8 +1,7 @@
 // Renders the coordinator's reasons why a group is not stable.
 
-import { h, badge, button, replace } from "./dom.js";
-import { amount, countdown, duration, millis, ranges, tick } from "./format.js";
-import { storeNow } from "./clock.js";
+import { h, badge, button, fact, replace } from "./dom.js";
+import { amount, countdown, elapsed, millis, ranges, tick } from "./format.js";
 import { chip } from "./map.js";
 import { needsRepair } from "./lag.js";
 import { PROBLEMS, REASONS } from "./model.js";
@@ -54,13 +53,13 @@ export class Reasons {
       stats.push(
         shardsOf(row),
         fact("in flight", amount(row.inFlight ?? null, { reason: "not reported by the member" })),
-        fact("for", since === null ? "unknown" : h("span", { "data-since": since }, duration(storeNow() - since))),
+        fact("for", since === null ? "unknown" : elapsed(since)),
         row.silentSince ? silence(row) : fact("fenced in", countdown(member.fencedAt, "any moment")),
         fact("free in at most", countdown(millis(row.until), "any moment")));
     } else {
       if (row.shardIndexes?.length) stats.push(shardsOf(row));
       if (row.silentSince) stats.push(silence(row));
-      else if (row.since) stats.push(fact("for", h("span", { "data-since": millis(row.since) }, duration(storeNow() - millis(row.since)))));
+      else if (row.since) stats.push(fact("for", elapsed(millis(row.since))));
       if (row.until) stats.push(fact(row.reason === "PAUSED" ? "resumes in" : "at most", countdown(millis(row.until), "any moment")));
     }
     return h("li", { "data-reason": row.reason },
@@ -76,12 +75,7 @@ export class Reasons {
 }
 
 function silence({ silentSince }) {
-  const since = millis(silentSince);
-  return fact("no heartbeat for", h("span", { "data-since": since }, duration(storeNow() - since)));
-}
-
-function fact(name, value) {
-  return h("div", {}, h("dt", {}, name), h("dd", {}, value));
+  return fact("no heartbeat for", elapsed(millis(silentSince)));
 }
 
 function shardsOf({ shardIndexes }) {
