@@ -11,7 +11,6 @@ mod tokens;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::SystemTime;
 
 use anyhow::Context;
 use base64::Engine;
@@ -29,7 +28,7 @@ pub(crate) use streams::Streams;
 use self::limits::{RateLimited, RateLimiter, rate_limit_address};
 use self::logins::LoginLimiter;
 use self::passwords::{Password, PasswordChecker};
-use self::tokens::{Claims, TokenCodec, TokenError};
+use self::tokens::{Claims, TokenCodec, TokenError, unix_seconds};
 use crate::config::{Network, Role, SecurityConfig};
 
 /// 24 alphanumeric characters give 142 bits of entropy.
@@ -59,8 +58,7 @@ impl Caller {
 
     /// Whether the caller's token has expired.
     pub(crate) fn is_expired(&self) -> bool {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        self.expires_at.is_some_and(|at| now.as_secs() >= at)
+        self.expires_at.is_some_and(|at| unix_seconds() >= at)
     }
 
     pub(crate) fn has_permission(&self, permission: Permission) -> bool {

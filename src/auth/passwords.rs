@@ -56,10 +56,10 @@ impl PasswordChecker {
     /// # Errors
     /// Fails if the system's random number generator is unavailable.
     pub(crate) fn new<'a>(
-        configured: impl Iterator<Item = &'a str>,
+        mut configured: impl Iterator<Item = &'a str>,
     ) -> Result<Self, ring::error::Unspecified> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
-        let decoy = configured.filter(|password| is_hash(password)).map(str::to_owned).next();
+        let decoy = configured.find(|password| is_hash(password)).map(str::to_owned);
         let verified = RwLock::default();
         Ok(PasswordChecker { key, verified, permits: Semaphore::new(MAX_CONCURRENT_HASHES), decoy })
     }

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::Config;
 
-/// Every leaf key in dotted form, with its default (`null` if it has none).
-static LEAVES: LazyLock<Vec<(String, Value)>> = LazyLock::new(|| {
+/// Every leaf key in dotted form.
+static LEAVES: LazyLock<Vec<String>> = LazyLock::new(|| {
     let mut leaves = Vec::new();
     if let Ok(defaults) = serde_json::to_value(Config::default()) {
         collect("", &defaults, &mut leaves);
@@ -15,7 +15,7 @@ static LEAVES: LazyLock<Vec<(String, Value)>> = LazyLock::new(|| {
     leaves
 });
 
-fn collect(key: &str, value: &Value, leaves: &mut Vec<(String, Value)>) {
+fn collect(key: &str, value: &Value, leaves: &mut Vec<String>) {
     match value {
         Value::Object(entries) if !entries.is_empty() => {
             for (name, value) in entries {
@@ -23,13 +23,13 @@ fn collect(key: &str, value: &Value, leaves: &mut Vec<(String, Value)>) {
                 collect(&key, value, leaves);
             }
         }
-        leaf => leaves.push((key.to_owned(), leaf.clone())),
+        _ => leaves.push(key.to_owned()),
     }
 }
 
 /// Every leaf key, dotted.
 pub(super) fn leaves() -> impl Iterator<Item = &'static str> {
-    LEAVES.iter().map(|(key, _)| key.as_str())
+    LEAVES.iter().map(String::as_str)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,5 @@
 //! Roles and password hashes in `security.users`.
 
-use std::fmt;
-
 use argon2::password_hash::phc::PasswordHash;
 use serde::{Deserialize, Serialize};
 
@@ -42,12 +40,6 @@ impl Role {
             Role::Member => "MEMBER",
             Role::Messages => "MESSAGES",
         }
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.name())
     }
 }
 
@@ -99,7 +91,7 @@ mod tests {
     #[test]
     fn role_names_match_serialization() {
         for role in Role::ALL {
-            assert_eq!(serde_json::to_string(&role).unwrap(), format!("\"{role}\""));
+            assert_eq!(serde_json::to_string(&role).unwrap(), format!("\"{}\"", role.name()));
         }
     }
 

@@ -70,10 +70,6 @@ impl ApiError {
         ApiError::new(ErrorCode::InternalError, message)
     }
 
-    pub(crate) fn status(&self) -> StatusCode {
-        status_of(self.code)
-    }
-
     pub(crate) fn message(&self) -> &str {
         &self.message
     }
@@ -113,7 +109,7 @@ impl From<NameError> for ApiError {
 
 impl ResponseError for ApiError {
     fn status_code(&self) -> StatusCode {
-        status_of(self.code)
+        StatusCode::from_u16(self.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
     fn error_response(&self) -> HttpResponse {
@@ -139,10 +135,6 @@ impl ResponseError for ApiError {
         response.extensions_mut().insert(self.info());
         response
     }
-}
-
-pub(super) fn status_of(code: ErrorCode) -> StatusCode {
-    StatusCode::from_u16(code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
 }
 
 #[cfg(test)]

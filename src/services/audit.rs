@@ -8,6 +8,8 @@ use rsc_protocol::audit::{AuditEntry, AuditResponse, AuditRow};
 use rsc_protocol::monitoring::EntryId;
 use rsc_store::{AuditTrail, StoreError};
 
+use crate::telemetry::logging::AUDIT_TARGET;
+
 /// Number of entries kept in memory when `audit.sink` is `log`.
 const MAX_IN_MEMORY_ENTRIES: usize = 1_000;
 
@@ -35,7 +37,7 @@ impl AuditLog {
     pub(crate) fn log(entry: &AuditEntry) -> String {
         let text = serde_json::to_string(entry).unwrap_or_default();
         tracing::info!(
-            target: "rsc::audit",
+            target: AUDIT_TARGET,
             request_id = entry.request_id,
             user = entry.user,
             address = entry.address,
@@ -58,7 +60,7 @@ impl AuditLog {
         if let Err(error) = trail.append_audit(&text, *max_entries).await {
             metrics::counter!("rsc_audit_write_failures_total").increment(1);
             tracing::error!(
-                target: "rsc::audit",
+                target: AUDIT_TARGET,
                 %error,
                 entry = text,
                 "failed to write audit entry to Redis"

@@ -235,6 +235,12 @@ struct HistoryCursor {
     may_have_more: bool,
 }
 
+impl HistoryCursor {
+    fn needs_read(&self) -> bool {
+        self.may_have_more && self.buffered.is_empty()
+    }
+}
+
 impl HistoryMerge {
     fn new(limit: usize) -> Self {
         HistoryMerge { histories: BTreeMap::new(), limit }
@@ -264,8 +270,7 @@ impl HistoryMerge {
     /// error.
     async fn next(&mut self, coordinator: &Coordinator) -> Result<Vec<Event>, CoordinatorError> {
         loop {
-            let is_due = |cursor: &HistoryCursor| cursor.may_have_more && cursor.buffered.is_empty();
-            let due = self.histories.iter().filter(|(_, cursor)| is_due(cursor));
+            let due = self.histories.iter().filter(|(_, cursor)| cursor.needs_read());
             let requests: Vec<_> = due.map(|(group, cursor)| (group.clone(), cursor.after)).collect();
             if requests.is_empty() && self.histories.values().all(|cursor| cursor.buffered.is_empty()) {
                 return Ok(Vec::new());
@@ -292,7 +297,7 @@ impl HistoryMerge {
     /// Pops events in ID order until some history must be read again to determine the next one.
     fn take(&mut self) -> Vec<Event> {
         let mut events = Vec::new();
-        if self.histories.values().any(|cursor| cursor.may_have_more && cursor.buffered.is_empty()) {
+        if self.histories.values().any(HistoryCursor::needs_read) {
             return events;
         }
         let mut fronts: BinaryHeap<_> = self

@@ -14,7 +14,8 @@ use crate::config::{LogFormat, TelemetryConfig};
 use crate::telemetry::log_writer::{self, LogWriter};
 use crate::telemetry::traces::{self, TraceExporter};
 
-const AUDIT_TARGET: &str = "rsc::audit";
+/// The `tracing` target of audit entries.
+pub(crate) const AUDIT_TARGET: &str = "rsc::audit";
 
 /// Starts logging to standard error.
 ///

@@ -55,7 +55,7 @@ fn position(error: &serde_json::Error) -> String {
 /// Replaces Rust type names in a serde message with JSON terms. serde exposes them only as text.
 fn use_json_type_names(message: &str) -> String {
     let Some((before, expected)) = message.rsplit_once(", expected ") else {
-        return use_json_name_for_actual(message);
+        return use_json_name_for_actual(message).to_owned();
     };
     let before = use_json_name_for_actual(before);
     let expected = match expected {
@@ -70,15 +70,12 @@ fn use_json_type_names(message: &str) -> String {
     format!("{before}, expected {expected}")
 }
 
-fn use_json_name_for_actual(message: &str) -> String {
-    for (rust, json) in
-        [("invalid type: map", "invalid type: object"), ("invalid type: sequence", "invalid type: array")]
-    {
-        if message == rust {
-            return json.to_owned();
-        }
+fn use_json_name_for_actual(message: &str) -> &str {
+    match message {
+        "invalid type: map" => "invalid type: object",
+        "invalid type: sequence" => "invalid type: array",
+        _ => message,
     }
-    message.to_owned()
 }
 
 fn truncate(message: String) -> String {

@@ -97,7 +97,7 @@ fn migration(raw: [&str; 3]) -> Result<MigrationPath, ApiError> {
     let GroupPath(group) = group(raw)?;
     let resharding_id = decode("reshardingId", raw[2])?;
     check_member_id(&resharding_id).map_err(|_| {
-        ApiError::invalid("reshardingId in the path is blank, too long, or has control characters".to_owned())
+        ApiError::invalid("reshardingId in the path is blank, too long, or has control characters")
     })?;
     Ok(MigrationPath { group, resharding_id })
 }

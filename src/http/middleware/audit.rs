@@ -3,7 +3,7 @@
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::http::StatusCode;
 use actix_web::web::Data;
-use actix_web::{HttpMessage, HttpRequest};
+use actix_web::{HttpMessage, HttpRequest, ResponseError};
 use ring::digest;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;
@@ -116,7 +116,7 @@ impl AuditGuard {
 
     /// Finishes the entry of a request that was rejected before its handler ran.
     pub(crate) async fn finish_with_error(mut self, error: &ApiError) {
-        self.finish(error.status(), Some(error.info())).await;
+        self.finish(error.status_code(), Some(error.info())).await;
     }
 
     async fn finish(&mut self, status: StatusCode, error: Option<ErrorInfo>) {
