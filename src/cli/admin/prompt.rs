@@ -6,9 +6,8 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 
 use super::error::{CommandError, CommandResult};
 use crate::cli::admin::output::format::escaped;
-use crate::cli::admin::output::shell::shell_quote;
-
-const PASSWORD_ENV: &str = "RSC_PASSWORD";
+use crate::cli::admin::output::shell::bash_quote;
+use crate::cli::stream::connection::{PASSWORD_ENV, password_from_env};
 
 const MAX_INPUT_BYTES: u64 = 8_192;
 
@@ -27,12 +26,12 @@ pub(crate) fn confirm(summary: &str) -> CommandResult {
 
 /// Reads the password for `--user` from the environment or the terminal.
 pub(crate) fn read_password(user: &str) -> CommandResult<String> {
-    match std::env::var(PASSWORD_ENV) {
-        Ok(password) if !password.is_empty() => Ok(password),
-        _ if io::stdin().is_terminal() => prompt_password(user),
-        _ => Err(CommandError::usage(format!(
+    match password_from_env() {
+        Some(password) => Ok(password),
+        None if io::stdin().is_terminal() => prompt_password(user),
+        None => Err(CommandError::usage(format!(
             "--user {} needs a password: set {PASSWORD_ENV}, or run rsc login",
-            shell_quote(user)
+            bash_quote(user)
         ))),
     }
 }
@@ -66,7 +65,7 @@ impl Drop for NoEchoGuard {
 }
 
 pub(crate) fn read_credentials(user: Option<&str>) -> CommandResult<(String, String)> {
-    let from_env = std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty());
+    let from_env = password_from_env();
     let io_error = |error: io::Error| CommandError::failed(format!("failed to read standard input: {error}"));
     let (name, password) = if io::stdin().is_terminal() {
         let name = match user {

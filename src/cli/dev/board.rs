@@ -93,7 +93,7 @@ impl Board {
         Board {
             consumers: names.iter().map(consumer).collect(),
             shards,
-            last_reader: (0..shards).map(|_| None).collect(),
+            last_reader: vec![None; shards as usize],
         }
     }
 

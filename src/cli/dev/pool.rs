@@ -78,7 +78,10 @@ impl ConsumerPool {
     /// Applies `step` to a consumer, unless the consumer is already in the resulting state.
     pub(crate) fn perform(&mut self, step: Step, index: usize, board: &mut Board) -> Option<EventLine> {
         match step {
-            Step::Start => self.start(index, board),
+            Step::Start => {
+                self.start(index, board);
+                None
+            }
             Step::Leave => self.leave(index),
             Step::Crash => self.crash(index, board),
         }
@@ -88,9 +91,9 @@ impl ConsumerPool {
         self.running[index].as_ref().is_some_and(|running| !running.task.is_finished())
     }
 
-    fn start(&mut self, index: usize, board: &mut Board) -> Option<EventLine> {
+    fn start(&mut self, index: usize, board: &mut Board) {
         if self.is_running(index) {
-            return None;
+            return;
         }
         let consumer = Consumer {
             index,
@@ -104,7 +107,6 @@ impl ConsumerPool {
         let (leave, leave_requested) = watch::channel(false);
         let task = tokio::spawn(consumer.run(self.settings.clone(), leave_requested));
         self.running[index] = Some(ConsumerTask { leave, task });
-        None
     }
 
     fn leave(&mut self, index: usize) -> Option<EventLine> {

@@ -69,6 +69,11 @@ impl RedisContext {
         let timing = bootstrap::coordinator_settings(&config, INSTANCE).timing;
         Ok(RedisContext { config, keys, timing, store, admin })
     }
+
+    /// Returns the pattern that matches all of the coordinator's keys.
+    fn key_pattern(&self) -> String {
+        format!("{}:*", self.keys.prefix())
+    }
 }
 
 /// Runs a command against the configured Redis.

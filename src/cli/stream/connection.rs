@@ -7,6 +7,13 @@ use rsc_client::{ConnectionSettings, Credentials, RedisMode, SettingNameStyle, T
 
 use crate::cli::args::UsageError;
 
+pub(crate) const PASSWORD_ENV: &str = "RSC_PASSWORD";
+
+/// Returns the password in [`PASSWORD_ENV`], unless it is unset or empty.
+pub(crate) fn password_from_env() -> Option<String> {
+    std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())
+}
+
 /// Coordinator connection flags.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct CoordinatorArguments {
@@ -108,9 +115,8 @@ impl ConnectionArguments {
         }
         Ok(match (&self.user, &self.token_file, token) {
             (Some(user), ..) => {
-                let password = std::env::var("RSC_PASSWORD").ok().filter(|password| !password.is_empty());
-                let missing = || UsageError::new("--user needs a password: set RSC_PASSWORD".to_owned());
-                Credentials::login(user, password.ok_or_else(missing)?)
+                let missing = || UsageError::new(format!("--user needs a password: set {PASSWORD_ENV}"));
+                Credentials::login(user, password_from_env().ok_or_else(missing)?)
             }
             (None, Some(path), _) => Credentials::token_file(path),
             (None, None, Some(token)) => Credentials::token(token),

@@ -86,21 +86,19 @@ impl DeliveryLog {
         let (writes, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let (sender, opened) = oneshot::channel();
         let (path, writing) = (path.to_owned(), Arc::clone(&state));
-        let spawn_error =
-            |error: &io::Error| UsageError::new(format!("--log: failed to spawn the writer thread: {error}"));
         // The thread is detached, so it cannot delay process exit.
         std::thread::Builder::new()
             .name("rsc-log".to_owned())
             .spawn(move || match open(&path) {
                 Ok(file) => {
                     let _ = sender.send(Ok(()));
-                    writing.write_all(file, jobs);
+                    writing.run_writer(file, jobs);
                 }
                 Err(reason) => {
                     let _ = sender.send(Err(UsageError::new(format!("--log {}: {reason}", path.display()))));
                 }
             })
-            .map_err(|error| spawn_error(&error))?;
+            .map_err(|error| UsageError::new(format!("--log: failed to spawn the writer thread: {error}")))?;
         opened
             .await
             .unwrap_or_else(|_| Err(UsageError::new("--log: the writer thread exited".to_owned())))?;
@@ -180,7 +178,7 @@ fn chunk_size(file: &File) -> usize {
 
 impl State {
     /// Runs the writer thread until the channel closes or a write fails.
-    fn write_all(&self, mut file: File, mut jobs: mpsc::Receiver<Job>) {
+    fn run_writer(&self, mut file: File, mut jobs: mpsc::Receiver<Job>) {
         let size = chunk_size(&file);
         while let Some(Job { text, written }) = jobs.blocking_recv() {
             for chunk in text.chunks(size) {

@@ -17,7 +17,7 @@ use url::Url;
 use super::session::{self, Session, address};
 use crate::cli::admin::args::ServerArguments;
 use crate::cli::admin::error::{CommandError, CommandResult, Exit, should_try_next};
-use crate::cli::admin::output::shell::shell_quote;
+use crate::cli::admin::output::shell::bash_quote;
 use crate::cli::admin::prompt::read_password;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -341,7 +341,7 @@ fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Cre
 
 fn login_hint(coordinator: &Coordinator) -> String {
     let at = address(&coordinator.url);
-    let run = format!("run rsc login --coordinator {}", shell_quote(&at));
+    let run = format!("run rsc login --coordinator {}", bash_quote(&at));
     match &coordinator.credentials {
         Credentials::Anonymous => run,
         Credentials::Token(_) => format!("the token from --token or RSC_TOKEN was rejected: {run}"),

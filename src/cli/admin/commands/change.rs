@@ -132,20 +132,20 @@ async fn send(
         confirm(&match plan.await {
             Ok(Plan::Accepted(summary)) => summary,
             // Prompt anyway: the conflict may have cleared by the time the request is sent.
-            Ok(Plan::Rejected(reason)) => format!("{}: {reason}", dry_run::WOULD_BE_REJECTED),
+            Ok(Plan::Rejected(reason)) => dry_run::would_be_rejected(reason).message,
             Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
-                format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)
+                dry_run::would_be_rejected(reason).message
             }
             Err(error) => return Err(error),
         })?;
     }
     let response = client.mutate(method, path, &body).await?;
-    warn(&response.text);
+    print_response_warnings(&response.text);
     if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(response)) }
 }
 
 /// Prints the `warnings` of a mutation's JSON response to standard error.
-pub(crate) fn warn(response: &str) {
+pub(crate) fn print_response_warnings(response: &str) {
     let response: serde_json::Value = serde_json::from_str(response).unwrap_or_default();
     for warning in response["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {
         print_line(&escaped(&format!("warning: {warning}")));
@@ -194,7 +194,7 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
         }
         _ => error,
     })?;
-    warn(&response.text);
+    print_response_warnings(&response.text);
     if screen.is_json() {
         return screen.json(&response.text);
     }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::admin::api::client::{Client, ResponseBody};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult};
-use crate::cli::admin::output::format::escaped;
+use crate::cli::admin::output::format::{at_least, escaped};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::prompt::confirm;
 
@@ -195,7 +195,7 @@ pub(crate) async fn resume(client: &Client, screen: &Screen, arguments: &ResumeA
 fn describe_seek(response: &ControlsResponse) -> String {
     match (&response.controls.seek, response.impact) {
         (Some(seek), Some(SeekImpact { skipped, replayed, is_at_least })) => {
-            let bound = if is_at_least { "at least " } else { "" };
+            let bound = at_least(is_at_least);
             let (shards, skipped) = (seek.shards().describe(), pluralize(skipped, "message"));
             format!("seeking {shards} to {} skips {bound}{skipped} and replays {bound}{replayed}", seek.to)
         }

@@ -7,6 +7,7 @@ use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{DrainRow, DrainWait};
 
+use crate::cli::admin::output::format::at_least;
 use crate::diagnostics::ago;
 
 /// Redis stream keys by shard index.
@@ -50,9 +51,18 @@ impl fmt::Display for ShardKeys<'_> {
 /// Backlog totals, in insertion order.
 #[derive(Default)]
 pub(crate) struct DrainSummary<'r> {
-    lines: Vec<(ShardKeys<'r>, DrainWait)>,
+    lines: Vec<DrainLine<'r>>,
     /// Index into `lines`.
     positions: BTreeMap<LineKey<'r>, usize>,
+}
+
+/// The backlog of one consumer group on a set of similar shards.
+struct DrainLine<'r> {
+    keys: ShardKeys<'r>,
+    reader: String,
+    since: Option<Timestamp>,
+    /// The message counts are totals over all shards in `keys`.
+    wait: DrainWait,
 }
 
 /// Shards share a line if reader, drain start, consumer group, reason, stall and pause all match.
@@ -62,7 +72,7 @@ impl<'r> DrainSummary<'r> {
     /// Adds one consumer group's backlog on `shard`. `reader` is printed after the shard names.
     pub(crate) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
         let key = (
-            reader,
+            reader.clone(),
             shard.since,
             wait.consumer_group.as_str(),
             wait.reason.as_str(),
@@ -72,7 +82,7 @@ impl<'r> DrainSummary<'r> {
         let next = self.lines.len();
         let at = *self.positions.entry(key).or_insert(next);
         match self.lines.get_mut(at) {
-            Some((keys, sum)) => {
+            Some(DrainLine { keys, wait: sum, .. }) => {
                 keys.insert(shard);
                 sum.undelivered = sum.undelivered.saturating_add(wait.undelivered);
                 sum.undelivered_is_at_least |= wait.undelivered_is_at_least;
@@ -82,17 +92,13 @@ impl<'r> DrainSummary<'r> {
             None => {
                 let mut keys = ShardKeys::default();
                 keys.insert(shard);
-                self.lines.push((keys, wait.clone()));
+                self.lines.push(DrainLine { keys, reader, since: shard.since, wait: wait.clone() });
             }
         }
     }
 
     pub(crate) fn lines(&self, now: Timestamp) -> Vec<String> {
-        let mut positions: Vec<(&LineKey<'_>, usize)> =
-            self.positions.iter().map(|(key, at)| (key, *at)).collect();
-        positions.sort_by_key(|(_, at)| *at);
-        let lines = positions.into_iter().zip(&self.lines);
-        lines.map(|(((reader, since, ..), _), (keys, wait))| line(keys, wait, reader, *since, now)).collect()
+        self.lines.iter().map(|line| describe_line(line, now)).collect()
     }
 }
 
@@ -101,15 +107,9 @@ pub(crate) fn past_time(at: Timestamp, now: Timestamp) -> String {
     format!("{at} ({})", ago(at, now))
 }
 
-fn line(
-    keys: &ShardKeys<'_>,
-    wait: &DrainWait,
-    reader: &str,
-    since: Option<Timestamp>,
-    now: Timestamp,
-) -> String {
+fn describe_line(DrainLine { keys, reader, since, wait }: &DrainLine<'_>, now: Timestamp) -> String {
     // Draining starts only once producers can no longer write to the shard.
-    let drains = match since {
+    let drains = match *since {
         Some(since) => {
             format!("{} since {}", keys.verb("is draining", "are draining"), past_time(since, now))
         }
@@ -120,7 +120,7 @@ fn line(
         .map(|since| format!("; no progress since {}", past_time(since, now)))
         .unwrap_or_default();
     let paused = if wait.paused { "; paused in that group, so the drain waits for rsc resume" } else { "" };
-    format!("  {}{reader} {drains}: {}{stalled}{paused}", keys.named(), describe_backlog(wait, keys))
+    format!("  {}{reader} {drains}: {}{stalled}{paused}", keys.named(), describe_drain_backlog(wait, keys))
 }
 
 pub(crate) fn describe_reader(shard: &DrainRow) -> String {
@@ -134,10 +134,10 @@ pub(crate) fn describe_reader(shard: &DrainRow) -> String {
     }
 }
 
-fn describe_backlog(wait: &DrainWait, keys: &ShardKeys<'_>) -> String {
+fn describe_drain_backlog(wait: &DrainWait, keys: &ShardKeys<'_>) -> String {
     let unmanaged = if wait.coordinated { "" } else { " (unmanaged)" };
     let group = format!("consumer group {:?}{unmanaged}", wait.consumer_group);
-    let at_least = if wait.undelivered_is_at_least { "at least " } else { "" };
+    let at_least = at_least(wait.undelivered_is_at_least);
     let at_most = if wait.pending_is_at_most { "at most " } else { "" };
     match wait.reason.as_str() {
         "GROUP_MISSING" => format!("{group} is missing and will be recreated"),

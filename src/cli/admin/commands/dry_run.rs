@@ -50,11 +50,14 @@ impl Plan {
         }
         match self {
             Plan::Accepted(_) => Ok(()),
-            Plan::Rejected(reason) => {
-                Err(CommandError { message: format!("{WOULD_BE_REJECTED}: {reason}"), ..reason })
-            }
+            Plan::Rejected(reason) => Err(would_be_rejected(reason)),
         }
     }
+}
+
+/// Marks `error` as the prediction of a dry run, keeping its exit code.
+pub(crate) fn would_be_rejected(error: CommandError) -> CommandError {
+    CommandError { message: format!("{WOULD_BE_REJECTED}: {error}"), ..error }
 }
 
 /// Prints a dry run's result. Unusable metadata or a read-only store counts as a rejection.
@@ -256,10 +259,10 @@ pub(crate) async fn plan_deletion(
 ) -> CommandResult<Plan> {
     // This endpoint also succeeds for corrupt metadata and reports it in `error_code`.
     let existing: GroupResponse = client.fetch(&monitoring_path(stream, group, &[])).await?;
-    Ok(delete(&existing, is_forced))
+    Ok(predict_deletion(&existing, is_forced))
 }
 
-fn delete(existing: &GroupResponse, is_forced: bool) -> Plan {
+fn predict_deletion(existing: &GroupResponse, is_forced: bool) -> Plan {
     if let Some(rejection) = deletion_conflict(existing, is_forced) {
         return rejection;
     }
@@ -307,17 +310,11 @@ fn deletion_conflict(existing: &GroupResponse, is_forced: bool) -> Option<Plan> 
 
 /// Predicts errors that apply to any mutation of an existing group.
 fn mutation_conflict(existing: &GroupResponse) -> Option<Plan> {
-    match existing.error_code {
-        Some(code) => {
-            Some(Plan::rejected(code, existing.message.as_deref().unwrap_or("the group is unhealthy")))
-        }
-        None => existing.metadata_sync_in_progress.then(correction_in_progress),
+    if let Some(code) = existing.error_code {
+        return Some(Plan::rejected(code, existing.message.as_deref().unwrap_or("the group is unhealthy")));
     }
-}
-
-fn correction_in_progress() -> Plan {
     let message = "a metadata correction is in progress: try again later";
-    Plan::rejected(ErrorCode::MetadataSyncInProgress, message)
+    existing.metadata_sync_in_progress.then(|| Plan::rejected(ErrorCode::MetadataSyncInProgress, message))
 }
 
 /// Plans a rollback, which affects all groups of the stream.
@@ -326,10 +323,10 @@ pub(crate) async fn plan_rollback(client: &Client, path: &[&str], stream: &str) 
     if let Some(rejection) = client.groups(Some(stream)).await?.groups.iter().find_map(mutation_conflict) {
         return Ok(rejection);
     }
-    Ok(roll_back(&row))
+    Ok(predict_rollback(&row))
 }
 
-fn roll_back(row: &MigrationResponse) -> Plan {
+fn predict_rollback(row: &MigrationResponse) -> Plan {
     let (id, state) = (&row.resharding_id, migration_state(row.state));
     if row.state.is_rollback() {
         return Plan::Accepted(format!("migration {id} is already {state}: nothing would be changed"));

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::lag::{describe_backlog, describe_problem, describe_sample};
 use super::migrations::{describe_blockers, fetch_related};
-use super::ordering::describe_wait;
+use super::ordering::describe_key_order_wait;
 use super::status::find_member;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
@@ -159,7 +159,7 @@ impl GroupDetails {
             return Vec::new();
         };
         let mut lines: Vec<_> =
-            describe_wait(status, filter).iter().map(|line| format!("- {line}")).collect();
+            describe_key_order_wait(status, filter).iter().map(|line| format!("- {line}")).collect();
         if !lines.is_empty() {
             let names = [self.assignments.stream_prefix.as_str(), &self.assignments.consumer_group];
             let skip = shell_command("skip-wait", &names, &format!("--epoch {epoch} --reason TEXT"));

@@ -7,7 +7,9 @@ use rsc_protocol::monitoring::{EntryId, HistoryResponse};
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments, PageArguments};
 use crate::cli::admin::error::CommandResult;
-use crate::cli::admin::output::format::{escaped, field, or_none, or_unknown, plain, state, wire_name};
+use crate::cli::admin::output::format::{
+    escaped, field, or_none, or_unknown, plain, state, unknown, wire_name,
+};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
 use crate::cli::admin::output::transitions::describe_entry;
@@ -48,7 +50,7 @@ pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &Histor
         table.row([
             or_unknown(entry.entry["at"].as_str().map(escaped)),
             or_unknown(entry.entry["metadataVersion"].as_u64()),
-            entry.entry["state"].as_str().map_or_else(|| or_unknown(None::<u32>), state),
+            entry.entry["state"].as_str().map_or_else(unknown, state),
             plain(entry.id),
             plain(events),
         ]);
@@ -78,7 +80,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
     for row in &page.entries {
         let Some(entry) = &row.entry else {
             let text = row.unreadable.as_deref().unwrap_or_default();
-            let mut fields = vec![or_unknown(None::<u32>); names.len() - 2];
+            let mut fields = vec![unknown(); names.len() - 2];
             fields.extend([plain(row.id), field(text)]);
             table.row(fields);
             continue;

@@ -13,7 +13,7 @@ use super::drains::{DrainSummary, ShardKeys, describe_reader, past_time};
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::CommandResult;
-use crate::cli::admin::output::format::{escaped, field, migration_state, plain, ranges, state};
+use crate::cli::admin::output::format::{at_least, escaped, field, migration_state, plain, ranges, state};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
 use crate::cli::admin::output::table::TableBuilder;
@@ -92,7 +92,7 @@ pub(crate) async fn migrations(
         return screen.print("no migrations");
     }
     table.print()?;
-    let warnings = warnings(client, all.iter().chain(&related)).await;
+    let warnings = fetch_warnings(client, all.iter().chain(&related)).await;
     let blockers = describe_blockers(&all, &related, local_time());
     warnings.iter().chain(&blockers).try_for_each(|note| screen.print(note))
 }
@@ -104,7 +104,7 @@ pub(crate) fn describe_change(row: &MigrationResponse) -> String {
 }
 
 /// Describes what a migration is waiting for, with the time left if it is known.
-pub(crate) fn describe_wait(row: &MigrationResponse, now: Timestamp) -> String {
+pub(crate) fn describe_migration_wait(row: &MigrationResponse, now: Timestamp) -> String {
     match row.waits_until.filter(|until| *until > now) {
         Some(until) => format!("{} ({})", row.waits_for, due(until, now)),
         None => row.waits_for.clone(),
@@ -112,7 +112,7 @@ pub(crate) fn describe_wait(row: &MigrationResponse, now: Timestamp) -> String {
 }
 
 /// Fetches warnings about consumers that may block a migration, as escaped lines. Best effort.
-pub(crate) async fn warnings(
+pub(crate) async fn fetch_warnings(
     client: &Client,
     rows: impl IntoIterator<Item = &MigrationResponse>,
 ) -> Vec<String> {
@@ -158,14 +158,14 @@ pub(crate) fn describe_blockers(
     let mut lines = Vec::new();
     for row in running().filter(|row| !row.waits_for.is_empty()) {
         let (id, group) = (&row.resharding_id, &row.consumer_group);
-        lines.push(format!("{id} of group {group} is waiting: {}", describe_wait(row, now)));
+        lines.push(format!("{id} of group {group} is waiting: {}", describe_migration_wait(row, now)));
     }
     lines.extend(Blockers::of(rows.iter().chain(related)).lines(now));
-    let (mut reported, mut held) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
+    let (mut reported, mut unreleased) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
     let mut drains = DrainSummary::default();
     for row in running() {
         for shard in row.drain.iter().filter(|shard| awaits_release(row, shard)) {
-            held.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
+            unreleased.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
         }
         for (shard, wait) in waits(row).filter(|(_, wait)| wait.consumer_group == row.consumer_group) {
             if reported.insert((shard.shard_index, &wait.consumer_group)) {
@@ -178,7 +178,7 @@ pub(crate) fn describe_blockers(
             drains.add(shard, wait, String::new());
         }
     }
-    lines.extend(held.iter().map(|(owner, keys)| {
+    lines.extend(unreleased.iter().map(|(owner, keys)| {
         let (are, them) = (keys.verb("is", "are"), keys.verb("it", "them"));
         format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named())
     }));
@@ -295,8 +295,8 @@ impl<'r> Blockers<'r> {
             ));
         }
         if !self.wrong_type.is_empty() {
-            let (keys, hold) = (&self.wrong_type, self.wrong_type.verb("has", "have"));
-            lines.push(format!("  {keys} {hold} the wrong type: move the data to another key"));
+            let (keys, have) = (&self.wrong_type, self.wrong_type.verb("has", "have"));
+            lines.push(format!("  {keys} {have} the wrong type: move the data to another key"));
         }
         lines
     }
@@ -306,7 +306,7 @@ impl<'r> Blockers<'r> {
 pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
     let message = |row: &UnreadGroup| {
         let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
-        let at_least = if row.records_is_at_least { "at least " } else { "" };
+        let at_least = at_least(row.records_is_at_least);
         let (group, count) = (&row.consumer_group, pluralize(row.records, "message"));
         let backlog = format!("{at_least}{count} left in {}", shards.describe());
         match row.coordinated {

@@ -5,10 +5,10 @@ use rsc_protocol::ErrorBody;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::dry_run::WOULD_BE_REJECTED;
+use super::dry_run::{WOULD_BE_REJECTED, would_be_rejected};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::ChangeArguments;
-use crate::cli::admin::error::{CommandError, CommandResult, api_error};
+use crate::cli::admin::error::{CommandResult, api_error};
 use crate::cli::admin::output::format::escaped;
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::prompt::confirm;
@@ -54,7 +54,6 @@ impl Mutation<'_> {
             screen.print(&format!("{note}{}", lines.join("\n")))?;
         }
         let Some(rejection) = rejection else { return Ok(()) };
-        let error = api_error(rejection.error_code, &rejection.message);
-        Err(CommandError { message: format!("{WOULD_BE_REJECTED}: {error}"), ..error })
+        Err(would_be_rejected(api_error(rejection.error_code, &rejection.message)))
     }
 }

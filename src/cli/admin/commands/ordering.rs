@@ -63,8 +63,13 @@ pub(crate) async fn skip_wait(
     mutation.run(client, screen, change, describe).await
 }
 
-/// Describes a group's wait, with one line per owner of the blocking shards that match `filter`.
-pub(super) fn describe_wait(status: &OrderStatus, filter: impl Fn(&BlockingShard) -> bool) -> Vec<String> {
+/// Describes the shards that a group must finish after a resize to keep key order.
+///
+/// Returns one line per owner of the blocking shards that match `filter`.
+pub(super) fn describe_key_order_wait(
+    status: &OrderStatus,
+    filter: impl Fn(&BlockingShard) -> bool,
+) -> Vec<String> {
     let shards = describe_shards(status.waiting_for.iter().filter(|shard| filter(shard)));
     shards.iter().map(|shards| format!("to keep key order, newer messages wait for {shards}")).collect()
 }

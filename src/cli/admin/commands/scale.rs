@@ -13,10 +13,10 @@ use rsc_protocol::resharding::{
 };
 use rsc_protocol::{Timestamp, pluralize};
 
-use super::change::warn;
+use super::change::print_response_warnings;
 use super::dry_run;
-use super::migrations::{Blockers, awaits_release, describe_blockers, predicted_blockers, warnings};
-use super::ordering::describe_wait;
+use super::migrations::{Blockers, awaits_release, describe_blockers, fetch_warnings, predicted_blockers};
+use super::ordering::describe_key_order_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
@@ -114,7 +114,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
             [] => Ok(()),
             conflicts => {
                 let reason = escaped(&conflicts.join("; "));
-                Err(CommandError::new(Exit::Conflict, format!("{}: {reason}", dry_run::WOULD_BE_REJECTED)))
+                Err(dry_run::would_be_rejected(CommandError::new(Exit::Conflict, reason)))
             }
         };
     }
@@ -143,7 +143,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
         let groups = accepted.affected_consumer_groups.join(", ");
         screen.print(&escaped(&format!("migration {id} {goal} is in progress for groups: {groups}")))?;
     }
-    warn(&response.text);
+    print_response_warnings(&response.text);
     if accepted.target_shard_count == 0 && id != NOOP {
         print_line("warning: publishing will fail because the stream has no shards");
     }
@@ -276,12 +276,13 @@ impl MigrationWaiter<'_> {
                     let is_finished = rows.iter().all(|row| row.state == MigrationState::Deprecated);
                     if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
                         progress.end();
-                        describe_waits(&waiting)
+                        describe_waiting_groups(&waiting)
                             .iter()
                             .for_each(|line| print_line(&format!("warning: {line}")));
                         return Ok(());
                     }
-                    (warned, waits) = (warnings(self.client, &rows).await, describe_waits(&waiting));
+                    (warned, waits) =
+                        (fetch_warnings(self.client, &rows).await, describe_waiting_groups(&waiting));
                     progress.show(&rows, &[warned.as_slice(), &waits].concat());
                 }
                 Err(error)
@@ -341,10 +342,10 @@ impl MigrationWaiter<'_> {
 }
 
 /// Describes the shards that each group is waiting for, as escaped lines.
-fn describe_waits(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
+fn describe_waiting_groups(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
     let of_group = |(group, status): &(&str, OrderStatus)| {
         let note = if status.has_consumers { "" } else { " has no consumers" };
-        let lines = describe_wait(status, |_| true);
+        let lines = describe_key_order_wait(status, |_| true);
         lines.iter().map(|line| escaped(&format!("group {group}{note}: {line}"))).collect::<Vec<_>>()
     };
     waiting.iter().flat_map(of_group).collect()
@@ -352,8 +353,9 @@ fn describe_waits(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
 
 /// Returns `(done, total)` for removed shards. A shard is done once drained and released.
 fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
-    let held = |row: &MigrationResponse| row.drain.iter().filter(|shard| awaits_release(row, shard)).count();
-    let done = rows.iter().map(|row| row.retired_shards.len().saturating_sub(held(row))).min();
+    let unreleased =
+        |row: &MigrationResponse| row.drain.iter().filter(|shard| awaits_release(row, shard)).count();
+    let done = rows.iter().map(|row| row.retired_shards.len().saturating_sub(unreleased(row))).min();
     let all = rows.iter().map(|row| row.retired_shards.len() + row.draining_shards.len()).max();
     (done.unwrap_or(0) as u64, all.unwrap_or(0) as u64)
 }

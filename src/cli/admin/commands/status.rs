@@ -14,13 +14,13 @@ use rsc_protocol::{ErrorCode, MetadataVersion, Timestamp};
 
 use super::controls::format_millis;
 use super::lag::{backlog_fields, print_problems, sample_age};
-use super::migrations::describe_wait;
+use super::migrations::{describe_change, describe_migration_wait};
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{CommonArguments, GroupArguments};
 use crate::cli::admin::error::{CommandError, CommandResult, api_error};
 use crate::cli::admin::output::format::{
     NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain, ranges,
-    state, wire_name,
+    state, unknown, wire_name,
 };
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::shell::shell_command;
@@ -88,7 +88,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
         table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
-            if has_metadata { state(&describe_state(group, group.state)) } else { or_unknown(None::<u32>) },
+            if has_metadata { state(&describe_state(group, group.state)) } else { unknown() },
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
             lag,
@@ -168,7 +168,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
     let migration = running.map(|row| {
         let state = migration_state(row.state);
-        format!("{}: {}, {state}", row.resharding_id, super::migrations::describe_change(row))
+        format!("{}: {}, {state}", row.resharding_id, describe_change(row))
     });
     table.row([plain("migration"), or_none(migration)]);
     table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
@@ -191,7 +191,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
         screen.print(&escaped(&format!("unhealthy: {message}")))?;
     }
     if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
-        let reason = describe_wait(running, assignments.read_at);
+        let reason = describe_migration_wait(running, assignments.read_at);
         screen.print(&escaped(&format!("migration is waiting: {reason}")))?;
     }
     screen.print("")?;

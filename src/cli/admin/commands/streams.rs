@@ -12,7 +12,7 @@ use super::mutation::{Mutation, Outcome};
 use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
 use crate::cli::admin::error::{CommandError, CommandResult};
-use crate::cli::admin::output::format::{escaped, field, mode, or_none, or_unknown};
+use crate::cli::admin::output::format::{at_least, escaped, field, mode, or_none, or_unknown};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
 
@@ -95,10 +95,6 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
         ]);
     }
     table.print()
-}
-
-fn at_least(is_lower_bound: bool) -> &'static str {
-    if is_lower_bound { "at least " } else { "" }
 }
 
 pub(crate) async fn retention(

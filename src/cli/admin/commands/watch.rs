@@ -127,7 +127,8 @@ async fn print_events(
             None => return Ok("connection closed".to_owned()),
             Some(Err(reason)) => return Ok(reason),
             Some(Ok(event)) => {
-                if print_event(&event, screen, cursor)? && count.is_some_and(|count| cursor.count >= count) {
+                print_event(&event, screen, cursor)?;
+                if count.is_some_and(|count| cursor.count >= count) {
                     return Ok(String::new());
                 }
             }
@@ -155,8 +156,8 @@ fn events<B: AsRef<[u8]>>(
     })
 }
 
-/// Prints an event unless it is a duplicate. Returns whether it was printed.
-fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandResult<bool> {
+/// Prints an event unless it is a duplicate.
+fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandResult {
     let mut data: Value =
         serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
     let text = |name: &str| data[name].as_str().unwrap_or_default().to_owned();
@@ -164,7 +165,7 @@ fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandRe
     if let Ok(id) = event.id.parse::<EntryId>() {
         let last = cursor.last_per_group.entry(group.clone()).or_insert(EntryId::MIN);
         if id <= *last {
-            return Ok(false);
+            return Ok(());
         }
         *last = id;
         cursor.last = Some(event.id.clone());
@@ -174,13 +175,11 @@ fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandRe
         if let Some(object) = data.as_object_mut() {
             object.insert("id".to_owned(), json!(event.id));
         }
-        screen.json(&data.to_string())?;
-        return Ok(true);
+        return screen.json(&data.to_string());
     }
     let state = data["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
     let head = escaped(&format!("{} {}/{}{state}", time(&data, &event.id), group.0, group.1));
-    screen.print(&format!("{head}: {}", describe_entry(&data).join("; ")))?;
-    Ok(true)
+    screen.print(&format!("{head}: {}", describe_entry(&data).join("; ")))
 }
 
 /// Returns the event's timestamp, falling back to the time in its id.

@@ -35,8 +35,12 @@ pub(crate) fn plain(value: impl ToString) -> Field {
     Field(value.to_string(), Tone::Plain)
 }
 
+pub(crate) fn unknown() -> Field {
+    Field(UNKNOWN.to_owned(), Tone::Dim)
+}
+
 pub(crate) fn or_unknown(value: Option<impl ToString>) -> Field {
-    value.map_or(Field(UNKNOWN.to_owned(), Tone::Dim), plain)
+    value.map_or_else(unknown, plain)
 }
 
 pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
@@ -143,6 +147,11 @@ pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
         used += piece.width();
     }
     lines
+}
+
+/// Returns the prefix for a count that may be a lower bound.
+pub(crate) fn at_least(is_lower_bound: bool) -> &'static str {
+    if is_lower_bound { "at least " } else { "" }
 }
 
 /// Names a stream's mode.

@@ -1,6 +1,6 @@
 //! Abbreviates long names for tables while keeping them distinct.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
@@ -32,19 +32,15 @@ impl ShortNames {
                 == names.len()
         };
         let elision = elisions.into_iter().chain(inner).find(keeps_distinct);
-        let mut found: BTreeMap<&str, String> = match elision {
-            Some(elision) => short(elision).collect(),
-            None => BTreeMap::new(),
+        let numbered = |(name, number): (&&str, usize)| {
+            let number = format!("…{number}");
+            let head = take_width(name.chars(), width.saturating_sub(number.width()));
+            ((*name).to_owned(), String::from_iter(head) + &number)
         };
-        if elision.is_none() {
-            for (number, name) in long.iter().enumerate() {
-                let number = format!("…{}", number + 1);
-                let head = take_width(name.chars(), width.saturating_sub(number.width()));
-                found.insert(name, String::from_iter(head) + &number);
-            }
-        }
-        let mut short: Vec<(String, String)> =
-            found.into_iter().map(|(name, short)| (name.to_owned(), short)).collect();
+        let mut short: Vec<(String, String)> = match elision {
+            Some(elision) => short(elision).map(|(name, short)| (name.to_owned(), short)).collect(),
+            None => long.iter().zip(1..).map(numbered).collect(),
+        };
         short.sort_by_key(|(name, _)| std::cmp::Reverse(name.len()));
         ShortNames { short, are_numbered: elision.is_none() }
     }

@@ -6,7 +6,7 @@ use super::format::escaped;
 ///
 /// If a name starts with `-`, the names are placed after `--`.
 pub(crate) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> String {
-    let words: Vec<String> = names.iter().map(|name| shell_quote(name)).collect();
+    let words: Vec<String> = names.iter().map(|name| bash_quote(name)).collect();
     let flags = if flags.is_empty() { String::new() } else { format!(" {flags}") };
     if names.iter().any(|name| name.starts_with('-')) {
         format!("rsc {subcommand}{flags} -- {}", words.join(" "))
@@ -15,8 +15,11 @@ pub(crate) fn shell_command(subcommand: &str, names: &[&str], flags: &str) -> St
     }
 }
 
-/// Quotes `name` for bash. Unprintable characters become byte escapes, which work in any locale.
-pub(crate) fn shell_quote(name: &str) -> String {
+/// Quotes `name` for bash.
+///
+/// Unlike [`rsc_protocol::shell_quote`], writes unprintable characters as byte escapes, which work
+/// in any locale.
+pub(crate) fn bash_quote(name: &str) -> String {
     let is_plain = |character: char| character.is_ascii_alphanumeric() || "_-./:+@%".contains(character);
     if !name.is_empty() && name.chars().all(is_plain) {
         return name.to_owned();

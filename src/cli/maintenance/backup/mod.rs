@@ -114,10 +114,8 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
         _ => Path::new("."),
     };
     let file = temp_file::create(directory, path).with_context(|| format!("cannot write to {display}"))?;
-    let (file, warnings, groups) = {
-        let (writer, warnings, groups) = write_to(redis, arguments, BufWriter::new(file)).await?;
-        (writer.into_inner().map_err(io::IntoInnerError::into_error)?, warnings, groups)
-    };
+    let (writer, warnings, groups) = write_to(redis, arguments, BufWriter::new(file)).await?;
+    let file = writer.into_inner().map_err(io::IntoInnerError::into_error)?;
     // Never replace the last good backup with that of an emptied or wrong Redis.
     if groups == 0 && existing.is_some() {
         warnings.iter().for_each(warn);
@@ -143,6 +141,7 @@ async fn to_file(redis: &RedisContext, arguments: &BackupArguments) -> anyhow::R
     Ok(warnings)
 }
 
+/// Writes the backup to `out`. Returns `out`, the warnings and the number of groups written.
 async fn write_to<W: Write>(
     redis: &RedisContext,
     arguments: &BackupArguments,

@@ -4,7 +4,7 @@
 //! path removes it.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -51,13 +51,8 @@ fn remove_abandoned(directory: &Path, prefix: &OsStr) {
             continue;
         }
         let Ok(file) = File::open(entry.path()) else { continue };
-        match file.try_lock() {
-            Ok(()) => {
-                if fs::remove_file(entry.path()).is_ok() {
-                    tracing::info!(file = %entry.path().display(), "removed temporary file of an interrupted backup");
-                }
-            }
-            Err(TryLockError::WouldBlock | TryLockError::Error(_)) => {}
+        if file.try_lock().is_ok() && fs::remove_file(entry.path()).is_ok() {
+            tracing::info!(file = %entry.path().display(), "removed temporary file of an interrupted backup");
         }
     }
 }

@@ -59,7 +59,7 @@ pub(super) async fn check(
         report.ok(
             "acl",
             format!("user {user}"),
-            format!("has all required permissions on {}:*", redis.keys.prefix()),
+            format!("has all required permissions on {}", redis.key_pattern()),
         );
     }
     // Reported last, because a full server does not prevent the checks above.
@@ -186,6 +186,6 @@ fn report_failures(
 fn grant_hint(redis: &RedisContext, user: &str, commands: &[String]) -> String {
     let rules = commands.iter().map(|command| format!("+{}", command.to_lowercase()));
     let rules: Vec<String> =
-        rules.chain([format!("~{}:*", redis.keys.prefix())]).map(|rule| shell_quote(&rule)).collect();
+        rules.chain([format!("~{}", redis.key_pattern())]).map(|rule| shell_quote(&rule)).collect();
     format!("ACL SETUSER {} {}; see docs/operations/redis.md", shell_quote(user), rules.join(" "))
 }

@@ -57,7 +57,7 @@ pub(super) fn persistence(servers: &[ServerInfo], report: &mut Report) {
             Err(reason) => report.unknown("persistence", address, format!("INFO: {reason}")),
             Ok(info) => {
                 if check_persistence(address, info, &server.setting("save"), report) {
-                    healthy.push(server.clone());
+                    healthy.push(server);
                 }
             }
         }
@@ -65,7 +65,7 @@ pub(super) fn persistence(servers: &[ServerInfo], report: &mut Report) {
     if !healthy.is_empty() {
         report.ok(
             "persistence",
-            addresses(&healthy),
+            addresses(healthy),
             "the append-only file is enabled and its last write succeeded",
         );
     }

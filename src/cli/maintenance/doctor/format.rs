@@ -17,20 +17,20 @@ pub(super) fn mode_name(mode: RedisMode) -> &'static str {
     }
 }
 
-pub(super) fn addresses(servers: &[ServerInfo]) -> String {
-    abbreviate_list(&servers.iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
+pub(super) fn addresses<'s>(servers: impl IntoIterator<Item = &'s ServerInfo>) -> String {
+    abbreviate_list(&servers.into_iter().map(|server| server.address().to_owned()).collect::<Vec<_>>())
 }
 
 /// Groups servers by value and returns `(addresses, value)` pairs.
-pub(super) fn grouped<'s>(rows: impl Iterator<Item = (&'s ServerInfo, String)>) -> Vec<(String, String)> {
-    let mut groups: BTreeMap<String, Vec<ServerInfo>> = BTreeMap::new();
+pub(super) fn grouped(rows: Vec<(&ServerInfo, String)>) -> Vec<(String, String)> {
+    let mut groups: BTreeMap<String, Vec<&ServerInfo>> = BTreeMap::new();
     for (server, value) in rows {
-        groups.entry(value).or_default().push(server.clone());
+        groups.entry(value).or_default().push(server);
     }
-    groups.into_iter().map(|(value, servers)| (addresses(&servers), value)).collect()
+    groups.into_iter().map(|(value, servers)| (addresses(servers), value)).collect()
 }
 
 /// `1 server`, `2 servers`.
-pub(super) fn count(number: usize, value: &str) -> String {
-    pluralize(u64::try_from(number).unwrap_or(u64::MAX), value)
+pub(super) fn count(number: usize, noun: &str) -> String {
+    pluralize(number as u64, noun)
 }

@@ -113,13 +113,13 @@ pub(super) async fn check(
     }
     reader.report_to(report);
     if let Some(reason) = &listing_error {
-        report.unknown("records", format!("{}:*", redis.keys.prefix()), reason);
+        report.unknown("records", redis.key_pattern(), reason);
     }
     let read_failures = reader.failed.len();
     auxiliary_keys::check(redis, &groups, keys.as_ref(), read_failures > 0, budget, report).await;
     if report.is_clean_since(mark) {
         let message = format!("valid metadata for {}", count(groups.len(), "group"));
-        report.ok("records", format!("{}:*", redis.keys.prefix()), message);
+        report.ok("records", redis.key_pattern(), message);
     }
     Inventory { groups, read_failures, listing_error, keys }
 }

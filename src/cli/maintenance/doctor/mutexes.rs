@@ -66,10 +66,10 @@ pub(super) async fn check(
         report.unknown("mutexes", abbreviate_list(&keys), reason);
     }
     if let Some(gap) = found.incomplete_reason() {
-        report.unknown("mutexes", format!("{}:*", redis.keys.prefix()), gap);
+        report.unknown("mutexes", redis.key_pattern(), gap);
     }
     if report.is_clean_since(mark) {
         let message = format!("{} checked, none is stuck", count(mutexes.len(), "mutex key"));
-        report.ok("mutexes", format!("{}:*", redis.keys.prefix()), message);
+        report.ok("mutexes", redis.key_pattern(), message);
     }
 }

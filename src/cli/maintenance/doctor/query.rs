@@ -12,7 +12,7 @@ use crate::cli::maintenance::RedisContext;
 pub(super) type Queried<T> = Result<T, String>;
 
 /// A server's `INFO` output and settings.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) struct ServerInfo {
     pub(super) node: RedisNode,
     pub(super) info: Queried<Info>,

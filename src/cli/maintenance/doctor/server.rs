@@ -28,12 +28,7 @@ pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Re
                 Some(found) if found == wanted => {}
                 Some(found) => {
                     all_match = false;
-                    report.error(
-                        "mode",
-                        server.address(),
-                        format!("redis.mode is {}, but this server runs as {found}", mode_name(configured)),
-                        format!("set redis.mode to {found}, or correct redis.urls"),
-                    );
+                    report_wrong_mode(server.address(), configured, found, report);
                 }
             },
         }
@@ -46,7 +41,7 @@ pub(super) fn mode(redis: &RedisContext, servers: &[ServerInfo], report: &mut Re
 
 /// Checks the mode of each configured URL after discovery has failed. Returns whether any is wrong.
 pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Report) -> bool {
-    let wanted = mode_name(redis.config.redis.mode);
+    let configured = redis.config.redis.mode;
     let mut mismatch = false;
     for url in &redis.config.redis.urls {
         let node = RedisNode { address: url.address(), role: NodeRole::Master };
@@ -54,17 +49,21 @@ pub(super) async fn check_configured_modes(redis: &RedisContext, report: &mut Re
             continue;
         };
         let info = text(&reply).map(|text| Info::parse(&text)).unwrap_or_default();
-        if let Some(found) = info.mode().filter(|found| *found != wanted) {
+        if let Some(found) = info.mode().filter(|found| *found != mode_name(configured)) {
             mismatch = true;
-            report.error(
-                "mode",
-                &node.address,
-                format!("redis.mode is {wanted}, but this server runs as {found}"),
-                format!("set redis.mode to {found}, or correct redis.urls"),
-            );
+            report_wrong_mode(&node.address, configured, found, report);
         }
     }
     mismatch
+}
+
+fn report_wrong_mode(address: &str, configured: RedisMode, found: &str, report: &mut Report) {
+    report.error(
+        "mode",
+        address,
+        format!("redis.mode is {}, but this server runs as {found}", mode_name(configured)),
+        format!("set redis.mode to {found}, or correct redis.urls"),
+    );
 }
 
 /// Checks that writes go to a master.
@@ -77,10 +76,10 @@ pub(super) async fn roles(
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master) {
         // If both `ROLE` and `INFO` are denied, the master role was only assumed.
         match redis.admin.send_to_node(&server.node, &redis::cmd("ROLE")).await {
-            Ok(_) => masters.push(server.clone()),
+            Ok(_) => masters.push(server),
             Err(error) if server.info.is_ok() => {
                 rejection_reason(error)?;
-                masters.push(server.clone());
+                masters.push(server);
             }
             Err(error) => {
                 report.unknown("role", server.address(), format!("ROLE: {}", rejection_reason(error)?))
@@ -105,7 +104,7 @@ pub(super) async fn roles(
         );
     }
     if !masters.is_empty() {
-        report.ok("role", addresses(&masters), "master");
+        report.ok("role", addresses(masters), "master");
     }
     Ok(())
 }
@@ -120,7 +119,7 @@ pub(super) fn version(servers: &[ServerInfo], report: &mut Report) {
             Ok(Some(version)) => rows.push((server, version)),
         }
     }
-    for (addresses, version) in grouped(rows.into_iter()) {
+    for (addresses, version) in grouped(rows) {
         report.info("version", addresses, version);
     }
 }
@@ -175,7 +174,7 @@ pub(super) async fn commands(
             rows.push((server, has.join(", ")));
         }
     }
-    for (addresses, has) in grouped(rows.into_iter()) {
+    for (addresses, has) in grouped(rows) {
         report.info("commands.ack", addresses, has);
     }
     Ok(())

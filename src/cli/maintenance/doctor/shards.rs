@@ -67,7 +67,7 @@ pub(super) async fn check(
     }
     unknown.report_to(report);
     if let Some(gap) = found.incomplete_reason() {
-        report.unknown("shards", format!("{}:*", redis.keys.prefix()), gap);
+        report.unknown("shards", redis.key_pattern(), gap);
     }
     if report.is_clean_since(mark) {
         let message = format!(
@@ -75,7 +75,7 @@ pub(super) async fn check(
             count(streams.len(), "stream"),
             count(shards, "shard")
         );
-        report.ok("shards", format!("{}:*", redis.keys.prefix()), message);
+        report.ok("shards", redis.key_pattern(), message);
     }
 }
 

@@ -1,8 +1,9 @@
 //! Decides whether a backup may overwrite the stored state.
 
 use rsc_core::{LoadError, Loaded, RawFields, Tombstone};
-use rsc_protocol::{GroupKey, MetadataVersion};
+use rsc_protocol::{GroupKey, MetadataVersion, Timestamp};
 
+use super::validate;
 use crate::cli::maintenance::RedisContext;
 use crate::cli::maintenance::backup_file::SavedGroup;
 
@@ -66,9 +67,23 @@ pub(super) enum Decision {
     Reject(String),
 }
 
+/// Rejects an invalid backup, and otherwise compares it with `current`. `now` is Redis time.
+pub(super) fn validate_and_decide(
+    redis: &RedisContext,
+    backup: &Loaded,
+    current: &Current,
+    now: Timestamp,
+    force: bool,
+) -> Decision {
+    match validate::rejection_reason(redis, force, &backup.group, now) {
+        Some(reason) => Decision::Reject(reason),
+        None => decide(backup, current, force),
+    }
+}
+
 /// Overwriting newer, corrupt or deleted state requires `force`. Another group is never
 /// overwritten.
-pub(super) fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
+fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
     let version = backup.group.metadata_version;
     let restore = |reached: MetadataVersion, replaced: &str| Decision::Restore {
         observed: reached.max(version),

@@ -7,7 +7,6 @@ mod validate;
 mod write;
 
 use std::collections::BTreeMap;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -24,7 +23,7 @@ use super::{GroupFilter, RedisContext};
 use crate::cli::args::{Output, StoreArguments, UsageError};
 use crate::cli::stdio;
 use crate::config::{LoadedConfig, one_line};
-use decision::{Backup, Current, Decision, classify_current, decide};
+use decision::{Backup, Current, Decision, classify_current, validate_and_decide};
 use result::{GroupResult, Outcome, unchanged};
 
 const RESTORE_TOMBSTONE: &str = include_str!("restore_tombstone.lua");
@@ -115,13 +114,11 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
 }
 
 fn read_text(path: &Path) -> std::io::Result<String> {
-    let mut text = String::new();
     if path == Path::new("-") {
-        std::io::stdin().lock().read_to_string(&mut text)?;
+        std::io::read_to_string(std::io::stdin())
     } else {
-        text = std::fs::read_to_string(path)?;
+        std::fs::read_to_string(path)
     }
-    Ok(text)
 }
 
 fn line(result: &GroupResult) -> String {
@@ -186,10 +183,7 @@ async fn dry_run(
         }
         ReadResult::WrongType { now, found } => (now, Current::WrongType(found)),
     };
-    if let Some(reason) = validate::rejection_reason(redis, arguments.force, &backup.loaded.group, now) {
-        return Ok(GroupResult::new(group, Outcome::Refused, reason));
-    }
-    Ok(match decide(&backup.loaded, &current, arguments.force) {
+    Ok(match validate_and_decide(redis, &backup.loaded, &current, now, arguments.force) {
         Decision::Restore { reason, .. } => GroupResult::new(group, Outcome::WouldBeRestored, reason),
         Decision::Unchanged => unchanged(group),
         Decision::Reject(reason) => GroupResult::new(group, Outcome::Refused, reason),

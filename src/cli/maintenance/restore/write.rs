@@ -6,9 +6,8 @@ use rsc_core::{RawFields, lifecycle};
 use rsc_protocol::{GroupKey, Timestamp, shell_quote};
 use rsc_store::{GroupIndex, LockResult, MetadataStore, MutexToken, StoreError};
 
-use super::decision::{Backup, Current, Decision, classify_current, decide};
+use super::decision::{Backup, Current, Decision, classify_current, validate_and_decide};
 use super::result::{GroupResult, Outcome, unchanged};
-use super::validate;
 use crate::cli::maintenance::{INSTANCE, RedisContext};
 
 const RESTORE: &str = include_str!("restore.lua");
@@ -99,18 +98,16 @@ pub(super) async fn restore_group(redis: &RedisContext, force: bool, backup: &Ba
                 return lost.unresolved(group, "the stored metadata has changed since");
             }
         }
-        if let Some(reason) = validate::rejection_reason(redis, force, &backup.loaded.group, locked.now) {
-            unlock(redis, group, &token).await;
-            return GroupResult::new(group, Outcome::Refused, reason);
-        }
-        let (observed, reason) = match decide(&backup.loaded, &locked.current, force) {
+        let decision = validate_and_decide(redis, &backup.loaded, &locked.current, locked.now, force);
+        let (observed, reason) = match decision {
             Decision::Restore { observed, reason } => (observed, reason),
-            decision => {
+            Decision::Reject(reason) => {
                 unlock(redis, group, &token).await;
-                return match decision {
-                    Decision::Reject(reason) => GroupResult::new(group, Outcome::Refused, reason),
-                    _ => finish_unchanged(redis, group).await,
-                };
+                return GroupResult::new(group, Outcome::Refused, reason);
+            }
+            Decision::Unchanged => {
+                unlock(redis, group, &token).await;
+                return finish_unchanged(redis, group).await;
             }
         };
         let restoration = lifecycle::restore(backup.loaded.clone(), locked.now, observed);
