@@ -7,12 +7,13 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use rsc_client::consumer::{self, AckMode, ConsumerBuilder, FailureMode, Order, Receiver, ShardHealth};
 
-use crate::batch::{Owner, Received};
+use crate::batch::Received;
 use crate::callbacks::{Call, Calls};
 use crate::error::Failure;
 use crate::lifecycle::Lifecycle;
 use crate::operation::Operation;
 use crate::process::{Local, Process};
+use crate::running_keys::Owner;
 use crate::settings::{Connection, apply, connect};
 
 static NEXT_CONSUMER: AtomicU64 = AtomicU64::new(0);

@@ -19,6 +19,7 @@ mod logs;
 mod operation;
 mod process;
 mod producer;
+mod running_keys;
 mod settings;
 
 #[pyo3::pymodule(gil_used = true)]
@@ -40,4 +41,9 @@ mod _native {
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+    #[pymodule_init]
+    fn init() {
+        crate::logs::install();
+    }
 }

@@ -7,19 +7,10 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::process::Process;
+use crate::process::{LogEntry, Process};
 
 /// Further events are dropped and counted until Python takes the queue.
 const MAX_QUEUED: usize = 10_000;
-
-/// A logger name, a `logging` level and the fields, which include `message`.
-type Entry = (&'static str, u8, Vec<(&'static str, String)>);
-
-#[derive(Default)]
-pub(crate) struct Logs {
-    entries: Vec<Entry>,
-    dropped: u64,
-}
 
 /// Starts queueing events. The extension has its own copy of `tracing`, so no other is affected.
 pub(crate) fn install() {
@@ -29,7 +20,7 @@ pub(crate) fn install() {
 
 /// Returns the queued events and the number of dropped ones.
 #[pyfunction]
-pub(crate) fn take_logs() -> (Vec<Entry>, u64) {
+pub(crate) fn take_logs() -> (Vec<LogEntry>, u64) {
     let logs = Process::current().map(|process| process.logs.take()).unwrap_or_default();
     (logs.entries, logs.dropped)
 }

@@ -9,9 +9,8 @@ use parking_lot::Mutex;
 use pyo3::prelude::*;
 use tokio::runtime::{Builder, Handle};
 
-use crate::batch::RunningKeys;
 use crate::error::Failure;
-use crate::logs::{self, Logs};
+use crate::running_keys::RunningKeys;
 
 /// The head of a list with one element per generation of forks. Unlike a mutex, the list cannot be
 /// inherited in a locked state.
@@ -55,7 +54,6 @@ impl Process {
         });
         let thread = std::thread::Builder::new().name("rsc-python".to_owned());
         thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
-        logs::install();
         Ok(Self::newest().map_or(&FIRST, |parent| &parent.child).get_or_init(|| process))
     }
 
@@ -82,6 +80,16 @@ impl Process {
 pub(crate) fn wakeup_sockets(py: Python<'_>) -> io::Result<(RawFd, RawFd)> {
     let process = Process::get(py)?;
     Ok((process.completed.reader.as_raw_fd(), process.logs.reader.as_raw_fd()))
+}
+
+/// A logger name, a `logging` level and the fields, which include `message`.
+pub(crate) type LogEntry = (&'static str, u8, Vec<(&'static str, String)>);
+
+/// The log events that Python has not taken yet.
+#[derive(Default)]
+pub(crate) struct Logs {
+    pub(crate) entries: Vec<LogEntry>,
+    pub(crate) dropped: u64,
 }
 
 /// Data for Python, and a socket that becomes readable when there is some.
