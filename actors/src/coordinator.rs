@@ -489,7 +489,7 @@ impl Coordinator {
     /// # Errors
     /// `REDIS_UNAVAILABLE`.
     pub async fn store_time(&self) -> Result<Timestamp> {
-        self.services.redis_time().await
+        self.services.redis_time("").await
     }
 
     /// Reads a stream's current routing from the store (protocol: "Producer routing").

@@ -61,8 +61,9 @@ impl Services {
         })
     }
 
-    /// Returns the store's current time.
-    pub(crate) async fn redis_time(&self) -> Result<Timestamp> {
-        self.store.ping().await.map_err(|error| CoordinatorError::store_logged(&error, "read Redis time", ""))
+    /// Returns the store's current time. `name` is the group or stream to log on failure, if any.
+    pub(crate) async fn redis_time(&self, name: &str) -> Result<Timestamp> {
+        let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", name);
+        self.store.ping().await.map_err(failed)
     }
 }

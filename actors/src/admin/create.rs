@@ -282,7 +282,7 @@ async fn initial_ordering(
                 }
                 _ => CoordinatorError::store_logged(&cause, "read a fence", prefix),
             })?;
-            let epoch = next_epoch(&[], &fences, services.redis_time().await?);
+            let epoch = next_epoch(&[], &fences, services.redis_time(prefix).await?);
             // Fences that outlived the stream's groups still order its messages.
             let has_history = fences.values().any(|fence| fence.layout.is_some());
             let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };

@@ -11,7 +11,7 @@ use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMes
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
 use rsc_store::{MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
 
-use super::stream::{MAX_IN_FLIGHT, Stream, failed, locked};
+use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
 use crate::dispatch::submit;
@@ -22,7 +22,7 @@ use crate::query::streams::with_unlisted_shards;
 use crate::runtime::time::millis;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
-use crate::storage::stream_lock;
+use crate::storage::stream_lock::{self, locked};
 
 /// Implements [`Coordinator::delete_stream`](crate::Coordinator::delete_stream).
 pub(crate) async fn delete(
@@ -138,17 +138,19 @@ async fn plan(
     }
     response.shard_keys = shards.len() as u64;
     response.unread = unread.into_values().filter(|it| it.undelivered + it.pending > 0).collect();
-    // A group that was deleted earlier has left its Redis consumer group and its dead letters.
-    for name in readers {
-        let Ok(key) = GroupKey::new(prefix, &name) else { continue };
-        // `a` with `b:c` has the same keys as `a:b` with `c`, which may be in use.
-        if request.delete_data && !services.store.index_contains(&key).await.map_err(&failed)? {
-            groups.entry(name).or_insert(None);
+    if request.delete_data {
+        // A group that was deleted earlier has left its Redis consumer group and its dead letters.
+        for name in readers {
+            let Ok(key) = GroupKey::new(prefix, &name) else { continue };
+            // `a` with `b:c` has the same keys as `a:b` with `c`, which may be in use.
+            if !services.store.index_contains(&key).await.map_err(&failed)? {
+                groups.entry(name).or_insert(None);
+            }
         }
-    }
-    for key in dead_letter_keys(prefix, groups.keys()).into_iter().filter(|_| request.delete_data) {
-        response.dead_letters += services.store.time_and_length(&key).await.map_err(&failed)?.1;
-        report_progress();
+        for key in dead_letter_keys(prefix, groups.keys()) {
+            response.dead_letters += services.store.time_and_length(&key).await.map_err(&failed)?.1;
+            report_progress();
+        }
     }
     let DeleteStreamRequest { requested_by, reason, delete_data, .. } = request.clone();
     Ok((StreamDeletion { groups, shards, delete_data, requested_by, reason }, response))
@@ -227,7 +229,8 @@ pub(super) async fn finish(services: &Arc<Services>, prefix: &str, token: MutexT
     services.store.set_stream_settings(prefix, None).await.map_err(failed("finish a deletion", prefix))
 }
 
-/// Deletes a key and its fence while the stream mutex is certainly held, as in [`stream_lock::shard_deadlines`].
+/// Deletes a key and its fence while the stream mutex is certainly held, as in
+/// [`stream_lock::shard_deadlines`].
 async fn delete_key(
     services: &Services,
     prefix: &str,

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use rsc_protocol::ErrorCode;
 use rsc_store::{MutexToken, PendingOperation, PendingWork, StreamSettings};
 
-use super::stream::{failed, locked};
+use super::stream::failed;
 use super::{dead_letters, repair};
 use crate::error::{CoordinatorError, InDoubt, Result};
 use crate::metrics;
 use crate::services::Services;
-use crate::storage::stream_lock;
+use crate::storage::stream_lock::{self, locked};
 
 /// Stores `operation` and runs `work` under the stream mutex.
 ///

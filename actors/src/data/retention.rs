@@ -11,14 +11,14 @@ use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::{MutexToken, StreamSettings, Trim};
 
-use super::stream::{MAX_IN_FLIGHT, Stream, failed, locked};
+use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
 use crate::error::{CoordinatorError, InDoubt, Result};
 use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
-use crate::storage::stream_lock;
+use crate::storage::stream_lock::{self, locked};
 
 /// 100 years.
 const MAX_WINDOW_MS: u64 = 36_525 * 24 * 60 * 60 * 1_000;

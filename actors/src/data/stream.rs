@@ -10,7 +10,6 @@ use crate::error::{CoordinatorError, Result};
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::index;
-pub(super) use crate::storage::stream_lock::locked;
 
 /// Number of shards processed concurrently.
 pub(super) const MAX_IN_FLIGHT: usize = 16;

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::ErrorCode;
 
-use super::stream::locked;
 use super::{deletion, pending, retention};
 use crate::error::Result;
 use crate::metrics;
 use crate::services::Services;
+use crate::storage::stream_lock::locked;
 
 /// Runs a pass every index refresh interval, and after a change on this instance, until shutdown.
 pub(crate) async fn run(services: Arc<Services>) {

@@ -78,7 +78,6 @@ impl AccessChecker {
     /// set.
     pub(crate) async fn check(
         &self,
-
         groups: &BTreeSet<GroupKey>,
         force_refresh: bool,
     ) -> Option<AccessProblem> {

@@ -43,27 +43,27 @@ impl WriteErrorTracker {
     pub(crate) fn set_global(&self, message: Option<&String>) {
         match message {
             Some(message) => self.insert(Scope::Global, message.clone(), false),
-            None => drop(self.all().remove(&Scope::Global)),
+            None => drop(self.0.lock().remove(&Scope::Global)),
         }
     }
 
     fn insert(&self, scope: Scope, message: String, is_key_specific: bool) {
-        self.all().insert(scope, WriteError { at: Instant::now(), message, is_key_specific });
+        self.0.lock().insert(scope, WriteError { at: Instant::now(), message, is_key_specific });
     }
 
     /// Clears the group's error and the global and index errors after a successful commit.
     pub(crate) fn clear(&self, group: &GroupKey) {
-        self.all().retain(|scope, _| matches!(scope, Scope::Group(other) if other != group));
+        self.0.lock().retain(|scope, _| matches!(scope, Scope::Group(other) if other != group));
     }
 
     /// Clears errors that predate a successful access check.
     pub(crate) fn clear_before(&self, checked_at: Instant) {
-        self.all().retain(|_, error| error.at >= checked_at || error.is_key_specific);
+        self.0.lock().retain(|_, error| error.at >= checked_at || error.is_key_specific);
     }
 
     /// Returns the latest error in any scope, if it is within `max_age`.
     pub(crate) fn recent(&self, max_age: Duration) -> Option<String> {
-        let all = self.all();
+        let all = self.0.lock();
         let recent = all.values().filter(|error| error.at.elapsed() <= max_age);
         recent.max_by_key(|error| error.at).map(|error| error.message.clone())
     }
@@ -75,11 +75,7 @@ impl WriteErrorTracker {
 
     /// Returns the error in `scope`, if it is within `max_age`.
     pub(crate) fn get(&self, scope: &Scope, max_age: Duration) -> Option<String> {
-        let all = self.all();
+        let all = self.0.lock();
         all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.message.clone())
-    }
-
-    fn all(&self) -> parking_lot::MutexGuard<'_, BTreeMap<Scope, WriteError>> {
-        self.0.lock()
     }
 }

@@ -38,10 +38,17 @@ pub(crate) struct Sampler {
 
 pub(super) struct Entry {
     /// When the sampler first saw the group.
-    pub(super) added_at: Instant,
+    added_at: Instant,
     pub(super) sample: Option<Arc<Sample>>,
     /// Why the last attempt failed.
     pub(super) error: Option<String>,
+}
+
+impl Entry {
+    /// Returns the time since the last sample, or since the group was added if there is none.
+    pub(super) fn age(&self) -> Duration {
+        self.sample.as_ref().map_or(self.added_at, |sample| sample.at).elapsed()
+    }
 }
 
 pub(super) struct Sample {

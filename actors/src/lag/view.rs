@@ -63,10 +63,9 @@ impl Sampler {
     }
 
     fn status(&self, entry: &Entry) -> FlowStatus {
-        let age = entry.sample.as_ref().map_or(entry.added_at, |sample| sample.at).elapsed();
         let timeout = self.settings.stall_timeout;
         match &entry.sample {
-            _ if age > timeout.max(self.settings.sample_interval * 3) => FlowStatus::Stale,
+            _ if entry.age() > timeout.max(self.settings.sample_interval * 3) => FlowStatus::Stale,
             None => FlowStatus::Unknown,
             Some(sample) if !sample.problems.is_empty() => FlowStatus::Degraded,
             Some(sample) if Duration::from_millis(sample.total.oldest_unacked_age_ms) > timeout => {
@@ -78,7 +77,7 @@ impl Sampler {
 }
 
 fn stale_problem(entry: &Entry) -> FlowProblem {
-    let seconds = entry.sample.as_ref().map_or(entry.added_at, |sample| sample.at).elapsed().as_secs();
+    let seconds = entry.age().as_secs();
     let (cause, hint) = match &entry.error {
         Some(error) => (format!(": {error}"), "run rsc doctor"),
         None => (String::new(), "check that Redis responds quickly, or raise lag.max-reads-per-second"),

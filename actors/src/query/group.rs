@@ -85,9 +85,9 @@ fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<
     }
     let remaining = millis(grace_end.saturating_duration_since(at));
     // Round up so that jitter between the two clocks does not change repeated responses.
-    let at = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
-    let before = (remaining > 0).then(|| Timestamp::from_millis(at - at.rem_euclid(GRACE_END_ROUNDING_MS)));
-    (before, is_served_elsewhere)
+    let end = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
+    let until = (remaining > 0).then(|| Timestamp::from_millis(end - end.rem_euclid(GRACE_END_ROUNDING_MS)));
+    (until, is_served_elsewhere)
 }
 
 /// Summarizes a group, even an unhealthy one.

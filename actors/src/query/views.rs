@@ -26,8 +26,10 @@ pub(crate) fn consumed_shards(group: &Group) -> ShardSet {
 
 /// Returns whether any shard outside the producer routing has a backlog.
 pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
-    let shard_has_backlog = |view: &ShardView| matches!(view, ShardView::Stream(view) if view.backlog.iter().any(DrainBlocker::has_backlog));
-    views.values().any(shard_has_backlog)
+    views.values().any(|view| match view {
+        ShardView::Stream(stream) => stream.backlog.iter().any(DrainBlocker::has_backlog),
+        ShardView::Absent | ShardView::OtherType { .. } => false,
+    })
 }
 
 /// Builds the `/offsets` response. `groups` are the stream's coordinated groups, if known.
@@ -50,7 +52,7 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
                 row.exists = true;
                 row.key_type = Some(found.clone());
             }
-            ShardView::Stream(view) => fill(&mut row, view, groups),
+            ShardView::Stream(view) => fill_offsets(&mut row, view, groups),
         }
         row
     };
@@ -72,7 +74,7 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
     }
 }
 
-fn fill(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
+fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
     row.exists = true;
     row.key_type = Some("stream".to_owned());
     row.length = Some(view.length);
@@ -108,11 +110,11 @@ pub(crate) fn consumption(group: &Group, pending: &Pending) -> ConsumptionRespon
     let mut totals = ConsumptionTotals::default();
     let mut members = Vec::new();
     for (id, member) in group.live_members() {
-        let holding = member.ownership();
+        let owned = member.ownership();
         let shards: Vec<ShardConsumption> =
-            holding.iter().map(|shard| shard_row(group, Some(member), shard, pending)).collect();
-        let member_totals = sums(&shards);
-        totals = sum_of(totals, member_totals);
+            owned.iter().map(|shard| shard_row(group, Some(member), shard, pending)).collect();
+        let member_totals = totals_of(&shards);
+        totals = add_totals(totals, member_totals);
         members.push(MemberConsumption {
             member_id: id.clone(),
             member_name: member.member_name.clone(),
@@ -134,7 +136,7 @@ pub(crate) fn consumption(group: &Group, pending: &Pending) -> ConsumptionRespon
         metadata_version: group.metadata_version,
         updated_at: group.updated_at,
         members,
-        totals: sum_of(totals, sums(&unowned_shards)),
+        totals: add_totals(totals, totals_of(&unowned_shards)),
         unowned_shards,
     }
 }
@@ -164,18 +166,18 @@ fn shard_row(
     }
 }
 
-fn sums(rows: &[ShardConsumption]) -> ConsumptionTotals {
+fn totals_of(rows: &[ShardConsumption]) -> ConsumptionTotals {
     rows.iter().fold(ConsumptionTotals::default(), |totals, row| {
         let row_totals = ConsumptionTotals {
             shards: 1,
             reported_pending: row.reported_pending,
             redis_pending: row.redis_pending,
         };
-        sum_of(totals, row_totals)
+        add_totals(totals, row_totals)
     })
 }
 
-fn sum_of(one: ConsumptionTotals, other: ConsumptionTotals) -> ConsumptionTotals {
+fn add_totals(one: ConsumptionTotals, other: ConsumptionTotals) -> ConsumptionTotals {
     // The sum is unknown only if both values are.
     let sum = |one: Option<u64>, other: Option<u64>| match (one, other) {
         (Some(one), Some(other)) => Some(one.saturating_add(other)),

@@ -157,7 +157,7 @@ async fn prepare(
     request: &ScaleRequest,
 ) -> Result<String> {
     let id = new_migration_id();
-    let now = services.redis_time().await?;
+    let now = services.redis_time(prefix).await?;
     // A stream that was ordered before still has its fences.
     let fences = if ordered { fences::read_first(services, prefix).await? } else { Default::default() };
     let spec = MigrationSpec {
@@ -253,14 +253,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         way_back_held_up_by: Vec::new(),
         warnings: Vec::new(),
     };
-    ScaleResponse {
-        stream_prefix: prefix.to_owned(),
-        resharding_id: NOOP.to_owned(),
-        target_shard_count: count,
-        affected_consumer_groups: group_names(groups),
-        migrations: groups.iter().map(row).collect(),
-        warnings: Vec::new(),
-    }
+    ScaleResponse { migrations: groups.iter().map(row).collect(), ..response(prefix, NOOP, count, groups) }
 }
 
 /// Implements [`Coordinator::roll_back`](crate::Coordinator::roll_back).
@@ -306,9 +299,7 @@ async fn roll_back_locked(
         return Err(CoordinatorError::not_found(group));
     }
     let migrations = || groups.iter().filter_map(|group| Some((group, group.migration(id)?)));
-    if migrations().next().is_none() {
-        return Err(migration_not_found(group, id));
-    }
+    let (first, migration) = migrations().next().ok_or_else(|| migration_not_found(group, id))?;
     check_no_correction(&groups)?;
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::Rollback(id.to_owned()));
     let is_repeat = migrations().any(|(_, migration)| migration.state.is_rollback());
@@ -317,13 +308,12 @@ async fn roll_back_locked(
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
             reason: request.reason.clone(),
-            requested_at: services.redis_time().await?,
+            requested_at: services.redis_time(prefix).await?,
         };
         // Check every group before changing any.
         if let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible()) {
             return Err(rollback_not_allowed(migration));
         }
-        let (first, migration) = migrations().next().ok_or_else(|| migration_not_found(group, id))?;
         if published {
             let known = migration.from_shard_count.max(migration.to_shard_count);
             ensure_streams(services, &first.key, &ShardSet::from(0..known)).await?;

@@ -60,7 +60,7 @@ async fn run_steps(
     let mut iterations = 0;
     loop {
         let groups = index::load_stream_groups(services, prefix).await?;
-        let now = services.redis_time().await?;
+        let now = services.redis_time(prefix).await?;
         fences::check_plausible(services, prefix, &groups, &fences, now)?;
         let view = StreamView {
             groups: &groups,
@@ -122,12 +122,12 @@ pub(super) async fn commit_step(
     let name = step.name();
     let command = Command::Migrate { resharding_id: resharding_id.to_owned(), step };
     let result = submit(services, group, Request::Command(command)).await.map(|_| ());
-    if result.is_ok() {
-        report_progress();
-    }
-    if let Err(error) = &result {
-        let code = error.code.as_str();
-        tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
+    match &result {
+        Ok(()) => report_progress(),
+        Err(error) => {
+            let code = error.code.as_str();
+            tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
+        }
     }
     result
 }

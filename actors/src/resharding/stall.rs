@@ -10,6 +10,8 @@ use rsc_core::Group;
 use rsc_protocol::Timestamp;
 use rsc_store::{DrainBlocker, DrainStatus};
 
+use crate::runtime::time::millis;
+
 const MAX_STREAMS: u64 = 1_000;
 const IDLE_TTL: Duration = Duration::from_secs(3_600);
 
@@ -136,9 +138,8 @@ impl StreamProgress {
         let reader = &self.backlogs.get(&(shard, group.to_owned()))?.reader;
         let last_progress = self.last_progress.get_mut(reader)?;
         let ago = at.saturating_duration_since(last_progress.at);
-        let ago_ms = i64::try_from(ago.as_millis()).unwrap_or(i64::MAX);
         // Cache the conversion so that repeated queries return the same timestamp.
-        (ago >= threshold).then(|| *last_progress.since.get_or_insert_with(|| now.plus(-ago_ms)))
+        (ago >= threshold).then(|| *last_progress.since.get_or_insert_with(|| now.plus(-millis(ago))))
     }
 }
 

@@ -63,7 +63,7 @@ async fn explain(
         false => drains.check_cached(prefix, &removed, &groups).await?,
     };
 
-    let now = services.redis_time().await?;
+    let now = services.redis_time(prefix).await?;
     // Assume that no fence has to be raised. The plan still shows an unfenced layout.
     let shards = groups.iter().flat_map(|group| group.known_shards().iter().collect::<Vec<_>>());
     let fences = shards.chain([0]).map(|shard| (shard, rsc_core::ShardFence::default())).collect();
@@ -145,7 +145,7 @@ pub(crate) async fn stalled_drains(
     let migrations = groups.iter().filter_map(Group::active_migration);
     let removed = migrations.flat_map(|migration| migration.removed().iter().collect::<Vec<_>>()).collect();
     let statuses = drains.check(prefix, &removed, &groups).await?;
-    let now = services.redis_time().await?;
+    let now = services.redis_time(prefix).await?;
     let mut stalled: BTreeMap<&str, ShardSet> = BTreeMap::new();
     for (shard, status) in &statuses {
         let DrainStatus::NotEmpty { blockers } = status else { continue };

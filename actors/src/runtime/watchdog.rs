@@ -76,10 +76,6 @@ impl Watchdog {
         watchdog
     }
 
-    pub(crate) fn period(&self) -> Duration {
-        self.period
-    }
-
     fn ms(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.origin).as_millis()).unwrap_or(u64::MAX)
     }
@@ -116,7 +112,7 @@ impl Watchdog {
 pub(crate) async fn monitor_arbiter(watchdog: Arc<Watchdog>, worker: usize) {
     loop {
         watchdog.tick(worker, Instant::now());
-        actix_rt::time::sleep(watchdog.period()).await;
+        actix_rt::time::sleep(watchdog.period).await;
     }
 }
 
@@ -125,7 +121,7 @@ pub(crate) async fn monitor_request_thread(watchdog: Arc<Watchdog>) {
     let timer = watchdog.register_request_thread();
     loop {
         timer.tick(watchdog.ms(Instant::now()), watchdog.max_gap_ms);
-        actix_rt::time::sleep(watchdog.period()).await;
+        actix_rt::time::sleep(watchdog.period).await;
     }
 }
 

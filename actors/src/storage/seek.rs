@@ -77,7 +77,7 @@ pub(crate) async fn resolve(services: &Services, group: &GroupKey, seek: &mut Se
             .with_hint("add +xgroup|setid to its permissions on the shards"));
     }
     let streams = read_streams(services, group, &seek.shards()).await?;
-    reject_future(services, seek.to, &streams).await?;
+    reject_future(services, group, seek.to, &streams).await?;
     for (shard, stream) in &streams {
         seek.cursors.insert(*shard, seek.to.cursor(stream.last_generated_id));
     }
@@ -85,14 +85,14 @@ pub(crate) async fn resolve(services: &Services, group: &GroupKey, seek: &mut Se
 }
 
 /// Rejects a position in the future, unless it is an ID that every shard has reached.
-async fn reject_future(services: &Services, to: Position, streams: &Streams) -> Result<()> {
+async fn reject_future(services: &Services, group: &GroupKey, to: Position, streams: &Streams) -> Result<()> {
     let reached = streams.values().map(|stream| stream.last_generated_id).min();
     let time_ms = match to {
         Position::Time(time) => time.as_millis(),
         Position::Id(id) if Some(id) > reached => i64::try_from(id.milliseconds).unwrap_or(i64::MAX),
         Position::Id(_) | Position::Earliest | Position::Latest => return Ok(()),
     };
-    let now = services.redis_time().await?;
+    let now = services.redis_time(&group.hash_tag()).await?;
     // Allow for the requester's clock.
     if time_ms > now.plus(60_000).as_millis() {
         return Err(CoordinatorError::invalid(format!("{to} is in the future: Redis time is {now}")));
@@ -121,8 +121,11 @@ pub(crate) async fn impact(
     seek: &Seek,
     streams: &Streams,
 ) -> Result<SeekImpact> {
+    if services.store.kind() == "memory" {
+        return Ok(SeekImpact::default());
+    }
     let (mut impact, deadline) = (SeekImpact::default(), Instant::now() + COUNT_BUDGET);
-    for (&shard, &new) in seek.cursors.iter().filter(|_| services.store.kind() != "memory") {
+    for (&shard, &new) in &seek.cursors {
         let old = cursor_of(group, shard, streams)?;
         let Some(stream) = streams.get(&shard) else { continue };
         let has_pending = stream.groups.iter().any(|view| view.pending > 0);

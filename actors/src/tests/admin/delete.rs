@@ -49,9 +49,9 @@ fn recreated_group_waits_for_orphaned_leases() {
         let mut settings = long_lease("b");
         settings.timing.member_lease_ttl_ms = 3_000;
         let coordinator = start(settings, &memory_store());
+        let last_heartbeat = Instant::now();
         let response = reader.heartbeat(&coordinator, &orders()).await.unwrap();
         assert_eq!(response.status, Status::UnknownMemberId);
-        let last_heartbeat = Instant::now();
         create(&coordinator, &orders(), 4).await;
         let mut next = MemberState::new("next");
         let response = next.heartbeat_ok(&coordinator, &orders()).await;

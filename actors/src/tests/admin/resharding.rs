@@ -58,9 +58,15 @@ async fn wait_for_migration(
 fn idle_peer_finishes_migration() {
     in_system(async {
         let store = memory_store();
-        let one = start(fast_settings("one"), &store);
+        let with_long_wait = |instance_id| {
+            let mut settings = fast_settings(instance_id);
+            // The first instance has to stop before the migration can finish.
+            settings.timing.publish_margin_ms = 3_000;
+            settings
+        };
+        let one = start(with_long_wait("one"), &store);
         let groups = two_groups(&one, 8).await;
-        let two = start(fast_settings("two"), &store);
+        let two = start(with_long_wait("two"), &store);
         for group in &groups {
             eventually("the second instance has found the group", || async {
                 two.actor(group).await.is_ok_and(|actor| actor.txns > 0)

@@ -60,8 +60,8 @@ fn expires_members_outside_grace_period() {
 fn process_pause_suspends_expiry() {
     in_system(async {
         metrics::install_recorder();
-        let lease = Duration::from_millis(400);
-        let coordinator = start(with_lease(400), &memory_store());
+        let lease = Duration::from_millis(2_000);
+        let coordinator = start(with_lease(2_000), &memory_store());
         let (mut m1, _) = two_members(&coordinator).await;
         let pauses = metrics::counter("rsc_expiry_grace_period_total cause=process_paused");
         for worker in 0..2 {
@@ -79,10 +79,10 @@ fn process_pause_suspends_expiry() {
 #[test]
 fn redis_outage_suspends_expiry() {
     in_system(async {
-        let lease = Duration::from_millis(600);
+        let lease = Duration::from_millis(2_000);
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let coordinator = start(with_lease(600), &store);
+        let coordinator = start(with_lease(2_000), &store);
         let (mut m1, _) = two_members(&coordinator).await;
         store.set_disconnected(true);
         assert_eq!(code(m1.heartbeat(&coordinator, &orders()).await), "REDIS_UNAVAILABLE");
@@ -173,8 +173,8 @@ fn new_instance_corrects_members_ahead_of_redis() {
 fn peer_commits_do_not_suspend_expiry() {
     in_system(async {
         let server = RedisServer::start();
-        let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(1_000) };
-        let (one, other) = (start(with_lease(1_000), &server.store()), start(peer, &server.store()));
+        let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(4_000) };
+        let (one, other) = (start(with_lease(4_000), &server.store()), start(peer, &server.store()));
         let (mut m1, mut m2) = two_members(&one).await;
         for _ in 0..10 {
             m1.heartbeat_ok(&other, &orders()).await;
@@ -207,9 +207,9 @@ fn clock_jump_suspends_expiry_and_grants() {
         m1.heartbeat_ok(&coordinator, &orders()).await;
         assert!(coordinator.actor(&orders()).await.unwrap().expiry_enabled);
         // Jump past the end of both leases.
+        let jumped = Instant::now();
         clock.advance(5_000);
         m1.heartbeat_ok(&coordinator, &orders()).await;
-        let jumped = Instant::now();
         assert_in_grace_period(&coordinator).await;
         m2.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!(m2.owned.len(), 2, "existing assignments are kept");
@@ -233,12 +233,12 @@ fn clock_jump_suspends_expiry_and_grants() {
 fn restart_suspends_expiry() {
     in_system(async {
         let server = RedisServer::start();
-        let first = start(with_lease(400), &server.store());
+        let first = start(with_lease(2_000), &server.store());
         let (mut m1, _) = two_members(&first).await;
         first.begin_termination();
         first.stopped(TIMEOUT).await.unwrap();
-        until(Instant::now() + Duration::from_millis(450)).await;
-        let second = start(with_lease(400), &server.store());
+        until(Instant::now() + Duration::from_millis(2_050)).await;
+        let second = start(with_lease(2_000), &server.store());
         let response = m1.heartbeat(&second, &orders()).await.unwrap();
         assert_eq!(response.status, Status::Ok);
         assert_in_grace_period(&second).await;

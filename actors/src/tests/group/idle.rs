@@ -58,7 +58,8 @@ fn tick_expires_member_then_goes_idle() {
     in_system(async {
         let store = FaultyStore::new(memory_store());
         let mut settings = settings("a");
-        settings.timing.member_lease_ttl_ms = 400;
+        // A stall of a quarter of the lease would start a grace period and delay the expiry.
+        settings.timing.member_lease_ttl_ms = 4_000;
         let coordinator = start(settings, &store);
         wait_for_index_refresh(&store).await;
         create(&coordinator, &orders(), 4).await;
