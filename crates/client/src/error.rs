@@ -90,6 +90,14 @@ pub enum RequestError {
         /// The connection, timeout or decoding error.
         cause: TransportError,
     },
+    /// Another server answered at one of several URLs. The client tries the next one.
+    #[error("{url} returned {status} without an error code; check that it is a coordinator's URL")]
+    NotCoordinator {
+        /// The URL, without credentials.
+        url: String,
+        /// The HTTP status.
+        status: StatusCode,
+    },
     /// The coordinator returned an HTTP error.
     #[error("coordinator {url} returned {code}: {message}{}", hint(code))]
     Status {

@@ -208,31 +208,44 @@ async fn fails_over_to_next_coordinator() {
     wait_until("routing comes from the other", async || producer.health().can_route()).await;
 }
 
-#[tokio::test]
-async fn skips_url_that_is_not_a_coordinator() {
+/// Starts a server that answers every request with `head` and no body. Returns its port.
+async fn start_web_server(head: &'static str) -> u16 {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let response = format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let _request = socket.read(&mut [0; 4096]).await;
+            let _sent = socket.write_all(response.as_bytes()).await;
+        }
+    });
+    port
+}
+
+#[tokio::test]
+async fn skips_url_that_is_not_a_coordinator() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 4).await;
-    for status in ["404 Not Found", "401 Unauthorized"] {
-        let web_server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let web_port = web_server.local_addr().unwrap().port();
+    for head in ["404 Not Found", "401 Unauthorized", "403 Forbidden\r\nretry-after: 1", "204 No Content"] {
+        let web_port = start_web_server(head).await;
         let mut proxies = [web_port, daemon.port()].map(rsc_testkit::Proxy::start);
         proxies.sort_by_key(|proxy| crate::support::affinity_rank(proxy.port(), "billing"));
         proxies[0].set_upstream(Some(web_port));
         proxies[1].set_upstream(Some(daemon.port()));
-        tokio::spawn(async move {
-            while let Ok((mut socket, _)) = web_server.accept().await {
-                let _request = socket.read(&mut [0; 4096]).await;
-                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
-                let _sent = socket.write_all(response.as_bytes()).await;
-            }
-        });
-        let producer =
-            builder(&proxies[0].http_url(), &redis).coordinator(proxies[1].http_url()).start().await.unwrap();
-        publish(&producer, 0).await.unwrap();
+        let builder = builder(&proxies[0].http_url(), &redis).coordinator(proxies[1].http_url());
+        publish(&builder.start().await.expect(head), 0).await.expect(head);
     }
+}
+
+#[tokio::test]
+async fn fails_to_start_if_every_url_returns_401_without_error_code() {
+    let redis = RedisServer::start();
+    let url = async || format!("http://127.0.0.1:{}", start_web_server("401 Unauthorized").await);
+    let error = builder(&url().await, &redis).coordinator(url().await).start().await.unwrap_err();
+    assert!(matches!(&error, StartError::Rejected(cause) if cause.is_fatal()), "{error}");
 }
 
 #[tokio::test(flavor = "current_thread")]

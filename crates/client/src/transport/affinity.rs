@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use reqwest::StatusCode;
 use rsc_protocol::hash::affinity_score;
 use url::Url;
 
@@ -23,6 +24,8 @@ struct State {
     /// An index into `urls`.
     current: usize,
     next_check: Instant,
+    /// For each URL, the status of its last response if that did not come from a coordinator.
+    foreign_statuses: Vec<Option<StatusCode>>,
 }
 
 impl Affinity {
@@ -32,7 +35,8 @@ impl Affinity {
             let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default());
             Reverse(affinity_score(host, port.unwrap_or_default(), stream, group.unwrap_or_default()))
         });
-        Affinity { urls, state: Mutex::new(State { current: 0, next_check: now }) }
+        let state = State { current: 0, next_check: now, foreign_statuses: vec![None; urls.len()] };
+        Affinity { urls, state: Mutex::new(state) }
     }
 
     /// Returns the rank of the instance in use.
@@ -44,15 +48,22 @@ impl Affinity {
         &self.urls[instance]
     }
 
-    pub(super) fn has_alternative(&self) -> bool {
-        self.urls.len() > 1
+    /// Records the status of a response that is not a coordinator's, or `None` for any other result.
+    pub(super) fn record_foreign_status(&self, instance: usize, status: Option<StatusCode>) {
+        self.state.lock().foreign_statuses[instance] = status;
+    }
+
+    /// Returns whether the last result at every URL was this foreign status.
+    pub(super) fn all_returned(&self, status: StatusCode) -> bool {
+        self.state.lock().foreign_statuses.iter().all(|last| *last == Some(status))
     }
 
     /// Switches to the next instance, unless a concurrent request already has.
     pub(super) fn fail_over(&self, from: usize, now: Instant) {
         let mut state = self.state.lock();
         if state.current == from {
-            *state = State { current: (from + 1) % self.urls.len(), next_check: now + FAILBACK_INTERVAL };
+            state.current = (from + 1) % self.urls.len();
+            state.next_check = now + FAILBACK_INTERVAL;
         }
     }
 

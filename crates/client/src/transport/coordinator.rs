@@ -176,46 +176,65 @@ impl CoordinatorClient {
         request: RequestBuilder,
         timeout: Duration,
     ) -> Result<Response, RequestError> {
-        let send = async |request: RequestBuilder, token: Option<&str>| {
-            let sent = with_token(request, token).timeout(timeout).send().await;
-            sent.map_err(|error| self.on_transport_error(instance, error))
+        let send = async |request, token: Option<&str>| {
+            self.send_once(instance, with_token(request, token), timeout).await
         };
-        let (response, hint) = match &self.credentials.0 {
-            Kind::Anonymous => (send(request, None).await?, NO_CREDENTIALS),
-            Kind::Bearer(token) => (send(request, Some(token)).await?, FIXED_TOKEN),
+        let (result, hint) = match &self.credentials.0 {
+            Kind::Anonymous => (send(request, None).await, NO_CREDENTIALS),
+            Kind::Bearer(token) => (send(request, Some(token)).await, FIXED_TOKEN),
             Kind::Basic(LoginRequest { username, password }) => {
-                (send(request.basic_auth(username, Some(password)), None).await?, WRONG_PASSWORD)
+                (send(request.basic_auth(username, Some(password)), None).await, WRONG_PASSWORD)
             }
             Kind::Login(_) | Kind::File(_) | Kind::Provider(_) => {
                 let renew = |previous| self.clone().renew(previous, timeout);
                 let (token, repeat) = (self.tokens.get(renew).await?, request.try_clone());
-                let response = send(request, token.as_deref()).await?;
-                if response.status() != StatusCode::UNAUTHORIZED {
-                    return Ok(response);
+                let result = send(request, token.as_deref()).await;
+                if !matches!(result, Err(RequestError::Status { status: StatusCode::UNAUTHORIZED, .. })) {
+                    return result;
                 }
                 self.tokens.reject(token.as_deref());
                 let renewed = self.tokens.get(renew).await?;
                 return match repeat {
                     Some(repeat) if renewed != token => send(repeat, renewed.as_deref()).await,
-                    _ => Ok(response),
+                    _ => result,
                 };
             }
         };
-        self.check_credentials(instance, response, hint).await
+        result.map_err(|error| fatal_if_unauthorized(error, hint))
     }
 
-    /// Turns a coordinator's 401 into a fatal error.
-    async fn check_credentials(
+    /// Sends a request, and turns any status other than 200 and 304 into an error.
+    async fn send_once(
         &self,
         instance: usize,
-        response: Response,
-        hint: &'static str,
+        request: RequestBuilder,
+        timeout: Duration,
     ) -> Result<Response, RequestError> {
-        if response.status() != StatusCode::UNAUTHORIZED {
+        let sent = request.timeout(timeout).send().await;
+        let response = sent.map_err(|error| self.on_transport_error(instance, error))?;
+        let status = response.status();
+        if matches!(status, StatusCode::OK | StatusCode::NOT_MODIFIED) {
+            self.affinity.record_foreign_status(instance, None);
             return Ok(response);
         }
-        let ErrorBody { message, .. } = self.read_error(instance, response).await?;
-        Err(RequestError::Unauthorized { url: http::redact(self.affinity.url(instance)), message, hint })
+        let url = http::redact(self.affinity.url(instance));
+        let retry_after = response
+            .headers()
+            .get(RETRY_AFTER)
+            .and_then(|seconds| seconds.to_str().ok()?.parse().ok())
+            .map(Duration::from_secs);
+        let ErrorBody { error_code, message } = response.json().await.unwrap_or_default();
+        let is_foreign = error_code.is_empty();
+        self.affinity.record_foreign_status(instance, is_foreign.then_some(status));
+        if is_foreign || status.is_server_error() {
+            self.affinity.fail_over(instance, Instant::now());
+        }
+        // The same status at every URL is final. It can come from a proxy that replaces error bodies.
+        if is_foreign && !self.affinity.all_returned(status) {
+            return Err(RequestError::NotCoordinator { url, status });
+        }
+        let code = if is_foreign { status.to_string() } else { error_code };
+        Err(RequestError::Status { url, status, code, message, retry_after })
     }
 
     /// Gets a new token from the source that the credentials name.
@@ -250,11 +269,10 @@ impl CoordinatorClient {
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(["coord", "v1", "auth", "login"]);
         }
-        let sent = with_token(self.client.post(url), previous).json(request).timeout(timeout).send().await;
-        let response = sent.map_err(|error| self.on_transport_error(instance, error))?;
-        let response = self.check_credentials(instance, response, WRONG_PASSWORD).await?;
-        match self.parse(instance, response).await {
-            Ok(LoginBody { access_token, expires_in_seconds }) => {
+        let request = with_token(self.client.post(url), previous).json(request);
+        match self.send_once(instance, request, timeout).await {
+            Ok(response) => {
+                let LoginBody { access_token, expires_in_seconds } = self.parse(instance, response).await?;
                 // The coordinator rounds the time of issue down to a whole second.
                 let lifetime = Duration::from_secs(expires_in_seconds.saturating_sub(1));
                 Ok(Token { value: Some(access_token), lifetime: Some(lifetime) })
@@ -263,7 +281,7 @@ impl CoordinatorClient {
             Err(error) if error.code() == Some("INVALID_REQUEST") => {
                 Ok(Token { value: None, lifetime: None })
             }
-            Err(error) => Err(error),
+            Err(error) => Err(fatal_if_unauthorized(error, WRONG_PASSWORD)),
         }
     }
 
@@ -272,46 +290,23 @@ impl CoordinatorClient {
         instance: usize,
         response: Response,
     ) -> Result<T, RequestError> {
-        let status = response.status();
-        if status == StatusCode::OK {
-            return response.json().await.map_err(|error| self.on_transport_error(instance, error));
-        }
-        let retry_after = response
-            .headers()
-            .get(RETRY_AFTER)
-            .and_then(|seconds| seconds.to_str().ok()?.parse().ok())
-            .map(Duration::from_secs);
-        let ErrorBody { error_code, message } = self.read_error(instance, response).await?;
-        if status.is_server_error() || status.is_redirection() {
-            self.affinity.fail_over(instance, Instant::now());
-        }
-        let code = if error_code.is_empty() { status.to_string() } else { error_code };
-        Err(RequestError::Status {
-            url: http::redact(self.affinity.url(instance)),
-            status,
-            code,
-            message,
-            retry_after,
-        })
-    }
-
-    /// Reads the body of an error response.
-    ///
-    /// Without an error code or `Retry-After`, the response is not from a coordinator. It counts as
-    /// a transport error if there is another URL to try.
-    async fn read_error(&self, instance: usize, response: Response) -> Result<ErrorBody, RequestError> {
-        let may_skip = self.affinity.has_alternative() && !response.headers().contains_key(RETRY_AFTER);
-        let http_error = response.error_for_status_ref().err();
-        let body: ErrorBody = response.json().await.unwrap_or_default();
-        match http_error.filter(|_| may_skip && body.error_code.is_empty()) {
-            Some(error) => Err(self.on_transport_error(instance, error)),
-            None => Ok(body),
-        }
+        response.json().await.map_err(|error| self.on_transport_error(instance, error))
     }
 
     fn on_transport_error(&self, instance: usize, error: reqwest::Error) -> RequestError {
+        self.affinity.record_foreign_status(instance, None);
         self.affinity.fail_over(instance, Instant::now());
         RequestError::Transport { url: http::redact(self.affinity.url(instance)), cause: error.into() }
+    }
+}
+
+/// Turns a 401 into a fatal error, for credentials that cannot be renewed.
+fn fatal_if_unauthorized(error: RequestError, hint: &'static str) -> RequestError {
+    match error {
+        RequestError::Status { status: StatusCode::UNAUTHORIZED, url, message, .. } => {
+            RequestError::Unauthorized { url, message, hint }
+        }
+        other => other,
     }
 }
 
