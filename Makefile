@@ -50,8 +50,8 @@ redis:
 
 CASES ?= 20000
 properties: ## Run the property tests on new random cases (CASES, PROPTEST_RNG_SEED)
-	PROPTEST_CASES=$(CASES) $(CARGO) test --locked --workspace --test rules -- \
-	  ::properties:: rebalance::assignor:: mutated_snapshot
+	PROPTEST_CASES=$(CASES) $(CARGO) test --locked --workspace --lib --test rules -- \
+	  ::properties:: rebalance::assignor:: mutated_snapshot matches_btree_set
 
 SEEDS ?= 0..10000
 WORLD ?= group

@@ -3,7 +3,7 @@
 //! After each step, no two processes with a valid lease may read the same shard. After the faults
 //! stop, the group must converge. `rsc-simulation` is the more thorough version of this test.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::support::*;
 use proptest::prelude::*;
@@ -22,8 +22,8 @@ struct Process {
     sends_sequence: bool,
     /// Stops revoked shards immediately and never reports them.
     legacy: bool,
-    /// When each shard was last received. It is kept while the shard drains.
-    started: std::collections::BTreeMap<u32, Timestamp>,
+    /// The step in which each shard was last granted. It is kept while the shard drains.
+    granted_in: BTreeMap<u32, u64>,
     sequence: u64,
     epoch: HeartbeatEpoch,
     version: MetadataVersion,
@@ -44,7 +44,7 @@ impl Process {
             instance,
             sends_sequence: matches!(kind, Kind::Full),
             legacy: matches!(kind, Kind::Legacy),
-            started: std::collections::BTreeMap::new(),
+            granted_in: BTreeMap::new(),
             sequence: 0,
             epoch: HeartbeatEpoch::JOIN,
             version: MetadataVersion(0),
@@ -104,7 +104,7 @@ impl Process {
         request
     }
 
-    fn receive(&mut self, response: &HeartbeatResponse, now: Timestamp) {
+    fn receive(&mut self, response: &HeartbeatResponse, step: u64) {
         let Some((request_id, sent_at)) = &self.in_flight else {
             return;
         };
@@ -124,7 +124,7 @@ impl Process {
                 if !self.legacy {
                     self.draining.extend(self.reading.difference(&assigned));
                 }
-                self.started.extend(assigned.difference(&self.reading).map(|shard| (*shard, now)));
+                self.granted_in.extend(assigned.difference(&self.reading).map(|shard| (*shard, step)));
                 self.draining.retain(|shard| !assigned.contains(shard));
                 self.reading = assigned;
                 if self.leaving {
@@ -288,13 +288,21 @@ fn trace_reply(reply: &Reply, lost: bool) -> String {
     )
 }
 
+/// A rollback of Redis. Steps order the events, because many share one timestamp.
+struct Loss {
+    at: Timestamp,
+    step: u64,
+    detected_in: Option<u64>,
+}
+
 struct World {
     fixture: Fixture,
     processes: Vec<Process>,
     network: Vec<HeartbeatRequest>,
     instances: u64,
-    /// When each loss happened and when it was detected.
-    losses: Vec<(Timestamp, Option<Timestamp>)>,
+    /// The number of actions so far.
+    step: u64,
+    losses: Vec<Loss>,
     /// Printed on failure.
     trace: Vec<String>,
 }
@@ -306,6 +314,7 @@ impl World {
             processes: Vec::new(),
             network: Vec::new(),
             instances: 0,
+            step: 0,
             losses: Vec::new(),
             trace: Vec::new(),
         };
@@ -323,6 +332,7 @@ impl World {
     }
 
     fn act(&mut self, action: &Action) {
+        self.step += 1;
         if !matches!(action, Action::Deliver { .. } | Action::DeliverTwo { .. } | Action::Send(_)) {
             self.trace.push(format!("{action:?}"));
         }
@@ -415,15 +425,14 @@ impl World {
         // Only a newly started correction counts as detection, not one restored with old metadata.
         let started: u64 = self.fixture.stats.drain(..).map(|counts| counts.corrections_started).sum();
         if started > 0 {
-            self.losses
-                .iter_mut()
-                .for_each(|(_, noticed_at)| *noticed_at = noticed_at.or(Some(self.fixture.now)));
+            for loss in &mut self.losses {
+                loss.detected_in.get_or_insert(self.step);
+            }
         }
         self.assert_single_reader(action);
     }
 
     fn deliver(&mut self, batch: Vec<HeartbeatRequest>, lost: bool) {
-        let now = self.fixture.now;
         let commands: Vec<_> = batch.into_iter().map(heartbeat).collect();
         self.trace.extend(commands.iter().map(|command| trace_request(command, self.fixture.now)));
         for reply in self.fixture.run(&commands) {
@@ -431,39 +440,35 @@ impl World {
             if let Reply::Heartbeat(response) = reply
                 && !lost
             {
-                self.processes.iter_mut().for_each(|process| process.receive(&response, now));
+                self.processes.iter_mut().for_each(|process| process.receive(&response, self.step));
             }
         }
     }
 
     fn assert_single_reader(&self, action: &Action) {
-        let mut readers = std::collections::BTreeMap::new();
-        for (index, process) in self.processes.iter().enumerate() {
+        let mut readers: BTreeMap<u32, Vec<&Process>> = BTreeMap::new();
+        for process in &self.processes {
             for shard in process.shards_in_use(self.fixture.now) {
-                if let Some(other) = readers.insert(shard, index) {
-                    if self.is_tolerated_overlap(shard, other, index) {
-                        continue;
-                    }
-                    panic!(
-                        "{}\nshard {shard} has two readers after {action:?}:\n{:#?}\n{:#?}\n{:#?}",
+                let others = readers.entry(shard).or_default();
+                for other in &*others {
+                    assert!(
+                        self.is_tolerated_overlap(process.granted_in[&shard].max(other.granted_in[&shard])),
+                        "{}\nshard {shard} has two readers after {action:?}:\n{other:#?}\n{process:#?}\n{:#?}",
                         self.trace.join("\n"),
-                        self.processes[other],
-                        self.processes[index],
                         self.fixture.group()
                     );
                 }
+                others.push(process);
             }
         }
     }
 
-    /// The protocol allows overlap for one lease if a grant falls between a loss and its detection.
-    fn is_tolerated_overlap(&self, shard: u32, one: usize, other: usize) -> bool {
-        self.losses.iter().any(|(lost_at, noticed_at)| {
-            let granted_before_detection = [one, other].iter().any(|index| {
-                let started = self.processes[*index].started.get(&shard);
-                started.is_some_and(|at| at >= lost_at && noticed_at.is_none_or(|noticed| *at <= noticed))
-            });
-            granted_before_detection && self.fixture.now < lost_at.plus(LEASE)
+    /// The protocol allows overlap for one lease if the second grant falls between a loss and its
+    /// detection.
+    fn is_tolerated_overlap(&self, second_grant: u64) -> bool {
+        self.losses.iter().any(|loss| {
+            (loss.step..=loss.detected_in.unwrap_or(u64::MAX)).contains(&second_grant)
+                && self.fixture.now < loss.at.plus(LEASE)
         })
     }
 
@@ -475,7 +480,7 @@ impl World {
         let keep = history.len().saturating_sub(writes);
         if let Some(fields) = history.drain(keep..).next() {
             self.fixture.fields = fields;
-            self.losses.push((self.fixture.now, None));
+            self.losses.push(Loss { at: self.fixture.now, step: self.step, detected_in: None });
         }
     }
 
