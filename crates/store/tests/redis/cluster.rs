@@ -126,7 +126,7 @@ async fn follows_slot_migration() {
 
     // With a short timeout, the call fails with an explanation and writes nothing.
     let short_timeout_store = RedisStore::new(&RedisSettings {
-        command_timeout: Duration::from_millis(300),
+        command_timeout: Duration::from_secs(1),
         ..cluster_settings(cluster.urls())
     })
     .unwrap();

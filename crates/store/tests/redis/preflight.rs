@@ -201,7 +201,7 @@ async fn connects_over_tls_and_explains_failures() {
     assert_misconfigured(&other_name, &["certificate", "redis.tls.server-name"]).await;
     // A TLS mismatch gives no useful protocol error, so the store has to diagnose it.
     let mut mistaken = trusting(server.url().replace("redis://", "rediss://"));
-    mistaken.connection.connect_timeout = std::time::Duration::from_millis(500);
+    mistaken.connection.connect_timeout = std::time::Duration::from_secs(4);
     assert_misconfigured(&mistaken, &["runs without TLS", "redis://"]).await;
     let plain = settings(tls_url(&server).replace("rediss://", "redis://"));
     let error = RedisStore::new(&plain).unwrap().preflight().await.unwrap_err();
