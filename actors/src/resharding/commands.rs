@@ -113,6 +113,7 @@ async fn scale_locked(
             // The fences of an ordered stream can reveal a lost resize.
             if is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
                 groups = reconcile(services, drains, prefix, token).await?.groups;
+                check_groups(prefix, &groups, only_group)?;
                 if let Some(running) = running_migration(&groups) {
                     return Err(migration_conflict(prefix, running));
                 }

@@ -54,6 +54,33 @@ async fn wait_for_migration(
     }
 }
 
+/// Deleting a group does not take the stream mutex.
+#[test]
+fn scale_fails_if_last_group_is_deleted_meanwhile() {
+    in_system(async {
+        let server = RedisServer::start();
+        let peer = start(long_lease("peer"), &server.store());
+        let store = FaultyStore::new(server.store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 2).await;
+        let reads = store.calls("index");
+        store.block("index");
+        let request = ScaleRequest { ordered: Some(true), ..scale_request(3) };
+        let delete = async {
+            // The groups are read before locking, after locking, and to look for a lost resize.
+            for read in 1..=2 {
+                eventually("the read starts", async || store.calls("index") >= reads + read).await;
+                store.block("index");
+            }
+            eventually("the last read starts", async || store.calls("index") >= reads + 3).await;
+            peer.delete_group(&orders(), delete_request(true)).await.unwrap();
+            store.unblock("index");
+        };
+        let (scaled, ()) = tokio::join!(coordinator.scale("orders", None, request), delete);
+        assert_eq!(code(scaled), "STREAM_NOT_FOUND");
+    });
+}
+
 #[test]
 fn idle_peer_finishes_migration() {
     in_system(async {
