@@ -1,5 +1,6 @@
 //! Flags for connecting to coordinators and Redis.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -80,12 +81,21 @@ pub(crate) enum TlsFlagError {
     Redis,
 }
 
+/// Returns whether an argument was given as a flag rather than taken from `variable`.
+fn is_from_flag(value: Option<impl AsRef<OsStr>>, variable: &str) -> bool {
+    value.is_some_and(|value| std::env::var_os(variable).as_deref() != Some(value.as_ref()))
+}
+
 impl CoordinatorArguments {
+    /// Returns whether the token comes from `--token`. Other flags override only `RSC_TOKEN`.
+    pub(crate) fn has_token_flag(&self) -> bool {
+        is_from_flag(self.token.as_ref(), "RSC_TOKEN")
+    }
+
     /// Rejects a CA file without an `https://` URL, because the user evidently expects TLS.
     pub(crate) fn check(&self) -> Result<(), TlsFlagError> {
         // The environment variable may be set for other invocations, so it is not an error.
-        let from_flag =
-            self.coordinator_ca_file.is_some() && std::env::var_os("RSC_COORDINATOR_CA_FILE").is_none();
+        let from_flag = is_from_flag(self.coordinator_ca_file.as_ref(), "RSC_COORDINATOR_CA_FILE");
         let is_https = |url: &String| url.to_lowercase().starts_with("https://");
         if from_flag && !self.coordinators.iter().any(is_https) {
             return Err(TlsFlagError::Coordinator);
@@ -109,8 +119,7 @@ impl ConnectionArguments {
     /// Returns the credentials for the coordinator. The flags override `RSC_TOKEN`.
     pub(crate) fn credentials(&self) -> Result<Credentials, UsageError> {
         let token = self.coordinator.token.as_deref();
-        let has_token_flag = token.is_some() && token != std::env::var("RSC_TOKEN").ok().as_deref();
-        if has_token_flag && (self.user.is_some() || self.token_file.is_some()) {
+        if self.coordinator.has_token_flag() && (self.user.is_some() || self.token_file.is_some()) {
             return Err(UsageError::new("--token cannot be used with --user or --token-file".to_owned()));
         }
         Ok(match (&self.user, &self.token_file, token) {

@@ -324,8 +324,7 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
 fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Credentials>> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
     if let Some(user) = &arguments.user {
-        // `--user` overrides a token that comes from the environment.
-        if token.is_some() && std::env::var_os("RSC_TOKEN").is_none() {
+        if token.is_some() && arguments.coordinator.has_token_flag() {
             return Err(CommandError::usage("--user and --token cannot be used together"));
         }
         let password = read_password(user)?;
