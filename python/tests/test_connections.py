@@ -122,6 +122,9 @@ def test_sentinel_failover(servers: Servers) -> None:
     with rsc.Producer("orders", **options, publish_timeout=30) as producer:
         with rsc.Consumer("orders", "g", **options) as consumer:
             exchange(producer, consumer)
+            # After a diskless sync, the replica can receive nothing more for up to a second.
+            servers.client(master).set("replicated", 1)
+            wait_until(lambda: replication.exists("replicated"))
 
             def fail_over() -> bool:
                 with contextlib.suppress(ResponseError):
