@@ -1,8 +1,6 @@
 //! `rsc health`: the health check of the container image (docs/operations/command-line.md).
 
-use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, start_web_server, wait_until};
 
 #[tokio::test]
 async fn reports_readiness_and_liveness() {
@@ -32,16 +30,8 @@ async fn fails_unless_every_address_is_a_ready_coordinator() {
     assert!(run.stdout.contains(&daemon.url()) && run.stderr.contains("127.0.0.1:9"), "{run:?}");
 
     // An unrelated server that always responds with 200.
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let serving = tokio::spawn(async move {
-        let (mut client, _) = listener.accept().await.unwrap();
-        let _ = client.read(&mut [0; 4096]).await;
-        let _ =
-            client.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nhi").await;
-    });
+    let url = format!("http://127.0.0.1:{}", start_web_server("200 OK", "hi").await);
     let run = Cli::for_urls(&[&url]).run(&["health"]).await;
     assert_eq!(run.code, 1, "{run:?}");
     assert!(run.stderr.contains("not from a coordinator"), "{run:?}");
-    serving.await.unwrap();
 }
