@@ -7,7 +7,7 @@ use redis::streams::StreamRangeReply;
 use rsc_client::StartError;
 use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published};
 use rsc_protocol::hash::shard_of;
-use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisServer, Stream, group_path, wait_until};
+use rsc_testkit::{DEADLINE, Daemon, Proxy, RedisServer, Stream, group_path, start_web_server, wait_until};
 use serde_json::json;
 
 fn builder(coordinator: &str, redis: &RedisServer) -> ProducerBuilder {
@@ -208,29 +208,13 @@ async fn fails_over_to_next_coordinator() {
     wait_until("routing comes from the other", async || producer.health().can_route()).await;
 }
 
-/// Starts a server that answers every request with `head` and no body. Returns its port.
-async fn start_web_server(head: &'static str) -> u16 {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    let response = format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
-    tokio::spawn(async move {
-        while let Ok((mut socket, _)) = listener.accept().await {
-            let _request = socket.read(&mut [0; 4096]).await;
-            let _sent = socket.write_all(response.as_bytes()).await;
-        }
-    });
-    port
-}
-
 #[tokio::test]
 async fn skips_url_that_is_not_a_coordinator() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).start();
     stream(&daemon, 4).await;
     for head in ["404 Not Found", "401 Unauthorized", "403 Forbidden\r\nretry-after: 1", "204 No Content"] {
-        let web_port = start_web_server(head).await;
+        let web_port = start_web_server(head, "").await;
         let mut proxies = [web_port, daemon.port()].map(rsc_testkit::Proxy::start);
         proxies.sort_by_key(|proxy| crate::support::affinity_rank(proxy.port(), "billing"));
         proxies[0].set_upstream(Some(web_port));
@@ -241,9 +225,26 @@ async fn skips_url_that_is_not_a_coordinator() {
 }
 
 #[tokio::test]
+async fn first_publish_tries_every_url() {
+    let redis = RedisServer::start();
+    let daemon = Daemon::redis(&redis).start();
+    stream(&daemon, 4).await;
+    let mut proxies = [daemon.port(); 8].map(rsc_testkit::Proxy::start);
+    proxies.sort_by_key(|proxy| crate::support::affinity_rank(proxy.port(), "billing"));
+    let [closed @ .., open] = &proxies;
+    let mut builder = builder(&open.http_url(), &redis);
+    for proxy in closed {
+        proxy.set_upstream(None);
+        builder = builder.coordinator(proxy.http_url());
+    }
+    let producer = builder.start().await.unwrap();
+    publish(&producer, 0).await.unwrap();
+}
+
+#[tokio::test]
 async fn fails_to_start_if_every_url_returns_401_without_error_code() {
     let redis = RedisServer::start();
-    let url = async || format!("http://127.0.0.1:{}", start_web_server("401 Unauthorized").await);
+    let url = async || format!("http://127.0.0.1:{}", start_web_server("401 Unauthorized", "").await);
     let error = builder(&url().await, &redis).coordinator(url().await).start().await.unwrap_err();
     assert!(matches!(&error, StartError::Rejected(cause) if cause.is_fatal()), "{error}");
 }

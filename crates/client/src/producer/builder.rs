@@ -139,7 +139,8 @@ impl ProducerBuilder {
 
     /// Sets how long a message may wait for routing, for Redis or in its queue. Default: 5 s.
     ///
-    /// A publish call returns within this timeout plus the command timeout.
+    /// A publish call returns within this timeout plus the command timeout. Without valid routing,
+    /// it fails as soon as a routing request does.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {
         self.routing.publish_timeout = timeout.min(MAX_DURATION);
         self

@@ -117,12 +117,29 @@ impl CoordinatorClient {
     }
 
     /// Fetches routing, unless it still matches `etag`.
+    ///
+    /// Tries each instance while `timeout` lasts, because an error fails the waiting messages.
     pub(crate) async fn routing(
         &self,
         etag: Option<&str>,
         timeout: Duration,
     ) -> Result<RoutingResponse, RequestError> {
         self.check_preferred_instances(timeout);
+        let (started, mut tried) = (Instant::now(), Vec::new());
+        loop {
+            tried.push(self.affinity.current());
+            let result = self.routing_once(etag, timeout.saturating_sub(started.elapsed())).await;
+            if result.is_ok() || started.elapsed() >= timeout || tried.contains(&self.affinity.current()) {
+                return result;
+            }
+        }
+    }
+
+    async fn routing_once(
+        &self,
+        etag: Option<&str>,
+        timeout: Duration,
+    ) -> Result<RoutingResponse, RequestError> {
         let (instance, url) = self.url(&["producer-routing"]);
         let mut request = self.client.get(url);
         if let Some(etag) = etag {
