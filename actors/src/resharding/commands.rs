@@ -128,6 +128,7 @@ async fn scale_locked(
     };
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
     let pass = reconcile(services, drains, prefix, token).await.map_err(mark_in_doubt)?;
+    check_groups(prefix, &pass.groups, only_group)?;
     let is_behind = |group: &&Group| {
         let state = group.migration(&id).map(|migration| migration.state);
         !matches!(state, Some(MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated))

@@ -272,6 +272,29 @@ async fn drain_starts_after_producer_caches_expire() {
 }
 
 #[tokio::test]
+async fn wait_continues_if_one_group_is_deleted() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis);
+    let stream = Stream::create(&daemon.api(), "orders", 2, &["a", "b"]).await;
+    // This message blocks the migration until both groups skip it.
+    redis.exec(&["XADD", &stream.key(1), "1-1", "a", "b"]);
+    let cli = Cli::for_daemon(&daemon);
+    let delete = async {
+        wait_until("the migration waits for the drain", async || {
+            let migrations = stream.migrations_of(stream.group()).await.migrations;
+            migrations.iter().any(|row| !row.drain.is_empty())
+        })
+        .await;
+        cli.run(&["delete", "orders", "b", "--reason", "r", "--force"]).await.expect_success();
+        for group in ["a", "b"] {
+            redis.exec(&["XGROUP", "SETID", &stream.key(1), group, "$"]);
+        }
+    };
+    let (waited, ()) = tokio::join!(cli.run(&["scale", "orders", "1", "--reason", "r", "--wait"]), delete);
+    assert!(waited.code == 0 && waited.stdout.contains("completed: orders has 1 shard"), "{waited:?}");
+}
+
+#[tokio::test]
 async fn wait_fails_on_rollback() {
     let redis = RedisServer::start();
     let daemon = daemon(&redis);

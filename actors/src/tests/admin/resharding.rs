@@ -57,6 +57,14 @@ async fn wait_for_migration(
 /// Deleting a group does not take the stream mutex.
 #[test]
 fn scale_fails_if_last_group_is_deleted_meanwhile() {
+    // The groups are read before locking, after locking, to look for a lost resize, and after
+    // preparing the migration.
+    for read in 2..=4 {
+        scale_and_delete_before_read(read);
+    }
+}
+
+fn scale_and_delete_before_read(last_read: usize) {
     in_system(async {
         let server = RedisServer::start();
         let peer = start(long_lease("peer"), &server.store());
@@ -67,17 +75,16 @@ fn scale_fails_if_last_group_is_deleted_meanwhile() {
         store.block("index");
         let request = ScaleRequest { ordered: Some(true), ..scale_request(3) };
         let delete = async {
-            // The groups are read before locking, after locking, and to look for a lost resize.
-            for read in 1..=2 {
+            for read in 1..last_read {
                 eventually("the read starts", async || store.calls("index") >= reads + read).await;
                 store.block("index");
             }
-            eventually("the last read starts", async || store.calls("index") >= reads + 3).await;
+            eventually("the last read starts", async || store.calls("index") >= reads + last_read).await;
             peer.delete_group(&orders(), delete_request(true)).await.unwrap();
             store.unblock("index");
         };
         let (scaled, ()) = tokio::join!(coordinator.scale("orders", None, request), delete);
-        assert_eq!(code(scaled), "STREAM_NOT_FOUND");
+        assert_eq!(code(scaled), "STREAM_NOT_FOUND", "read {last_read}");
     });
 }
 

@@ -11,7 +11,7 @@ use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
 };
-use rsc_protocol::{Timestamp, pluralize};
+use rsc_protocol::{ErrorCode, Timestamp, pluralize};
 
 use super::change::print_response_warnings;
 use super::dry_run;
@@ -19,7 +19,7 @@ use super::migrations::{Blockers, awaits_release, describe_blockers, fetch_warni
 use super::ordering::describe_key_order_wait;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::{ChangeArguments, CommonArguments};
-use crate::cli::admin::error::{CommandError, CommandResult, Exit};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::cli::admin::output::format::{duration, escaped, field, mode, or_none, plain, ranges, wrapped};
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::output::table::TableBuilder;
@@ -306,18 +306,35 @@ impl MigrationWaiter<'_> {
     }
 
     /// Returns each group's copy of the migration, and the groups that wait for their watermark.
+    ///
+    /// Skips groups that have been deleted, and fails if none is left.
     async fn poll(&self) -> CommandResult<(Vec<MigrationResponse>, Vec<(&str, OrderStatus)>)> {
-        let (stream, id) = (self.arguments.stream.as_str(), self.accepted.resharding_id.as_str());
-        let (mut rows, mut waiting) = (Vec::new(), Vec::new());
-        for group in &self.accepted.affected_consumer_groups {
-            if id != NOOP {
-                rows.push(self.client.fetch(&["streams", stream, "groups", group, "migrations", id]).await?);
+        let groups = &self.accepted.affected_consumer_groups;
+        let (mut rows, mut waiting, mut deleted) = (Vec::new(), Vec::new(), 0);
+        for group in groups {
+            match self.poll_group(group).await {
+                Ok((row, status)) => {
+                    rows.extend(row);
+                    waiting.extend(status.next_epoch.map(|_| (group.as_str(), status)));
+                }
+                Err(error) if error.code == Some(ErrorCode::GroupNotFound) => deleted += 1,
+                Err(error) => return Err(error),
             }
-            let status: OrderStatus =
-                self.client.fetch(&monitoring_path(stream, group, &["ordering"])).await?;
-            waiting.extend(status.next_epoch.map(|_| (group.as_str(), status)));
+        }
+        if deleted == groups.len() {
+            let message = format!("all groups of stream {:?} were deleted", self.arguments.stream);
+            return Err(api_error(ErrorCode::StreamNotFound, &message));
         }
         Ok((rows, waiting))
+    }
+
+    async fn poll_group(&self, group: &str) -> CommandResult<(Option<MigrationResponse>, OrderStatus)> {
+        let stream = self.arguments.stream.as_str();
+        let row = match self.accepted.resharding_id.as_str() {
+            NOOP => None,
+            id => Some(self.client.fetch(&["streams", stream, "groups", group, "migrations", id]).await?),
+        };
+        Ok((row, self.client.fetch(&monitoring_path(stream, group, &["ordering"])).await?))
     }
 
     fn timeout_error(
