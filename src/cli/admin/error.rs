@@ -51,19 +51,11 @@ impl CommandError {
         CommandError::new(Exit::Usage, message)
     }
 
-    /// Converts an error response. `body` is `None` if it was not in the API's error format.
-    pub(crate) fn from_response(status: u16, body: Option<&ErrorBody>) -> Self {
-        let message = match body {
-            Some(body) if body.in_doubt => {
-                format!("{}: {} (the change may have been applied)", body.error_code.as_str(), body.message)
-            }
-            Some(body) => format!("{}: {}", body.error_code.as_str(), body.message),
-            None => format!("unexpected response with HTTP status {status}; check --coordinator"),
-        };
-        CommandError {
-            code: body.map(|body| body.error_code),
-            ..CommandError::new(exit_for_status(status), message)
-        }
+    /// Converts a coordinator's error response.
+    pub(crate) fn from_response(status: u16, body: &ErrorBody) -> Self {
+        let doubt = if body.in_doubt { " (the change may have been applied)" } else { "" };
+        let message = format!("{}: {}{doubt}", body.error_code.as_str(), body.message);
+        CommandError { code: Some(body.error_code), ..CommandError::new(exit_for_status(status), message) }
     }
 
     pub(crate) fn with_hint(mut self, hint: &str) -> Self {
@@ -82,23 +74,19 @@ fn exit_for_status(status: u16) -> Exit {
         400 | 405 | 413 | 415 => Exit::Usage,
         404 => Exit::NotFound,
         409 | 422 => Exit::Conflict,
-        429 | 502..=504 => Exit::Unreachable,
+        429 | 503 => Exit::Unreachable,
         _ => Exit::Failed,
     }
 }
 
-/// Returns whether this instance is unavailable, so that another might succeed.
-pub(crate) fn should_try_next(status: u16, body: Option<&ErrorBody>) -> bool {
-    match body {
-        Some(body) => body.error_code == ErrorCode::CoordinatorTerminating,
-        // The response came from a proxy.
-        None => matches!(status, 502..=504),
-    }
+/// Returns whether this instance is shutting down, so that another might succeed.
+pub(crate) fn is_terminating(body: &ErrorBody) -> bool {
+    body.error_code == ErrorCode::CoordinatorTerminating
 }
 
 /// Creates the error that an API response with this code would produce.
 pub(crate) fn api_error(code: ErrorCode, message: &str) -> CommandError {
-    CommandError::from_response(code.http_status(), Some(&ErrorBody::new(code, message)))
+    CommandError::from_response(code.http_status(), &ErrorBody::new(code, message))
 }
 
 #[cfg(test)]
@@ -109,7 +97,7 @@ mod tests {
     fn maps_api_errors_to_exit_codes() {
         for code in ErrorCode::ALL {
             let body = ErrorBody::new(*code, "message");
-            let error = CommandError::from_response(code.http_status(), Some(&body));
+            let error = CommandError::from_response(code.http_status(), &body);
             let expected = match code.http_status() {
                 400 | 405 | 413 | 415 => 2,
                 404 => 3,
@@ -125,21 +113,20 @@ mod tests {
     #[test]
     fn shows_api_message_verbatim() {
         let message = r#"no member `"force": true`"#;
-        let error = CommandError::from_response(404, Some(&ErrorBody::new(ErrorCode::NotFound, message)));
+        let error = CommandError::from_response(404, &ErrorBody::new(ErrorCode::NotFound, message));
         assert_eq!(error.message, format!("NOT_FOUND: {message}"));
     }
 
     #[test]
     fn reports_unknown_outcome() {
         let body = ErrorBody { in_doubt: true, ..ErrorBody::new(ErrorCode::RedisUnavailable, "lost") };
-        assert!(CommandError::from_response(503, Some(&body)).message.contains("may have been applied"));
+        assert!(CommandError::from_response(503, &body).message.contains("may have been applied"));
     }
 
     #[test]
     fn fails_over_only_if_instance_is_unavailable() {
         let body = |code| ErrorBody::new(code, "message");
-        assert!(should_try_next(503, Some(&body(ErrorCode::CoordinatorTerminating))));
-        assert!(!should_try_next(503, Some(&body(ErrorCode::RedisUnavailable))));
-        assert!(should_try_next(502, None) && !should_try_next(404, None));
+        assert!(is_terminating(&body(ErrorCode::CoordinatorTerminating)));
+        assert!(!is_terminating(&body(ErrorCode::RedisUnavailable)));
     }
 }

@@ -1,6 +1,6 @@
 //! Exit codes, coordinator failover and shell completions.
 
-use rsc_testkit::{Cli, DEADLINE, Daemon, RedisServer, Stream, wait_until};
+use rsc_testkit::{Cli, DEADLINE, Daemon, RedisServer, Stream, start_web_server, wait_until};
 
 const UNREACHABLE: &str = "http://127.0.0.1:9";
 
@@ -109,4 +109,29 @@ fn usage_omits_options_set_in_environment() {
     let text = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(2), "{text}");
     assert!(text.contains("Usage: rsc scale [OPTIONS] --reason <TEXT> <STREAM> [COUNT]"), "{text}");
+}
+
+#[tokio::test]
+async fn does_not_take_another_server_for_a_coordinator() {
+    let daemon = Daemon::memory().long_lease().start();
+    let with_first_url = async |head, body| {
+        let other = format!("http://127.0.0.1:{}", start_web_server(head, body).await);
+        Cli::for_urls(&[&other, &daemon.url()])
+    };
+    let delete = ["delete", "orders", "g", "--reason", "r"];
+    for head in ["401 Unauthorized", "404 Not Found", "302 Found"] {
+        let cli = with_first_url(head, "").await;
+        for arguments in [&["create", "orders", "g"][..], &["groups"], &delete] {
+            cli.run(arguments).await.expect_success();
+        }
+    }
+    // A read is repeated at the next URL. A change is not, because it may have been forwarded.
+    for (head, body) in [("200 OK", "<html>"), ("204 No Content", "")] {
+        let cli = with_first_url(head, body).await;
+        cli.run(&["groups"]).await.expect_success();
+        let run = cli.run(&delete).await;
+        assert!(run.code == 5 && run.stderr.contains("not from a coordinator"), "{run:?}");
+    }
+    let run = with_first_url("200 OK", "{}").await.run(&delete).await;
+    assert!(run.code == 1 && run.stderr.contains("failed to parse"), "{run:?}");
 }

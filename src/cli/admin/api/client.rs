@@ -16,7 +16,7 @@ use url::Url;
 
 use super::session::{self, Session, address};
 use crate::cli::admin::args::ServerArguments;
-use crate::cli::admin::error::{CommandError, CommandResult, Exit, should_try_next};
+use crate::cli::admin::error::{CommandError, CommandResult, Exit, is_terminating};
 use crate::cli::admin::output::shell::bash_quote;
 use crate::cli::admin::prompt::read_password;
 
@@ -162,15 +162,24 @@ impl Client {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
             let request = build(api_url(&coordinator.url, path, query)?);
-            match self.send(coordinator, request, is_read).await {
+            let cause = match self.send(coordinator, request, is_read).await {
                 Attempt::Succeeded(response) => match response.text().await {
-                    Ok(text) => return Ok(ResponseBody { text }),
-                    Err(error) if is_read => unavailable.push(transport_error(coordinator, error)),
-                    Err(error) => return Err(outcome_unknown(&transport_error(coordinator, error))),
+                    Ok(text) if text.trim_start().starts_with(['{', '[']) => {
+                        return Ok(ResponseBody { text });
+                    }
+                    Ok(_) => not_a_coordinator(&coordinator.url),
+                    Err(error) => transport_error(coordinator, error),
                 },
-                Attempt::Unavailable(reason) => unavailable.push(reason),
+                Attempt::Unavailable(reason) => {
+                    unavailable.push(reason);
+                    continue;
+                }
                 Attempt::Failed(error) => return Err(error),
+            };
+            if !is_read {
+                return Err(outcome_unknown(&cause));
             }
+            unavailable.push(cause);
         }
         Err(all_unavailable(&unavailable))
     }
@@ -188,7 +197,7 @@ impl Client {
                 // An unrelated server may respond with 200 to any path.
                 Attempt::Succeeded(response) => match response.json::<Value>().await {
                     Ok(response) if response["status"] == "UP" => Ok(()),
-                    _ => Err(CommandError::failed(format!("{at}: the response is not from a coordinator"))),
+                    _ => Err(CommandError::failed(not_a_coordinator(&coordinator.url))),
                 },
                 Attempt::Unavailable(reason) => Err(CommandError::new(Exit::Unreachable, reason)),
                 Attempt::Failed(error) => Err(CommandError::new(error.exit, format!("{at}: {error}"))),
@@ -255,17 +264,17 @@ impl Client {
         let status = response.status().as_u16();
         let body: Option<ErrorBody> =
             response.text().await.ok().and_then(|text| serde_json::from_str(&text).ok());
-        if should_try_next(status, body.as_ref()) {
+        let Some(body) = body.as_ref().filter(|body| !is_terminating(body)) else {
             let cause = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
             let unavailable = format!("{}: {cause}", address(&coordinator.url));
-            // A proxy that returns 502 or 504 may already have forwarded the request.
-            return if is_read || status == 503 {
+            // A proxy that returns another server error may already have forwarded the request.
+            return if is_read || status < 500 || status == 503 {
                 Attempt::Unavailable(unavailable)
             } else {
                 Attempt::Failed(outcome_unknown(&unavailable))
             };
-        }
-        let error = CommandError::from_response(status, body.as_ref());
+        };
+        let error = CommandError::from_response(status, body);
         Attempt::Failed(if status == 401 { error.with_hint(&login_hint(coordinator)) } else { error })
     }
 }
@@ -362,6 +371,10 @@ fn date(response: &Response) -> Option<Timestamp> {
 
 fn transport_error(coordinator: &Coordinator, error: reqwest::Error) -> String {
     format!("{}: {}", address(&coordinator.url), TransportError::from(error))
+}
+
+pub(crate) fn not_a_coordinator(url: &Url) -> String {
+    format!("{}: the response is not from a coordinator", address(url))
 }
 
 pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {

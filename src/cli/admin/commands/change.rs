@@ -7,12 +7,13 @@ use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
 use rsc_protocol::controls::Position;
 use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, pluralize};
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::controls::TimingArguments;
 use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
 use super::mutation::Mutation;
-use crate::cli::admin::api::client::{Client, ResponseBody};
+use crate::cli::admin::api::client::Client;
 use crate::cli::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::cli::admin::error::CommandResult;
 use crate::cli::admin::output::format::{escaped, migration_state, mode, wire_name};
@@ -112,14 +113,14 @@ pub(crate) struct EvictArguments {
 ///
 /// Returns the response if the caller still has to describe it. A request that is predicted to fail
 /// is still sent, so that the attempt is audited. `action` completes the hint "state why ...".
-async fn send(
+async fn send<T: DeserializeOwned>(
     client: &Client,
     screen: &Screen,
     change: &ChangeArguments,
     Mutation { method, path, mut body }: Mutation<'_>,
     action: &str,
     plan: impl Future<Output = CommandResult<Plan>>,
-) -> CommandResult<Option<ResponseBody>> {
+) -> CommandResult<Option<T>> {
     let requested_by = change.requested_by(client.user())?;
     body["requestedBy"] = json!(requested_by);
     let requester =
@@ -140,8 +141,9 @@ async fn send(
         })?;
     }
     let response = client.mutate(method, path, &body).await?;
+    let parsed = response.parse()?;
     print_response_warnings(&response.text);
-    if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(response)) }
+    if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(parsed)) }
 }
 
 /// Prints the `warnings` of a mutation's JSON response to standard error.
@@ -229,9 +231,8 @@ async fn try_delete(client: &Client, screen: &Screen, arguments: &DeleteArgument
     let plan = dry_run::plan_deletion(client, stream, group, arguments.force);
     let body = json!({"reason": arguments.reason, "force": arguments.force});
     let mutation = Mutation { method: Method::DELETE, path: &["streams", stream, "groups", group], body };
-    if send(client, screen, &arguments.change, mutation, "the group is deleted", plan).await?.is_none() {
-        return Ok(());
-    }
+    let sent = send(client, screen, &arguments.change, mutation, "the group is deleted", plan);
+    let Some(GroupResponse { .. }) = sent.await? else { return Ok(()) };
     screen.print(&escaped(&format!(
         "deleted group {stream}/{group}; messages are kept. {}",
         dry_run::CONSUMER_GROUP_KEPT_NOTE
@@ -252,8 +253,7 @@ pub(crate) async fn roll_back(
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
     let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": arguments.reason}) };
     let sent = send(client, screen, &arguments.change, mutation, "the migration is rolled back", plan);
-    let Some(response) = sent.await? else { return Ok(()) };
-    let row: MigrationResponse = response.parse()?;
+    let Some(row): Option<MigrationResponse> = sent.await? else { return Ok(()) };
     if row.state.is_terminal() && !was_running {
         // The rollback may be old, and later migrations may have changed the stream again.
         return screen.print(&escaped(&format!("migration {id} is {}", migration_state(row.state))));
@@ -277,8 +277,7 @@ pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArg
     let mutation =
         Mutation { method: Method::DELETE, path: &path, body: json!({"reason": arguments.reason}) };
     let sent = send(client, screen, &arguments.change, mutation, "the member is evicted", plan);
-    let Some(response) = sent.await? else { return Ok(()) };
-    let evicted: EvictResponse = response.parse()?;
+    let Some(evicted): Option<EvictResponse> = sent.await? else { return Ok(()) };
     let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
     let text = if evicted.previous_state.is_live() {
         let held = match held.is_empty() {

@@ -7,9 +7,9 @@ use rsc_client::TransportError;
 use rsc_protocol::ErrorBody;
 use rsc_protocol::auth::{LoginRequest, LoginResponse};
 
-use crate::cli::admin::api::client::{all_unavailable, api_url, http_client, parse_urls};
+use crate::cli::admin::api::client::{all_unavailable, api_url, http_client, not_a_coordinator, parse_urls};
 use crate::cli::admin::api::session::{self, Session, address};
-use crate::cli::admin::error::{CommandError, CommandResult, should_try_next};
+use crate::cli::admin::error::{CommandError, CommandResult, is_terminating};
 use crate::cli::admin::output::format::escaped;
 use crate::cli::admin::output::screen::Screen;
 use crate::cli::admin::prompt::read_credentials;
@@ -66,14 +66,16 @@ pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
         let status = http_response.status();
         let text = http_response.text().await.unwrap_or_default();
         if status.is_success() {
-            response = Some(serde_json::from_str(&text).map_err(|error| {
-                CommandError::failed(format!("invalid login response from {}: {error}", address(url)))
-            })?);
-            break;
+            response = serde_json::from_str(&text).ok();
+            if response.is_some() {
+                break;
+            }
+            unavailable.push(not_a_coordinator(url));
+            continue;
         }
         let body: Option<ErrorBody> = serde_json::from_str(&text).ok();
-        if !should_try_next(status.as_u16(), body.as_ref()) {
-            return Err(CommandError::from_response(status.as_u16(), body.as_ref()));
+        if let Some(body) = body.filter(|body| !is_terminating(body)) {
+            return Err(CommandError::from_response(status.as_u16(), &body));
         }
         unavailable.push(format!("{}: HTTP status {status}", address(url)));
     }
