@@ -64,9 +64,10 @@ chaos: redis ## Kill and pause real processes (CHAOS_KILLS, CHAOS_FAILOVERS, CHA
 	$(CARGO) test --locked --test chaos -- --ignored --nocapture long_run
 
 MESSAGES ?= 10000000
-delivery: redis ## Account for every message through crashes and resharding (MESSAGES, TEST_SEED)
-	MESSAGES=$(MESSAGES) $(CARGO) test --locked --release --test client -- \
-	  --ignored --nocapture delivery::crashes::long_run
+ROUNDS ?= 10
+delivery: redis ## Account for every message through crashes and random operations (MESSAGES, ROUNDS, TEST_SEED)
+	MESSAGES=$(MESSAGES) ROUNDS=$(ROUNDS) $(CARGO) test --locked --release --test client -- \
+	  --ignored --nocapture --test-threads 1 delivery::crashes::long_run delivery::operations::long_run
 
 SOAK_MINUTES ?= 30
 soak: redis ## Look for loss and leaks on a cluster with failovers (SOAK_MINUTES, TEST_SEED)

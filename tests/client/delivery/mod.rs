@@ -3,4 +3,5 @@
 mod coordinator_update;
 mod crashes;
 mod harness;
+mod operations;
 mod rolling_restart;

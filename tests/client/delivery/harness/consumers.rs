@@ -16,6 +16,7 @@ use tokio::task::spawn_blocking;
 use super::coordinators::{MEMBER, PASSWORD};
 use super::history;
 use super::history::{ParsedLog, ProcessExit, ProcessHistory, Session};
+use super::link::Link;
 use super::process::{handles_sigterm, peak_rss_kb};
 use super::shards::Shards;
 use rsc_testkit::{rsc_path, wait_until};
@@ -27,13 +28,14 @@ const KINDS: [&str; 3] = ["Python consumer", "asyncio consumer", "Rust consumer"
 
 #[derive(Clone, Debug)]
 pub(crate) struct ConsumerConfig {
+    pub(crate) group: String,
     pub(crate) coordinators: Vec<String>,
     pub(crate) redis_url: String,
     /// Extra arguments for `rsc consume`.
     pub(crate) arguments: Vec<String>,
 }
 
-/// The consumer processes of group `g` on stream `orders`.
+/// The consumer processes of one group on stream `orders`.
 pub(crate) struct Consumers {
     config: ConsumerConfig,
     shards: Shards,
@@ -140,16 +142,30 @@ impl Consumers {
 
     /// Starts a consumer with the given member ID.
     pub(crate) fn start_as(&mut self, name: &str) {
+        self.spawn(name, &self.config.clone());
+    }
+
+    /// Starts a consumer that reaches Redis and the coordinators only through `link`.
+    pub(super) fn start_behind(&mut self, name: &str, link: &Link) {
+        let config = ConsumerConfig {
+            coordinators: link.coordinator_urls(),
+            redis_url: link.redis_url(),
+            ..self.config.clone()
+        };
+        self.spawn(name, &config);
+    }
+
+    fn spawn(&mut self, name: &str, config: &ConsumerConfig) {
         self.started += 1;
         let stderr = self.directory.path().join(format!("{}-{name}", self.started));
         let mut command = self.command();
-        command.args(["consume", "orders", "g", "--log", "-", "--member-id", name]);
-        command.args(["--redis-url", &self.config.redis_url]);
+        command.args(["consume", "orders", &config.group, "--log", "-", "--member-id", name]);
+        command.args(["--redis-url", &config.redis_url]);
         command.args(["--user", MEMBER]).env("RSC_PASSWORD", PASSWORD);
-        for url in &self.config.coordinators {
+        for url in &config.coordinators {
             command.args(["--coordinator", url]);
         }
-        command.args(&self.config.arguments).stdin(Stdio::null());
+        command.args(&config.arguments).stdin(Stdio::null());
         // Lines written before a kill remain readable in the pipe.
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
         let mut child = command.spawn().unwrap();

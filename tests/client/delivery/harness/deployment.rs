@@ -18,6 +18,8 @@ use super::shards::Shards;
 use rsc_testkit::{DaemonBuilder, Stream};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+/// Few enough that a batch has several messages with each key.
+const KEYS_PER_TASK: u32 = 7;
 
 /// Redis, coordinators, and the consumers of group `g` on stream `orders`.
 pub(crate) struct Deployment {
@@ -58,12 +60,7 @@ impl Deployment {
         api.post("/coord/v1/streams/orders", &body).await.success();
         let stream = Stream { api, prefix: "orders".to_owned(), groups };
         let shards = Shards::of(&redis, "orders", "g").await;
-        let config = ConsumerConfig {
-            coordinators: coordinators.urls(),
-            redis_url: redis.url(),
-            arguments: arguments.iter().chain(redis.flags()).map(|&argument| argument.to_owned()).collect(),
-        };
-        let consumers = Consumers::new(config, &shards);
+        let consumers = Consumers::new(consumer_config(&redis, &coordinators, "g", arguments), &shards);
         Deployment {
             redis,
             coordinators,
@@ -72,6 +69,12 @@ impl Deployment {
             consumers,
             resize_request: watch::Sender::new(None),
         }
+    }
+
+    /// Prepares the consumers of any group. `arguments` go to every `rsc consume`.
+    pub(super) async fn consumers_of(&self, group: &str, arguments: &[&str]) -> Consumers {
+        let shards = Shards::of(&self.redis, &self.stream.prefix, group).await;
+        Consumers::new(consumer_config(&self.redis, &self.coordinators, group, arguments), &shards)
     }
 
     /// Configures a library producer.
@@ -99,7 +102,7 @@ impl Deployment {
     /// Like [`Self::publish`], and also publishes other keys through several library producers.
     pub(crate) async fn publish_with_producers(&self, load: Load, seed: u64) -> Publisher {
         let mut publisher = self.publish(load).await;
-        producers::start(self, &mut publisher, seed).await;
+        producers::start(self, &mut publisher, KEYS_PER_TASK, seed).await;
         publisher
     }
 
@@ -122,5 +125,19 @@ impl Deployment {
             );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
+    }
+}
+
+fn consumer_config(
+    redis: &Servers,
+    coordinators: &Coordinators,
+    group: &str,
+    arguments: &[&str],
+) -> ConsumerConfig {
+    ConsumerConfig {
+        group: group.to_owned(),
+        coordinators: coordinators.urls(),
+        redis_url: redis.url(),
+        arguments: arguments.iter().chain(redis.flags()).map(|&argument| argument.to_owned()).collect(),
     }
 }

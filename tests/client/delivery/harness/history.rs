@@ -62,6 +62,8 @@ pub(crate) struct HandlerCall {
     pub(crate) key: u64,
     pub(crate) sequence: u32,
     pub(crate) deliveries: u8,
+    /// The fencing token at the start of the call.
+    pub(crate) token: u64,
     pub(crate) outcome: Outcome,
     pub(crate) started_us: u64,
     /// The time until the outcome was logged, or 0 without one.
@@ -209,6 +211,7 @@ impl ParsedLog {
                         key,
                         sequence,
                         deliveries,
+                        token,
                         outcome,
                         started_us,
                         duration_us,

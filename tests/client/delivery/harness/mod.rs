@@ -1,14 +1,19 @@
 //! A harness for end-to-end delivery tests.
 //!
 //! It publishes numbered messages to real `rsc consume` processes, injects faults, and checks the
-//! consumers' logs against the invariants in [`check`](mod@check).
+//! consumers' logs against the invariants in [`check`](mod@check). The [`Operator`] changes the
+//! stream instead, and checks the logs against the rules in [`key_history`].
 
 mod check;
 mod consumers;
 mod coordinators;
 mod deployment;
 mod faults;
+mod group;
 mod history;
+mod key_history;
+mod link;
+mod operator;
 mod process;
 mod producers;
 mod publish_order;
@@ -18,6 +23,7 @@ mod report;
 mod resizer;
 mod servers;
 mod shards;
+mod steps;
 mod usage;
 
 pub(crate) use check::check;
@@ -29,6 +35,8 @@ pub(crate) use report::{Report, unfinished_report};
 
 pub(crate) use deployment::Deployment;
 pub(crate) use faults::FaultInjector;
+pub(crate) use operator::Operator;
 pub(crate) use resizer::{Resizer, Resizes};
 pub(crate) use servers::Servers;
+pub(crate) use steps::{Operations, draw_round};
 pub(crate) use usage::Timeline;

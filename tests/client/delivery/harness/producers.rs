@@ -20,15 +20,26 @@ use super::publisher::{Ledger, Publisher, Status};
 pub(super) const CLIENT_NAME: &str = "delivery-producer";
 pub(super) const PRODUCERS: usize = 5;
 const TASKS: u64 = 4;
-/// Few enough that a batch has several messages with each key.
-const KEYS_PER_TASK: u32 = 7;
 /// A batch is submitted in this many parts, so that calls start while earlier ones are in flight.
 const PARTS: u32 = 4;
 
 type PublishResult = Result<(), PublishError>;
 
+/// The keys of one task.
+#[derive(Clone, Copy)]
+struct Keys {
+    task: u64,
+    count: u32,
+}
+
+impl Keys {
+    fn of(self, sequence: u32) -> String {
+        format!("{}/{}", self.task, sequence % self.count)
+    }
+}
+
 /// Starts the producers and adds their tasks to `publisher`.
-pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, seed: u64) {
+pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, keys_per_task: u32, seed: u64) {
     let mut producers = Vec::new();
     for _ in 0..PRODUCERS {
         let builder = deployment.producer().publish_timeout(Duration::from_millis(500));
@@ -36,11 +47,12 @@ pub(super) async fn start(deployment: &Deployment, publisher: &mut Publisher, se
     }
     for task in 0..TASKS {
         let rng = StdRng::seed_from_u64(seed ^ task);
-        publisher.spawn(|ledger| run(task, producers.clone(), ledger, rng));
+        let keys = Keys { task, count: keys_per_task };
+        publisher.spawn(|ledger| run(keys, producers.clone(), ledger, rng));
     }
 }
 
-async fn run(task: u64, producers: Vec<Producer>, mut ledger: Ledger, mut rng: StdRng) {
+async fn run(keys: Keys, producers: Vec<Producer>, mut ledger: Ledger, mut rng: StdRng) {
     let mut previous = 0;
     while let Some(sequences) = ledger.next_batch().await {
         let shard_count = |index: usize| producers[index].health().shard_count;
@@ -53,9 +65,9 @@ async fn run(task: u64, producers: Vec<Producer>, mut ledger: Ledger, mut rng: S
         let index = index.unwrap_or_else(|| (0..PRODUCERS - 1).take_while(|_| rng.random_bool(0.5)).count());
         let disagreed = disagrees(index);
         let results = if rng.random_ratio(1, 5) {
-            publish_batch(&producers[index], task, sequences.clone()).await
+            publish_batch(&producers[index], keys, sequences.clone()).await
         } else {
-            publish_concurrently(&producers[index], task, sequences.clone()).await
+            publish_concurrently(&producers[index], keys, sequences.clone()).await
         };
         let statuses: Vec<Status> = results.into_iter().map(|result| status(result, &ledger)).collect();
         for (sequence, status) in sequences.zip(&statuses) {
@@ -72,12 +84,8 @@ async fn run(task: u64, producers: Vec<Producer>, mut ledger: Ledger, mut rng: S
     }
 }
 
-fn key(task: u64, sequence: u32) -> String {
-    format!("{task}/{}", sequence % KEYS_PER_TASK)
-}
-
-async fn publish_batch(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<PublishResult> {
-    let message = |sequence: u32| Message::new(key(task, sequence)).field("sequence", sequence.to_string());
+async fn publish_batch(producer: &Producer, keys: Keys, sequences: Range<u32>) -> Vec<PublishResult> {
+    let message = |sequence: u32| Message::new(keys.of(sequence)).field("sequence", sequence.to_string());
     producer
         .publish_batch(sequences.map(message).collect())
         .await
@@ -87,7 +95,7 @@ async fn publish_batch(producer: &Producer, task: u64, sequences: Range<u32>) ->
 }
 
 /// Calls `publish` for each message without waiting for earlier calls. They are first polled in order.
-async fn publish_concurrently(producer: &Producer, task: u64, sequences: Range<u32>) -> Vec<PublishResult> {
+async fn publish_concurrently(producer: &Producer, keys: Keys, sequences: Range<u32>) -> Vec<PublishResult> {
     let (start, part) = (sequences.start, (sequences.end - sequences.start).div_ceil(PARTS));
     let paced = stream::iter(sequences).then(move |sequence| async move {
         if sequence > start && (sequence - start).is_multiple_of(part) {
@@ -96,7 +104,7 @@ async fn publish_concurrently(producer: &Producer, task: u64, sequences: Range<u
         sequence
     });
     let calls = paced.map(move |sequence| async move {
-        producer.publish(key(task, sequence), [("sequence", sequence.to_string())]).await.map(drop)
+        producer.publish(keys.of(sequence), [("sequence", sequence.to_string())]).await.map(drop)
     });
     calls.buffered(usize::MAX).collect().await
 }

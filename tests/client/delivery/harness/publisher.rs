@@ -130,9 +130,14 @@ impl Publisher {
         self.ledger.published().clone()
     }
 
-    pub(crate) async fn end(self) -> Published {
+    /// Waits for the publishes in flight, and starts no more.
+    pub(super) async fn stop(&mut self) {
         self.ledger.shared.stop.store(true, Ordering::Relaxed);
-        self.tasks.join_all().await;
+        std::mem::take(&mut self.tasks).join_all().await;
+    }
+
+    pub(crate) async fn end(mut self) -> Published {
+        self.stop().await;
         std::mem::take(&mut self.ledger.published())
     }
 }

@@ -21,7 +21,7 @@ use super::publisher::{Published, Status};
 use super::shards::{MAX_SHARDS, Shards};
 use rsc_testkit::{Api, group_path, scale_body};
 
-const MIN_SHARDS: u32 = 2;
+pub(super) const MIN_SHARDS: u32 = 2;
 /// The most shards that one resize adds or removes.
 const MAX_STEP: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -35,8 +35,9 @@ pub(crate) enum Kind {
     Rollback,
 }
 
+pub(super) const MIGRATIONS_PER_ROUND: usize = 6;
 /// Each round runs these migrations in random order, and rolls back those marked `true`.
-const ROUND: [(Kind, bool); 6] = [
+const ROUND: [(Kind, bool); MIGRATIONS_PER_ROUND] = [
     (Kind::ScaleOut, false),
     (Kind::ScaleOut, false),
     (Kind::ScaleOut, true),
@@ -76,6 +77,10 @@ impl Resizes {
 
     pub(crate) fn count(&self, kind: Kind) -> usize {
         self.all.iter().filter(|resize| resize.kind == kind).count()
+    }
+
+    pub(super) fn kinds(&self) -> Vec<Kind> {
+        self.all.iter().map(|resize| resize.kind).collect()
     }
 
     pub(crate) fn has_every_kind(&self) -> bool {
@@ -131,6 +136,16 @@ impl Resizer {
             round: Vec::new(),
             resizes: Resizes::default(),
         }
+    }
+
+    /// Returns the shard count after the last resize.
+    pub(super) fn shard_count(&self) -> u32 {
+        self.routing.shard_count
+    }
+
+    /// Continues with a stream that was deleted and created again.
+    pub(super) async fn reload_routing(&mut self) {
+        self.routing = self.get("/producer-routing").await;
     }
 
     /// Runs the next migration to its end.
@@ -243,6 +258,6 @@ impl Resizer {
     }
 }
 
-fn is_transient(status: StatusCode) -> bool {
+pub(super) fn is_transient(status: StatusCode) -> bool {
     matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
 }
