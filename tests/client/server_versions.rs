@@ -106,7 +106,8 @@ async fn falls_back_to_xack_without_xackdel_permission() {
     wait_until_acked(redis, 1).await;
     assert_eq!(fixture.length().await, 10);
     let denied = fixture.denied().await;
-    assert!(denied.len() == 1 && denied[0].contains("xackdel"), "XACKDEL is tried once: {denied:?}");
+    assert!(denied.len() == 2, "XACKDEL is tried once in the script and once alone: {denied:?}");
+    assert!(denied.iter().all(|entry| entry.contains("xackdel")), "{denied:?}");
     consumer.stop().await;
     // `AckMode::XackDel` does not fall back.
     let strict = consumer_builder(&fixture.daemon, redis, log, "b")

@@ -9,11 +9,19 @@ use crate::heartbeat::MAX_COUNTER;
 /// small enough to allocate.
 pub const MAX_SHARD_COUNT: u32 = 1 << 20;
 
+/// With a group's name, the field of a shard's fence that identifies the consumer that may
+/// acknowledge for that group (protocol: "Fenced acknowledgements").
+pub const OWNER_FIELD_PREFIX: &str = "owner:";
+
 /// Lua source that defines `raise_fence`, for the scripts of producers and coordinators.
 pub const RAISE_FENCE_LUA: &str = include_str!("raise_fence.lua");
 
 /// The script that appends a batch of messages to a shard. `publish.lua` describes its interface.
 pub const PUBLISH_LUA: &str = concat!(include_str!("raise_fence.lua"), include_str!("publish.lua"));
+
+/// The most fields that a message may have in [`PUBLISH_LUA`], because Lua cannot unpack more than
+/// about 8,000 values. The envelope may add a few more.
+pub const MAX_PUBLISH_FIELDS: usize = 3_900;
 
 /// How an ordered stream maps keys to shards between two resizes.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -186,6 +186,7 @@ async fn does_not_treat_unclaimable_message_as_deleted() {
         .await
         .unwrap();
     claim.reached().await;
+    redis.exec(&["CONFIG", "RESETSTAT"]);
     redis.command::<i64>(&["XACK", "orders:0", "g", &id]).await;
     claim.release();
     // The consumer acknowledges only this second message.

@@ -469,6 +469,7 @@ impl ConsumerBuilder {
             use_xackdel,
             last_attempt: Arc::new(Semaphore::new(1)),
             keyless_notice: Once::new(),
+            unfenced_warning: Once::new(),
             background: runtime.handle().clone(),
             application: Handle::current(),
         };

@@ -33,6 +33,8 @@ pub(crate) struct Context {
     pub(crate) last_attempt: Arc<Semaphore>,
     /// Limits the notice about messages without a key to one.
     pub(crate) keyless_notice: Once,
+    /// Limits the warning about unfenced acknowledgements to one.
+    pub(crate) unfenced_warning: Once,
     pub(crate) metrics: Metrics,
     /// Runs heartbeats, reads, acknowledgements and the Redis connections.
     pub(crate) background: Handle,

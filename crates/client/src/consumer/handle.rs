@@ -349,7 +349,8 @@ impl Shard {
         &self.stream_key
     }
 
-    /// Returns the shard's [fencing token](super::Message::fencing_token).
+    /// Returns the shard's current [fencing token](super::Message::fencing_token). It rises when the
+    /// stream is resized, so later messages can have a higher one.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
         self.fencing_token

@@ -137,6 +137,13 @@ impl ShardLease {
         self.state.borrow().fencing_token
     }
 
+    /// Adopts a higher token while the shard is being read. A lower one comes from lost Redis writes.
+    pub(crate) fn raise_fencing_token(&self, token: Option<FencingToken>) {
+        if token > self.fencing_token() {
+            self.update_if(&[Phase::Reading], |state| state.fencing_token = token);
+        }
+    }
+
     /// Stays zero once the shard is lost, even if the member rejoins and gets a new lease.
     pub(crate) fn remaining(&self) -> Duration {
         if self.phase() == Phase::Lost { Duration::ZERO } else { self.member.remaining() }

@@ -72,6 +72,8 @@ pub enum DecodeError {
 pub struct Message {
     pub(super) lease: Arc<ShardLease>,
     pub(super) entry: Arc<Entry>,
+    /// Fixed at the delivery, so that a handler that runs too long does not get a later token.
+    pub(super) fencing_token: Option<FencingToken>,
     pub(super) delivery_count: u64,
     pub(super) last_error: Option<Arc<str>>,
 }
@@ -135,13 +137,14 @@ impl Message {
         self.delivery_count
     }
 
-    /// Returns the shard's fencing token, if the coordinator provides one.
+    /// Returns the fencing token of this delivery, if the coordinator provides one.
     ///
-    /// The token increases each time the shard is granted (protocol: "Shard handoff"). To block
-    /// writes from a previous owner, store it with your data and reject lower tokens.
+    /// In an ordered stream, the token of a key never falls, and a former owner's is always lower,
+    /// also across resizes and seeks (protocol: "Fencing tokens"). To block a former owner's writes,
+    /// store the token in the key's row and update that row only `WHERE token <= :token`.
     #[must_use]
     pub fn fencing_token(&self) -> Option<FencingToken> {
-        self.lease.fencing_token()
+        self.fencing_token
     }
 
     /// Returns the fields in the order they were published, without the envelope.

@@ -5,16 +5,13 @@ use std::time::Duration;
 
 use ::redis::{Arg, Cmd, Script, cmd};
 use rsc_protocol::envelope;
-use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};
+use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, PUBLISH_LUA, ShardLayout};
 
 use super::error::PublishError;
 use super::message::Message;
 use crate::clock::wall_millis;
 
 static PUBLISH_SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(PUBLISH_LUA));
-
-/// Lua cannot unpack more than about 8,000 values.
-const MAX_SCRIPT_FIELDS: usize = 3_900;
 
 /// A policy for removing old messages from a shard on every publish.
 ///
@@ -137,7 +134,7 @@ impl XaddOptions {
 
     /// Adds a message to a call of the publish script.
     pub(super) fn add_to_script(&self, script: &mut Cmd, message: &Message) -> Result<(), PublishError> {
-        check_limit(message.fields.len(), MAX_SCRIPT_FIELDS, "fields")?;
+        check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")?;
         script.arg(self.trim.map_or(0, |_| 3) + 1 + 2 * message.stored_fields().count());
         self.write_message(script, message);
         Ok(())

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 use rsc_core::{ShardFence, ShardSet};
+use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::ShardLayout;
 
 use crate::api::types::StoreError;
 
-/// Access to fences. The default method is for stores without shard streams.
+/// Access to fences. The default methods are for stores without shard streams.
 #[async_trait]
 pub trait Fences: Send + Sync + 'static {
     /// Returns the fence of each shard, after raising it to `raise_to` if it is lower.
@@ -26,5 +27,22 @@ pub trait Fences: Send + Sync + 'static {
         _group: Option<&str>,
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         Ok(shards.iter().map(|shard| (shard, ShardFence::default())).collect())
+    }
+
+    /// Raises the fence of each shard to `layout`, after creating the shard with `group` if its key
+    /// is missing. A key of another type is left alone.
+    ///
+    /// Both steps are one script. Otherwise a producer that still has the layout of a deleted stream
+    /// could append in between.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable or rejects the script, or if a fence is damaged.
+    async fn create_fenced(
+        &self,
+        _group: &GroupKey,
+        _shards: &ShardSet,
+        _layout: ShardLayout,
+    ) -> Result<(), StoreError> {
+        Ok(())
     }
 }

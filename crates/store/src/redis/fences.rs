@@ -6,9 +6,10 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::Value;
 use rsc_core::{ShardFence, ShardSet};
+use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
-use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
+use rsc_protocol::ordering::{MAX_SHARD_COUNT, OWNER_FIELD_PREFIX, ShardLayout};
 
 use super::RedisStore;
 use super::reply::{bytes, list, number, parse_id, row, unexpected};
@@ -29,10 +30,35 @@ impl Fences for RedisStore {
         group: Option<&str>,
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         let mut arguments = vec![group.unwrap_or_default().to_owned()];
-        if let Some(ShardLayout { epoch, shard_count, previous_shard_count }) = raise_to {
-            arguments.extend([epoch.to_string(), shard_count.to_string(), previous_shard_count.to_string()]);
-        }
-        let arguments = &arguments;
+        arguments.extend(raise_to.into_iter().flat_map(layout_arguments));
+        self.run_fence_script(stream_prefix, shards, &arguments).await
+    }
+
+    async fn create_fenced(
+        &self,
+        group: &GroupKey,
+        shards: &ShardSet,
+        layout: ShardLayout,
+    ) -> Result<(), StoreError> {
+        let mut arguments = vec![String::new()];
+        arguments.extend(layout_arguments(layout));
+        arguments.push(group.consumer_group().to_owned());
+        self.run_fence_script(group.stream_prefix(), shards, &arguments).await.map(drop)
+    }
+}
+
+/// Returns the arguments with which the Lua function `raise_fence` takes a layout.
+pub(super) fn layout_arguments(layout: ShardLayout) -> [String; 3] {
+    [layout.epoch.to_string(), layout.shard_count.to_string(), layout.previous_shard_count.to_string()]
+}
+
+impl RedisStore {
+    async fn run_fence_script(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+        arguments: &[String],
+    ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         let reads = shards.iter().map(|shard| async move {
             let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
             let reply = self.run_bulk(&SCRIPTS.fence, &[&key, &fence], arguments).await?;
@@ -56,7 +82,8 @@ fn parse_reply(key: &str, reply: Value) -> Result<ShardFence, StoreError> {
 }
 
 fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
-    if fields.is_empty() {
+    // Consumers also record themselves on shards that have no layout.
+    if fields.keys().all(|name| name.starts_with(OWNER_FIELD_PREFIX)) {
         return Some(ShardFence::default());
     }
     let count = |name| fields.get(name)?.parse().ok().filter(|count| *count <= MAX_SHARD_COUNT);

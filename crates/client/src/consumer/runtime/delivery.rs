@@ -155,6 +155,7 @@ impl Attempt {
         Message {
             lease: Arc::clone(&session.lease),
             entry: Arc::clone(&slot.entry),
+            fencing_token: session.lease.fencing_token(),
             delivery_count,
             last_error: slot.failure.as_ref().map(|failure| Arc::clone(&failure.error)),
         }

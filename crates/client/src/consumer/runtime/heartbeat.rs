@@ -238,9 +238,13 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     fn handle(&mut self, event: Event) {
+        let is_response = matches!(event, Event::Response(_));
         let actions = self.state.handle(self.context.clock.now(), event);
         // Publish the lease first, so that the actions below run under it.
         self.member.lease.set_expiry(self.state.lease_until());
+        if is_response {
+            self.adopt_fencing_tokens();
+        }
         self.member.lease.set_watermark(self.state.watermark());
         // A receiver may have gone idle if it saw the old lease expire just before this renewal.
         self.member.ready.wake();
@@ -270,6 +274,14 @@ impl<'a> HeartbeatLoop<'a> {
                     }
                     self.termination = Some(termination);
                 }
+            }
+        }
+    }
+
+    fn adopt_fencing_tokens(&self) {
+        for shard in self.state.assigned_shards() {
+            if let Some(session) = self.member.session(shard.shard_index) {
+                session.lease.raise_fencing_token(shard.fencing_token);
             }
         }
     }

@@ -12,7 +12,8 @@ use rsc_redis::CommandError;
 use tokio::time::{sleep, timeout};
 
 use super::buffer::Disposition;
-use super::claims::{self, describe_failure, is_shard_missing, send};
+use super::claims::{self, describe_failure, is_shard_missing};
+use super::fence;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
 use crate::consumer::entries::MessageId;
@@ -69,14 +70,14 @@ async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: 
     let (context, stream) = (&session.context, session.key());
     let mut backoff = INITIAL_BACKOFF;
     while !ids.is_empty() {
-        let failure = match send(session, &command(context, stream, disposition, ids)).await {
+        let failure = match fence::send(session, &command(context, stream, disposition, ids)).await {
             // The process may have paused after the lease check, so a new owner may already have
             // claimed these messages.
-            Ok(_) if !session.lease.is_valid() => {
+            Ok(()) if !session.lease.is_valid() => {
                 report_unacknowledged(session, ids.len(), "Redis replied after the lease expired");
                 return false;
             }
-            Ok(_) => return true,
+            Ok(()) => return true,
             Err(failure) => failure,
         };
         if let CommandError::Rejected(server_error) = &failure {

@@ -9,6 +9,7 @@ pub(crate) mod arrivals;
 pub(crate) mod budget;
 pub(crate) mod buffer;
 pub(crate) mod claims;
+mod fence;
 pub(crate) mod reader;
 pub(crate) mod ready;
 pub(crate) mod session;

@@ -10,6 +10,7 @@ use rsc_redis::{CommandError, ConnectionRole};
 use super::arrivals::{Arrivals, Subscription};
 use super::buffer::Slot;
 use super::claims::{self, PendingScan};
+use super::fence;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
 use crate::consumer::entries::{self, MessageId};
@@ -46,6 +47,8 @@ pub(crate) enum Outcome {
 pub(crate) struct Reader<'a> {
     session: &'a ShardSession,
     arrivals: Subscription,
+    /// Whether the shard's fence rejects the acknowledgements of former owners.
+    has_taken_over: bool,
     /// The scan in progress, if any.
     scan: Option<PendingScan>,
     backoff: Duration,
@@ -84,6 +87,7 @@ impl<'a> Reader<'a> {
         Reader {
             session,
             arrivals: arrivals.subscribe(context, session.key()),
+            has_taken_over: false,
             scan: Some(PendingScan::full()),
             backoff: INITIAL_BACKOFF,
             poll_interval: MIN_POLL_INTERVAL,
@@ -144,6 +148,11 @@ impl<'a> Reader<'a> {
         if capacity == 0 || !has_lease {
             let max = if !has_lease || session.needs_other_keys() { RECHECK_INTERVAL } else { MAX_IDLE };
             self.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
+            return Ok(());
+        }
+        if !self.has_taken_over {
+            fence::take_over(session).await?;
+            self.has_taken_over = true;
             return Ok(());
         }
         let count = capacity.min(self.batch_size).min(session.budget.max_read_size());

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
 use super::buffer::{Buffer, Disposition, LaneId, Settled, Slot};
+use super::fence::Owner;
 use super::ready::{BatchLimits, ReadyQueue};
 use crate::consumer::context::Context;
 use crate::consumer::entries::MessageId;
@@ -73,6 +74,7 @@ pub(crate) struct ShardSession {
     pub(crate) in_callback: AtomicBool,
     /// Limits the warning about deleted pending messages to one.
     pub(super) deletion_warning: Once,
+    pub(super) owner: Owner,
     pub(super) budget: Arc<Budget>,
     pub(super) ready: Arc<ReadyQueue>,
     state: Mutex<State>,
@@ -98,6 +100,7 @@ impl ShardSession {
             lease: Arc::new(lease),
             in_callback: AtomicBool::new(false),
             deletion_warning: Once::new(),
+            owner: Owner::new(),
             budget,
             ready,
             state: Mutex::new(State { progress, message_size: INITIAL_MESSAGE_SIZE, ..State::default() }),

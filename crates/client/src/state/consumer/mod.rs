@@ -148,6 +148,8 @@ pub struct ConsumerState {
     version: MetadataVersion,
     token: String,
     watermark: Option<u64>,
+    /// The assigned shards of the response that `watermark` came from.
+    assigned: Vec<AssignedShard>,
     /// The highest epoch that a message has waited with.
     awaited_epoch: u64,
     capacity: CapacityReport,
@@ -181,6 +183,7 @@ impl ConsumerState {
             version: MetadataVersion(0),
             token: String::new(),
             watermark: None,
+            assigned: Vec::new(),
             awaited_epoch: 0,
             capacity,
             lease: Lease::default(),
@@ -261,6 +264,15 @@ impl ConsumerState {
     #[must_use]
     pub fn watermark(&self) -> Option<u64> {
         self.watermark
+    }
+
+    /// Returns the assigned shards with their newest fencing tokens.
+    ///
+    /// A token also rises while its shard stays with the member. Adopt the tokens before the
+    /// [watermark](Self::watermark).
+    #[must_use]
+    pub fn assigned_shards(&self) -> &[AssignedShard] {
+        &self.assigned
     }
 
     /// Returns the state of each shard.
@@ -357,6 +369,7 @@ impl ConsumerState {
         self.version = response.metadata_version;
         self.token.clone_from(&response.metadata_token);
         self.watermark = response.watermark;
+        self.assigned.clone_from(&response.assignment.assigned_shards);
         if response.member_epoch > HeartbeatEpoch::JOIN {
             self.epoch = response.member_epoch;
         }

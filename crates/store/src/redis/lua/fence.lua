@@ -1,13 +1,17 @@
 -- Raises and reads a shard's fence, and finds a group's oldest unacknowledged message (protocol:
 -- "Ordered streams").
 -- KEYS: 1 shard stream, 2 its fence
--- ARGV: 1 group or '', then optionally the epoch, shard count and previous shard count to raise to
+-- ARGV: 1 group or '', then optionally the epoch, shard count and previous shard count to raise to,
+-- then optionally a group with which to create a missing shard
 -- Returns { 1 if the shard exists, the fence's fields, the message's { ID, stamp or '' } or {} }.
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
 local MAX_DANGLING_RUNS = 2000
 
 local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
+if ARGV[5] and redis.call('TYPE', shard).ok == 'none' then
+  redis.call('XGROUP', 'CREATE', shard, ARGV[5], '0', 'MKSTREAM')
+end
 if redis.call('TYPE', shard).ok ~= 'stream' then
   return { 0, redis.call('HGETALL', fence), {} }
 end
