@@ -1,19 +1,21 @@
 //! Lists, redrives and purges a group's dead letters (protocol: "Dead letters").
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_protocol::envelope::{self, dead_letter};
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::keys::{dead_letter_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_dead_letter_key;
+use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, ShardLayout};
 use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{
-    DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage, PendingOperation,
-    PendingWork, StreamMessage,
+    AppendError, DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage,
+    PendingOperation, PendingWork, StreamMessage,
 };
 
 use super::pending;
@@ -30,6 +32,8 @@ use crate::storage::stream_lock;
 
 /// Dead letters read and changed at a time.
 const BATCH_SIZE: usize = 500;
+/// Shards that a redrive appends to concurrently.
+const MAX_CONCURRENT_APPENDS: usize = 32;
 const HEADER_FIELDS: [&str; 5] =
     [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
 
@@ -41,6 +45,20 @@ struct Queue {
     key: String,
     /// Dead letters that were not selected because they may belong to another group.
     skipped: AtomicU64,
+}
+
+/// The dead letters that a change has finished with, and the first reason why there are others.
+#[derive(Default)]
+struct Changed {
+    ids: Vec<EntryId>,
+    error: Option<CoordinatorError>,
+}
+
+/// The messages that a redrive appends to one shard, and the IDs of their dead letters.
+#[derive(Default)]
+struct ShardBatch {
+    ids: Vec<EntryId>,
+    messages: Vec<NewMessage>,
 }
 
 /// Implements [`Coordinator::dead_letters`](crate::Coordinator::dead_letters).
@@ -235,13 +253,11 @@ impl Queue {
         }
         let (selected, rest) = self.select(range, &change.ids).await?;
         stream_lock::renew(&self.services, self.group.stream_prefix(), token).await?;
-        let results = match change.action {
+        let Changed { ids: done, error } = match change.action {
             DeadLetterAction::Redrive if !selected.is_empty() => self.append(&selected).await?,
-            _ => vec![Ok(()); selected.len()],
+            _ => Changed { ids: selected.iter().map(|message| message.id).collect(), error: None },
         };
         // A dead letter is deleted only after Redis has confirmed its copy.
-        let done = selected.iter().zip(&results).filter(|(_, result)| result.is_ok());
-        let done: Vec<EntryId> = done.map(|(message, _)| message.id).collect();
         if !done.is_empty() {
             *count += done.len() as u64;
             // Without the mutex, a scale-in may have deleted the shard that has the copy.
@@ -249,29 +265,67 @@ impl Queue {
             let deleted = self.services.store.delete_messages(&self.key, &done).await;
             deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
         }
-        results.into_iter().collect::<Result<()>>().map(|()| rest)
+        error.map_or(Ok(rest), Err)
     }
 
-    /// Appends the original messages to the shards that producers use now.
-    async fn append(&self, dead_letters: &[StreamMessage]) -> Result<Vec<Result<()>>> {
+    /// Publishes the original messages as a producer would now.
+    async fn append(&self, dead_letters: &[StreamMessage]) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
-        let shard_count = routing::of_stream(&self.services, prefix).await?.shard_count;
-        let messages = dead_letters.iter().map(|message| redriven(&self.group, message, shard_count));
-        let messages: Vec<NewMessage> = messages.collect::<Option<_>>().ok_or_else(|| {
-            CoordinatorError::invalid(format!("stream {prefix} has no shards")).with_hint("scale it first")
-        })?;
+        let routing = routing::of_stream(&self.services, prefix).await?;
+        let mut changed = Changed::default();
+        let mut batches: BTreeMap<u32, ShardBatch> = BTreeMap::new();
+        for dead_letter in dead_letters {
+            let Some((shard, message)) = redriven(&self.group, dead_letter, routing.shard_count) else {
+                let error = CoordinatorError::invalid(format!("stream {prefix} has no shards"));
+                return Err(error.with_hint("scale it first"));
+            };
+            if message.iter().filter(|(name, _)| !envelope::is_reserved(name)).count() > MAX_PUBLISH_FIELDS {
+                changed.error.get_or_insert_with(|| too_many_fields(dead_letter.id));
+                continue;
+            }
+            let batch = batches.entry(shard).or_default();
+            batch.ids.push(dead_letter.id);
+            batch.messages.push(message);
+        }
+        let appends: Vec<_> =
+            batches.into_iter().map(|(shard, batch)| self.append_to(shard, routing.layout, batch)).collect();
+        let results: Vec<Changed> =
+            stream::iter(appends).buffered(MAX_CONCURRENT_APPENDS).try_collect().await?;
+        for result in results {
+            changed.ids.extend(result.ids);
+            changed.error = changed.error.or(result.error);
+        }
+        Ok(changed)
+    }
+
+    async fn append_to(&self, shard: u32, layout: Option<ShardLayout>, batch: ShardBatch) -> Result<Changed> {
+        let prefix = self.group.stream_prefix();
         let failed = failed("append messages with XADD", prefix);
-        let results = self.services.store.append(&messages).await.map_err(|it| self.in_doubt(failed(it)))?;
-        let check = |(result, (key, _)): (Result<bool, _>, NewMessage)| {
-            let missing = || {
-                let stream = rsc_protocol::shell_quote(prefix);
+        let appended = self.services.store.append(prefix, shard, layout, &batch.messages).await;
+        let appended = appended.map_err(|error| self.in_doubt(failed(error)))?;
+        let key = shard_key(prefix, shard);
+        let stream = rsc_protocol::shell_quote(prefix);
+        let error = appended.failure.map(|failure| match failure {
+            AppendError::NoStream => {
                 CoordinatorError::new(ErrorCode::NotFound, format!("shard key {key} does not exist"))
                     .with_hint(format!("run rsc repair shards {stream} --reason TEXT, then redrive again"))
-            };
-            result.map_err(&failed)?.then_some(()).ok_or_else(missing)
-        };
-        Ok(results.into_iter().zip(messages).map(check).collect())
+            }
+            AppendError::Fenced => {
+                let message =
+                    format!("the fence of shard {key} has a newer layout than the stream, or is damaged");
+                CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
+                    .with_hint(format!("wait for the repair in rsc migrations {stream}, then redrive again"))
+            }
+            AppendError::Rejected(error) => failed(error),
+        });
+        Ok(Changed { ids: batch.ids.into_iter().take(appended.count).collect(), error })
     }
+}
+
+fn too_many_fields(id: EntryId) -> CoordinatorError {
+    let message =
+        format!("dead letter {id} has too many fields: at most {MAX_PUBLISH_FIELDS} can be published");
+    CoordinatorError::invalid(message).with_hint("purge it by its ID")
 }
 
 type Fields = [(Vec<u8>, Vec<u8>)];
@@ -291,8 +345,8 @@ fn shard_index(group: &GroupKey, key: &[u8]) -> Option<u32> {
     std::str::from_utf8(key).ok()?.strip_prefix(group.stream_prefix())?.strip_prefix(':')?.parse().ok()
 }
 
-/// Returns the message to append for a dead letter, or `None` if there are no shards.
-fn redriven(group: &GroupKey, message: &StreamMessage, shard_count: u32) -> Option<NewMessage> {
+/// Returns the shard and the message to append for a dead letter, or `None` if there are no shards.
+fn redriven(group: &GroupKey, message: &StreamMessage, shard_count: u32) -> Option<(u32, NewMessage)> {
     let (header, original) = split(message);
     let source = field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key));
     let shard = match field(original, envelope::KEY) {
@@ -302,5 +356,5 @@ fn redriven(group: &GroupKey, message: &StreamMessage, shard_count: u32) -> Opti
     let mut fields = original.to_vec();
     fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes());
     fields.push((envelope::ONLY_GROUP.into(), group.consumer_group().into()));
-    Some((shard_key(group.stream_prefix(), shard), fields))
+    Some((shard, fields))
 }

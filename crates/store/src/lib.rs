@@ -18,8 +18,8 @@ pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
 pub use api::sample::{GroupSample, SampleOptions, ShardSample, StreamSample};
 pub use api::stream_data::{
-    DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork, StreamData,
-    StreamDeletion, StreamSettings, Trim,
+    AppendError, Appended, DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork,
+    StreamData, StreamDeletion, StreamSettings, Trim,
 };
 pub use api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,

@@ -33,10 +33,12 @@ async fn redrives_original_fields_to_the_current_shard() {
     assert_eq!(fixture.length(DLQ), 3);
 
     fixture.expect("dlq redrive orders billing 1-3 1-1 --reason r", 0, &["2 dead letters redriven"]).await;
-    assert_eq!(fixture.messages("orders:0"), ["n removed rsc-only-group billing"]);
+    let routing = fixture.daemon.api().get("/coord/v1/streams/orders/producer-routing").await.success();
+    let added = format!("rsc-only-group billing rsc-epoch {}", routing["layout"]["epoch"]);
+    assert_eq!(fixture.messages("orders:0"), [format!("n removed {added}")]);
     fixture.expect("dlq redrive orders billing --all --reason r", 0, &["1 dead letter redriven"]).await;
-    let first = format!("rsc-key {key} rsc-id \\xff\\x00 rsc-only-group billing");
-    assert_eq!(fixture.messages("orders:1"), [&first, "n old rsc-only-group billing"]);
+    let first = format!("rsc-key {key} rsc-id \\xff\\x00 {added}");
+    assert_eq!(fixture.messages("orders:1"), [first, format!("n old {added}")]);
     assert_eq!(fixture.length(DLQ), 0);
 }
 
@@ -52,6 +54,21 @@ async fn keeps_dead_letters_that_were_not_appended() {
     assert_eq!(fixture.messages(DLQ), ["rsc-stream orders:1 n 1"]);
     assert!(!fixture.redis.exists("redis-stream:coord:streams"), "a failed redrive is not resumed");
     fixture.expect("dlq purge orders billing --all --reason r", 0, &["1 dead letter purged"]).await;
+}
+
+#[tokio::test]
+async fn keeps_dead_letters_that_the_publish_script_cannot_append() {
+    let fixture = Fixture::new().await;
+    fixture.exec(&format!("XADD orders:billing:dlq 1-1 rsc-stream orders:0{}", " n 1".repeat(4_000)));
+    fixture.exec("XADD orders:billing:dlq 1-2 rsc-stream orders:0 n 2");
+    fixture.expect("dlq redrive orders billing --all --reason r", 2, &["1-1 has too many fields"]).await;
+    assert_eq!((fixture.length("orders:0"), fixture.length(DLQ)), (1, 1));
+
+    // No repair can follow a fence that is this far ahead.
+    fixture.exec("HSET orders:fence:{orders:1} epoch 99000000000000");
+    fixture.exec("XADD orders:billing:dlq 1-3 rsc-stream orders:1 n 3");
+    fixture.expect("dlq redrive orders billing 1-3 --reason r", 4, &["has a newer layout"]).await;
+    assert_eq!((fixture.length("orders:1"), fixture.length(DLQ)), (0, 2));
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ async fn writes_nothing_after_losing_the_mutex() {
     redis.exec(&["XADD", "orders:g:dlq", "*", "n", "1"]);
     redis.exec(&["XGROUP", "DESTROY", "orders:0", "g"]);
     for (path, mut body, locked_step) in [
-        ("groups/g/dead-letters/redrive", json!({"all": true}), "NOMKSTREAM"),
+        ("groups/g/dead-letters/redrive", json!({"all": true}), "rsc-only-group"),
         ("retention", json!({"windowMs": 0}), "SMEMBERS"),
         ("repair", json!({}), "SMEMBERS"),
     ] {

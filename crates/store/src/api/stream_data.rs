@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use async_trait::async_trait;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::ShardLayout;
 use serde::{Deserialize, Serialize};
 
 use crate::api::stream_reads::{MessagePage, MessageRange};
@@ -69,9 +70,19 @@ pub trait StreamData: Send + Sync + 'static {
         Ok(MessagePage::default())
     }
 
-    /// Appends messages in order, and returns a result for each: `false` if its stream is missing.
-    async fn append(&self, _messages: &[NewMessage]) -> Result<Vec<Result<bool, StoreError>>, StoreError> {
-        Ok(Vec::new())
+    /// Appends messages to a shard in order, with the script that producers use (protocol: "Key order
+    /// across resizes"). `layout` is `None` for an unordered stream.
+    ///
+    /// # Errors
+    /// Fails if there is no reply, in which case any of the messages may have been written.
+    async fn append(
+        &self,
+        _prefix: &str,
+        _shard: u32,
+        _layout: Option<ShardLayout>,
+        _messages: &[NewMessage],
+    ) -> Result<Appended, StoreError> {
+        Ok(Appended { count: 0, failure: Some(AppendError::NoStream) })
     }
 
     /// Deletes messages from the stream at `key`. `ids` must not be empty.
@@ -80,8 +91,28 @@ pub trait StreamData: Send + Sync + 'static {
     }
 }
 
-/// The key of a stream, and the fields of a message to append to it.
-pub type NewMessage = (String, Vec<(Vec<u8>, Vec<u8>)>);
+/// The fields of a message to append.
+pub type NewMessage = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The result of [`StreamData::append`].
+#[derive(Clone, Debug)]
+pub struct Appended {
+    /// The number of leading messages that were written.
+    pub count: usize,
+    /// Why the remaining messages were not written, if there are any.
+    pub failure: Option<AppendError>,
+}
+
+/// The reason a message was not appended.
+#[derive(Clone, Debug)]
+pub enum AppendError {
+    /// The shard does not exist.
+    NoStream,
+    /// The shard's fence has a newer layout, or is not a hash.
+    Fenced,
+    /// Redis rejected the message.
+    Rejected(StoreError),
+}
 
 /// The state that belongs to a stream rather than to one of its groups (ADR 0035).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

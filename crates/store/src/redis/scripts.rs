@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use rsc_protocol::ordering::RAISE_FENCE_LUA;
+use rsc_protocol::ordering::{PUBLISH_LUA, RAISE_FENCE_LUA};
 
 #[derive(Debug)]
 pub(super) struct Script {
@@ -62,6 +62,7 @@ scripts! {
     check_drained: lua!("common", "drain", "check_drained"),
     delete_shard: lua!("common", "drain", "delete_shard"),
     fence: [RAISE_FENCE_LUA, include_str!("lua/drain.lua"), include_str!("lua/fence.lua")].concat().leak(),
+    publish: PUBLISH_LUA,
     shard_time: lua!("common", "shard_time"),
     view: lua!("common", "drain", "view"),
     sample: lua!("drain", "sample"),

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use redis::Value;
 use rsc_protocol::Timestamp;
+use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::ShardLayout;
+use rsc_redis::{ServerError, SettingNameStyle};
 
 use super::RedisStore;
-use super::reply::{bytes, number, optional, parse_id, row, text, timestamp, unexpected};
+use super::fences::layout_arguments;
+use super::reply::{bytes, list, number, optional, parse_id, row, text, timestamp, unexpected};
 use super::scripts::SCRIPTS;
-use crate::api::stream_data::{NewMessage, StreamData, StreamSettings, Trim};
+use crate::api::stream_data::{AppendError, Appended, NewMessage, StreamData, StreamSettings, Trim};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
 
@@ -87,19 +90,52 @@ impl StreamData for RedisStore {
         self.page(key, range).await
     }
 
-    async fn append(&self, messages: &[NewMessage]) -> Result<Vec<Result<bool, StoreError>>, StoreError> {
-        let add = |(key, fields): &NewMessage| {
-            (key.clone(), redis::cmd("XADD").arg(key).arg("NOMKSTREAM").arg("*").arg(fields).to_owned())
+    async fn append(
+        &self,
+        prefix: &str,
+        shard: u32,
+        layout: Option<ShardLayout>,
+        messages: &[NewMessage],
+    ) -> Result<Appended, StoreError> {
+        let key = shard_key(prefix, shard);
+        let fence = layout.map(|_| fence_key(prefix, shard));
+        let keys: Vec<&str> = [key.as_str()].into_iter().chain(fence.as_deref()).collect();
+        let reply = match self.run_bulk(&SCRIPTS.publish, &keys, &publish_arguments(layout, messages)).await {
+            // An error reply means that no message was written.
+            Err(error @ StoreError::Rejected(_)) => {
+                return Ok(Appended { count: 0, failure: Some(AppendError::Rejected(error)) });
+            }
+            reply => reply?,
         };
-        let replies = self.monitoring_pipeline("append", &Vec::from_iter(messages.iter().map(add))).await?;
-        let results = replies.into_iter().zip(messages).map(|(reply, (key, _))| {
-            reply.map(|id| id != Value::Nil).map_err(|error| error.with_key(key).into_error())
-        });
-        Ok(results.collect())
+        let [status, ids, details] = row(reply)?;
+        let failure = match text(status)?.as_str() {
+            "OK" => None,
+            "NO_STREAM" => Some(AppendError::NoStream),
+            "FENCED" | "BAD_FENCE" => Some(AppendError::Fenced),
+            _ => {
+                let [message] = row(details)?;
+                let error = ServerError::parse(text(message)?, SettingNameStyle::ConfigKeys);
+                Some(AppendError::Rejected(error.with_key(&key).into_error()))
+            }
+        };
+        Ok(Appended { count: list(ids)?.len(), failure })
     }
 
     async fn delete_messages(&self, key: &str, ids: &[EntryId]) -> Result<(), StoreError> {
         let ids: Vec<String> = ids.iter().map(EntryId::to_string).collect();
         self.run_command("delete_messages", key, redis::cmd("XDEL").arg(key).arg(ids)).await.map(|_| ())
     }
+}
+
+/// Returns the arguments of `publish.lua`, without a limit on the shard's length.
+fn publish_arguments(layout: Option<ShardLayout>, messages: &[NewMessage]) -> Vec<Vec<u8>> {
+    let layout = layout.map(layout_arguments).unwrap_or_default();
+    let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
+    arguments.push(b"0".to_vec());
+    for fields in messages {
+        arguments.push((1 + 2 * fields.len()).to_string().into_bytes());
+        arguments.push(b"*".to_vec());
+        arguments.extend(fields.iter().flat_map(|(name, value)| [name.clone(), value.clone()]));
+    }
+    arguments
 }
