@@ -273,10 +273,10 @@ async fn initial_ordering(
         return Ok(None);
     }
     let (layout, first_epoch) = match existing {
-        Some(existing) => (existing.layout, existing.first_epoch),
+        Some(existing) => (existing.layout, others.iter().map(Group::watermark_floor).min().unwrap_or(0)),
         None => {
-            let first = services.store.fences(prefix, &ShardSet::from(0..1), None, None).await;
-            let fences = first.map_err(|cause| match plan.groups.first() {
+            let fences = services.store.fences(prefix, &ShardSet::from(0..shard_count), None, None).await;
+            let fences = fences.map_err(|cause| match plan.groups.first() {
                 Some(group) if cause.is_permission_denied() => {
                     denied(services, group, "XGROUP CREATE or HGETALL").with_source(cause)
                 }
@@ -289,11 +289,7 @@ async fn initial_ordering(
             (layout, if has_history { 0 } else { epoch })
         }
     };
-    // Without provisioning, the new group would not exist on the removed shards.
-    let replaying = match services.settings.provisioning_enabled {
-        true => fences::kept_shards(services, prefix, others, shard_count).await?,
-        false => ShardSet::new(),
-    };
+    let replaying = fences::replayable_shards(services, prefix, others, shard_count).await?;
     Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
 }
 
@@ -337,8 +333,10 @@ async fn move_to_start_position(services: &Arc<Services>, group: &Group) {
 }
 
 async fn provision_all(services: &Services, reservations: &[Reservation]) -> Result<()> {
-    for reservation in reservations {
-        provision(services, &reservation.group.key, &reservation.group.read_set().to_set()).await?;
+    for (position, Reservation { group, .. }) in reservations.iter().enumerate() {
+        // The groups share their shards, so the first one raises all fences.
+        let layout = group.layout().filter(|_| position == 0);
+        provision(services, &group.key, &group.read_set().to_set(), layout).await?;
         report_progress();
     }
     Ok(())

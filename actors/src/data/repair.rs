@@ -55,13 +55,15 @@ pub(crate) async fn repair(
 /// Creates what is missing while `token` holds the stream mutex.
 pub(super) async fn apply(services: &Services, prefix: &str, token: MutexToken) -> Result<RepairResponse> {
     let plan = plan(services, prefix).await?;
+    let groups = index::load_stream_groups(services, prefix).await?;
+    let layout = groups.iter().filter_map(Group::layout).max_by_key(|layout| layout.epoch);
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
         let renewed = stream_lock::renew(services, prefix, &token).await;
         renewed.map_err(|error| {
             error.with_in_doubt((repaired > 0).then(|| InDoubt::Repair(prefix.to_owned())))
         })?;
-        let created = create_streams(services, &key, shards).await;
+        let created = create_streams(services, &key, shards, layout).await;
         created.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
         report_progress();
     }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, WrapFuture};
-use rsc_core::{Command, KeyOrder, Loaded, ShardSet};
+use rsc_core::{Command, Group, KeyOrder, Loaded};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -379,35 +379,36 @@ impl GroupActor {
     /// Completes an interrupted creation. Provisioning is idempotent, so peers may do the same.
     fn resume_provisioning(&mut self, state: &ActorState, txn_failed: bool, ctx: &mut Context<Self>) {
         let pending = state.cache.last_seen().filter(|seen| seen.group.provisioning_pending);
-        match (self.provisioning, pending.map(|seen| seen.group.read_set().to_set())) {
+        match (self.provisioning, pending.map(|seen| &seen.group)) {
             (Provisioning::Running, _) => {}
             (_, None) => self.provisioning = Provisioning::Idle,
-            (Provisioning::Idle, Some(shards)) => self.provision(shards, 0, ctx),
+            (Provisioning::Idle, Some(group)) => self.provision(group.clone(), 0, ctx),
             // Start over with a delay rather than retry the commit in a tight loop.
-            (Provisioning::ReadyToCommit, Some(shards)) if txn_failed => self.provision(shards, 1, ctx),
+            (Provisioning::ReadyToCommit, Some(group)) if txn_failed => self.provision(group.clone(), 1, ctx),
             (Provisioning::ReadyToCommit, Some(_)) => {}
         }
     }
 
-    fn provision(&mut self, shards: ShardSet, failures: u32, ctx: &mut Context<Self>) {
+    fn provision(&mut self, group: Group, failures: u32, ctx: &mut Context<Self>) {
         self.provisioning = Provisioning::Running;
-        let (services, group) = (Arc::clone(&self.services), self.group.clone());
-        tracing::info!(%group, shards = shards.len(), "resuming the creation of the group's streams");
+        let services = Arc::clone(&self.services);
+        let shards = group.read_set().to_set();
+        tracing::info!(group = %group.key, shards = shards.len(), "resuming the creation of the group's streams");
         let attempt = async move {
             if failures > 0 {
                 let delay = services.settings.tick_interval * 2_u32.pow(failures.min(16));
                 tokio::time::sleep(delay.min(MAX_PROVISIONING_DELAY)).await;
             }
-            (provision(&services, &group, &shards).await, shards)
+            (provision(&services, &group.key, &shards, group.layout()).await, group)
         };
-        ctx.spawn(attempt.into_actor(self).map(move |(result, shards), actor, ctx| match result {
+        ctx.spawn(attempt.into_actor(self).map(move |(result, group), actor, ctx| match result {
             Ok(()) => {
                 actor.provisioning = Provisioning::ReadyToCommit;
                 actor.advance(ctx);
             }
             Err(error) => {
                 actor.handle.status.stats().error = Some(error);
-                actor.provision(shards, failures + 1, ctx);
+                actor.provision(group, failures + 1, ctx);
             }
         }));
     }

@@ -46,12 +46,10 @@ pub(super) fn has_lost_writes(
 ) -> bool {
     let newest = groups.iter().map(|(ordering, _)| ordering.layout.epoch).max().unwrap_or(0);
     groups.iter().any(|(ordering, read_set)| {
-        // Before the first resize, only producers create fences.
-        let is_raised = ordering.fenced && ordering.layout.epoch > ordering.first_epoch;
         let mut epochs = read_set.iter().filter_map(|shard| match samples.get(&shard) {
             Some(ShardSample::Stream(stream)) => stream.fence_epoch,
             _ => None,
         });
-        epochs.any(|epoch| epoch > newest || (is_raised && epoch < ordering.layout.epoch))
+        epochs.any(|epoch| epoch > newest || (ordering.fenced && epoch < ordering.layout.epoch))
     })
 }

@@ -162,11 +162,15 @@ async fn prepare(
     let now = services.redis_time(prefix).await?;
     // A stream that was ordered before still has its fences.
     let fences = if ordered { fences::read_first(services, prefix).await? } else { Default::default() };
+    let mut layouts = plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now));
+    if key_order::kind(groups, ordered) == MigrationKind::OrderingOn {
+        layouts = layouts.including(&fences::replayable_shards(services, prefix, groups, target).await?);
+    }
     let spec = MigrationSpec {
         resharding_id: id.clone(),
         from_shard_count: groups.first().map_or(0, |group| group.shard_count),
         to_shard_count: target,
-        layouts: plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now)),
+        layouts,
         created_at: creation_time(groups, now),
         requested_by: request.requested_by.clone(),
         reason: request.reason.clone(),

@@ -86,9 +86,6 @@ async fn run_steps(
                     let deadlines = stream_lock::shard_deadlines(services, prefix, token, &shards).await?;
                     checks.extend(delete(services, prefix, deadlines, &groups).await?);
                 }
-                Action::ReadFences(shards) => {
-                    fences.extend(fences::read(services, prefix, &shards, None, None).await?);
-                }
                 Action::RaiseFences { layout, shards } => {
                     fences.extend(fences::read(services, prefix, &shards, Some(layout), None).await?);
                     report_progress();
@@ -135,7 +132,7 @@ pub(super) async fn commit_step(
 /// Provisions the shards or, if provisioning is disabled, checks that they exist.
 pub(super) async fn ensure_streams(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
     if services.settings.provisioning_enabled || services.store.kind() == "memory" {
-        return provision(services, group, shards).await;
+        return provision(services, group, shards, None).await;
     }
     let (prefix, name) = (group.stream_prefix(), group.consumer_group().to_owned());
     let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);

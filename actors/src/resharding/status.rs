@@ -231,7 +231,7 @@ pub(super) fn describe_wait(next: &Plan) -> String {
     let phase = match next.actions.first() {
         None => next.waits_for.as_str(),
         Some(Action::Provision { .. }) => PREPARING,
-        Some(Action::ReadFences(_) | Action::RaiseFences { .. }) => ROUTING,
+        Some(Action::RaiseFences { .. }) => ROUTING,
         Some(Action::CheckDrained(_)) => DRAINING,
         Some(Action::Delete(_)) => DELETING,
         Some(Action::Step { step, .. }) => match step {

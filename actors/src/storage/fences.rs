@@ -42,7 +42,7 @@ pub(crate) async fn read_first(services: &Services, prefix: &str) -> Result<BTre
     read(services, prefix, &ShardSet::from(0..1), None, None).await
 }
 
-/// Returns the shards at or above `shard_count` that an ordered scale-in has removed and kept.
+/// Returns the shards at or above `shard_count` that a scale-in has removed and kept.
 pub(crate) async fn kept_shards(
     services: &Services,
     prefix: &str,
@@ -53,6 +53,19 @@ pub(crate) async fn kept_shards(
     let limit = used_shard_limit(groups, &first).min(max_shard_count(services, groups)).max(shard_count);
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
     services.store.existing_streams(prefix, shard_count..limit).await.map_err(failed)
+}
+
+/// Returns the [`kept_shards`] on which a group that has never read them can be created.
+pub(crate) async fn replayable_shards(
+    services: &Services,
+    prefix: &str,
+    groups: &[Group],
+    shard_count: u32,
+) -> Result<ShardSet> {
+    if !services.settings.provisioning_enabled {
+        return Ok(ShardSet::new());
+    }
+    kept_shards(services, prefix, groups, shard_count).await
 }
 
 /// Returns the configured shard limit, or a higher count that the stream had before it was lowered.

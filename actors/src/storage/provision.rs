@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use rsc_core::ShardSet;
+use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{ProvisionError, StoreError};
 
+use super::fences;
 use crate::error::{CoordinatorError, Result};
 use crate::metrics;
 use crate::services::Services;
@@ -13,17 +15,41 @@ use crate::services::Services;
 /// An attempt that fails faster than this is retried once.
 const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 
-/// Creates missing streams and consumer groups. Idempotent; a no-op if provisioning is disabled.
-pub(crate) async fn provision(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
-    if !services.settings.provisioning_enabled || services.store.kind() == "memory" || shards.is_empty() {
+/// Creates missing streams and consumer groups, unless provisioning is disabled. Idempotent.
+///
+/// With a `layout`, it also raises the fences of the shards that exist afterwards.
+pub(crate) async fn provision(
+    services: &Services,
+    group: &GroupKey,
+    shards: &ShardSet,
+    layout: Option<ShardLayout>,
+) -> Result<()> {
+    if services.store.kind() == "memory" || shards.is_empty() {
         return Ok(());
     }
-    create_streams(services, group, shards).await
+    if services.settings.provisioning_enabled {
+        return create_streams(services, group, shards, layout).await;
+    }
+    if layout.is_some() {
+        fences::read(services, group.stream_prefix(), shards, layout, None).await?;
+    }
+    Ok(())
 }
 
 /// Like [`provision`], but regardless of the settings. New consumer groups start at ID 0.
-pub(crate) async fn create_streams(services: &Services, group: &GroupKey, shards: &ShardSet) -> Result<()> {
-    let provision = || services.store.provision(group.stream_prefix(), group.consumer_group(), shards);
+pub(crate) async fn create_streams(
+    services: &Services,
+    group: &GroupKey,
+    shards: &ShardSet,
+    layout: Option<ShardLayout>,
+) -> Result<()> {
+    let provision = async || {
+        if let Some(layout) = layout {
+            let created = services.store.create_fenced(group, shards, layout).await;
+            created.map_err(ProvisionError::Store)?;
+        }
+        services.store.provision(group.stream_prefix(), group.consumer_group(), shards).await
+    };
     let started = Instant::now();
     let mut result = provision().await;
     if matches!(result, Err(ProvisionError::Store(StoreError::Unavailable(_))))
@@ -42,7 +68,8 @@ pub(crate) async fn create_streams(services: &Services, group: &GroupKey, shards
                 CoordinatorError::new(code, format!("{context}: {error}")).with_source(error)
             }
             ProvisionError::Store(cause) if cause.is_permission_denied() => {
-                denied(services, group, "XGROUP CREATE").with_source(error)
+                let commands = if layout.is_some() { "XGROUP CREATE or HSET" } else { "XGROUP CREATE" };
+                denied(services, group, commands).with_source(error)
             }
             ProvisionError::Store(cause) if cause.server_error().is_some_and(|it| it.is_out_of_memory()) => {
                 CoordinatorError::new(code, format!("{context}: Redis is out of memory"))

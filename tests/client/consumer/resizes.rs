@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use rsc_client::consumer::FailureMode;
+use rsc_client::consumer::{self, BoxError, FailureMode};
 use rsc_client::producer::{Message, Producer};
-use rsc_protocol::GroupKey;
-use rsc_testkit::{Daemon, DaemonBuilder, RedisServer, Stream, group_path, wait_until};
+use rsc_protocol::hash::shard_of;
+use rsc_protocol::{FencingToken, GroupKey};
+use rsc_testkit::{Daemon, DaemonBuilder, Proxy, RedisServer, Stream, group_path, wait_until};
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -165,4 +166,150 @@ async fn later_group_reads_all_layouts_in_order() {
     }
     daemon.api().create_group(&GroupKey::new("orders", "last").unwrap(), 3).await;
     expect_replay(&redis, &daemon, "last").await;
+}
+
+/// Returns a key that moves from shard 0 to shard 1 when a second shard is added.
+fn moving_key() -> &'static str {
+    ["a", "b", "c", "d"].into_iter().find(|key| shard_of(key.as_bytes(), 2) == Some(1)).unwrap()
+}
+
+async fn start_producer(daemon: &Daemon, redis: &RedisServer) -> Producer {
+    Producer::builder().coordinator(daemon.url()).redis(redis.url()).stream("orders").start().await.unwrap()
+}
+
+async fn publish_moving_key(producer: &Producer, number: u64) {
+    producer.publish(moving_key(), [("number", number.to_string())]).await.unwrap();
+}
+
+async fn resize(stream: &Stream, shards: u32) {
+    stream.scale(shards.into()).await;
+    stream.settle_at(shards).await;
+}
+
+#[tokio::test]
+async fn fencing_token_of_a_key_rises_across_resizes_and_seeks() {
+    let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
+    let handled: Arc<Mutex<Vec<consumer::Message>>> = Arc::default();
+    let record = Arc::clone(&handled);
+    let handler = move |message| {
+        record.lock().unwrap().push(message);
+        std::future::ready(Ok::<(), BoxError>(()))
+    };
+    let _consumer = consumer_builder(&daemon, &redis, &log, "a").start(handler).await.unwrap();
+    let wait_for = async |count| {
+        wait_until("the messages are handled", async || handled.lock().unwrap().len() == count).await;
+    };
+    for (number, shards) in [(0, 1), (1, 2), (2, 1)] {
+        resize(&stream, shards).await;
+        publish_moving_key(&start_producer(&daemon, &redis).await, number).await;
+        wait_for(number as usize + 1).await;
+    }
+    let body = json!({ "to": "earliest", "requestedBy": "test", "reason": "replay" });
+    daemon.api().post(&format!("{}/seek", group_path(stream.group())), &body).await.success();
+    wait_for(6).await;
+
+    // The tokens are read only now, as a handler that was frozen would.
+    let handled = handled.lock().unwrap();
+    let shards: Vec<u32> = handled.iter().map(consumer::Message::shard).collect();
+    assert_eq!(shards, [0, 1, 0, 0, 1, 0]);
+    let tokens: Vec<FencingToken> = handled.iter().map(|message| message.fencing_token().unwrap()).collect();
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+}
+
+#[tokio::test]
+async fn late_acknowledgement_of_a_former_owner_releases_no_key() {
+    let (redis, daemon, stream, log) =
+        setup_with(1, |daemon| short_routing(daemon).lease(2_000, 4_000)).await;
+    let producer = start_producer(&daemon, &redis).await;
+    let proxy = Proxy::start(redis.port());
+    let first_gate = Arc::new(Semaphore::new(0));
+    let builder = consumer_builder(&daemon, &redis, &log, "a").redis(proxy.redis_url());
+    let former = builder.start(gated_handler(&log, &first_gate)).await.unwrap();
+    publish_moving_key(&producer, 0).await;
+    log.wait_for_messages(1).await;
+    let (id, ..) = pending_entries(&redis, 0).await.remove(0);
+    let mut acknowledgement = proxy.delay_next("XACK");
+    first_gate.add_permits(1);
+    acknowledgement.reached().await;
+    proxy.set_partitioned(true);
+    drop(former);
+
+    let gate = Arc::new(Semaphore::new(0));
+    let owner = consumer_builder(&daemon, &redis, &log, "b").start(gated_handler(&log, &gate)).await.unwrap();
+    log.wait_for_messages(2).await;
+    stream.scale(2).await;
+    publish_moving_key(&producer, 1).await;
+    wait_until("the next message waits", async || !pending_entries(&redis, 1).await.is_empty()).await;
+
+    redis.exec(&["CONFIG", "SET", "slowlog-log-slower-than", "0"]);
+    redis.exec(&["CONFIG", "SET", "slowlog-max-len", "10000"]);
+    acknowledgement.release();
+    proxy.set_partitioned(false);
+    wait_until("the acknowledgement arrives", async || {
+        let commands: Vec<Vec<redis::Value>> = redis.query(&["SLOWLOG", "GET", "10000"]);
+        let has_word =
+            |entry: &[redis::Value], word: &str| format!("{:?}", entry[3]).contains(&format!("\"{word}\""));
+        commands.iter().any(|entry| has_word(entry, "XACK") && has_word(entry, &id))
+    })
+    .await;
+    assert_eq!(pending_entries(&redis, 0).await.len(), 1, "the new owner is still handling the message");
+    wait_for_heartbeats(&owner, 1).await;
+    assert_eq!(log.numbers(), [0, 0]);
+    gate.add_permits(2);
+    log.wait_for_messages(3).await;
+}
+
+#[tokio::test]
+async fn producer_that_outlives_its_stream_follows_the_new_shard_count() {
+    let (redis, daemon, _stream, _log) = setup_with(1, DaemonBuilder::long_lease).await;
+    let producer = start_producer(&daemon, &redis).await;
+    publish_moving_key(&producer, 0).await;
+    let body = json!({ "requestedBy": "test", "reason": "test", "deleteData": true });
+    daemon.api().delete("/coord/v1/streams/orders", &body).await.success();
+    Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    publish_moving_key(&producer, 1).await;
+    let lengths = ["orders:0", "orders:1"].map(|shard| redis.query::<u64>(&["XLEN", shard]));
+    assert_eq!(lengths, [0, 1]);
+}
+
+/// One group is created before the switch and one after it. Neither has read the removed shard.
+#[tokio::test]
+async fn shard_removed_before_the_switch_to_ordered_is_read_first() {
+    let redis = RedisServer::start();
+    let daemon = short_routing(Daemon::redis(&redis)).lease(2_000, 4_000).start();
+    let api = daemon.api();
+    let body =
+        json!({ "initialShardCount": 2, "ordered": false, "consumerGroups": ["g"], "requestedBy": "test" });
+    api.post("/coord/v1/streams/orders", &body).await.success();
+    let group = |name| GroupKey::new("orders", name).unwrap();
+    let stream = Stream { api: api.clone(), prefix: "orders".to_owned(), groups: vec![group("g")] };
+    publish_moving_key(&start_producer(&daemon, &redis).await, 0).await;
+    redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
+    resize(&stream, 1).await;
+    api.create_group(&group("before"), 1).await;
+    stream.scale_with(1, &json!({ "ordered": true })).await;
+    stream.settle_at(1).await;
+    wait_until("the switch has finished", async || {
+        api.group(&group("before")).await.active_migration.is_none()
+    })
+    .await;
+    publish_moving_key(&start_producer(&daemon, &redis).await, 1).await;
+    api.create_group(&group("after"), 1).await;
+
+    for name in ["before", "after"] {
+        let log = EventLog::default();
+        let gate = Arc::new(Semaphore::new(0));
+        let builder = consumer_builder(&daemon, &redis, &log, "a").group(name).concurrency(4);
+        let consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
+        log.wait_for_messages(1).await;
+        wait_until("the newer message was read", async || {
+            let pending: Vec<redis::Value> = redis.query(&["XPENDING", "orders:0", name, "-", "+", "1"]);
+            !pending.is_empty()
+        })
+        .await;
+        assert_eq!(log.numbers(), [0], "group {name}");
+        gate.add_permits(2);
+        log.wait_for_messages(2).await;
+        consumer.stop().await;
+    }
 }

@@ -243,10 +243,8 @@ async fn only_ordered_streams_need_fence_permissions() {
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     expect(&cli, "create plain g --shards 1 --ordered false", 0, &[]).await;
     expect(&cli, "create orders g --shards 1", 0, &[]).await;
-    assert!(
-        Tool::on(&redis).doctor().await.level("shard.rights").is_none()
-            && !redis.exists(&fence_key("orders", 0))
-    );
+    assert!(Tool::on(&redis).doctor().await.level("shard.rights").is_none());
+    assert!(redis.exists(&fence_key("orders", 0)) && !redis.exists(&fence_key("plain", 0)));
     // These patterns include the shards but not their fences.
     redis.exec(&["ACL", "SETUSER", "default", "resetkeys", "~redis-stream:*", "~*:[0-9]", "~*:[0-9][0-9]*"]);
     wait_until("health names the fence", async || {

@@ -48,7 +48,7 @@ async fn deletes_data_only_on_request() {
 
     // Shard 1 is no longer in the metadata, but still has the group.
     Stream::create(&api, "orders", 1, &["billing", "mail"]).await;
-    fixture.exec("HSET redis-stream:coord:{orders:mail}:metadata aggregate x");
+    fixture.exec("HSET redis-stream:coord:{orders:mail}:metadata aggregate x writeId x");
     fixture.exec("CONFIG SET maxmemory 1");
     fixture.expect("delete-stream orders --reason r --delete-data", 5, &["GROUP_METADATA_CORRUPT"]).await;
     fixture.expect("delete-stream orders --reason r --delete-data --force", 0, &[]).await;
@@ -81,6 +81,7 @@ async fn deletes_the_data_of_groups_that_were_deleted_earlier() {
         let counts = ["including 10 messages in 2 shards and 1 dead letter"];
         fixture.expect("delete-stream orders --reason r --delete-data", 0, &counts).await;
         let mut keys: Vec<String> = fixture.redis.query(&["KEYS", "orders*"]);
+        keys.retain(|key| *key != rsc_protocol::keys::fence_key("orders:eu", 0));
         keys.sort();
         assert_eq!(keys, kept, "{before:?}");
     }

@@ -110,7 +110,8 @@ async fn another_coordinator_finishes_a_repair() {
     let fixture = Fixture::new().await;
     fixture.exec("DEL orders:1");
     let _crash = fixture.crash_during("repair shards orders --reason r", "MKSTREAM").await;
-    assert!(!fixture.redis.exists("orders:1"));
+    let groups = || fixture.redis.query::<Vec<redis::Value>>(&["XINFO", "GROUPS", "orders:1"]).len();
+    assert_eq!(groups(), 1);
     fixture.recover().await;
-    assert_eq!(fixture.redis.query::<Vec<redis::Value>>(&["XINFO", "GROUPS", "orders:1"]).len(), 2);
+    assert_eq!(groups(), 2);
 }

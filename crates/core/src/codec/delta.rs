@@ -40,7 +40,7 @@ pub(crate) struct Modified<'g> {
     pub(crate) touched: &'g MemberIds,
     /// Whether the targets and all other members are known to be unchanged.
     pub(crate) only_touched: bool,
-    pub(crate) has_new_grants: bool,
+    pub(crate) has_new_tokens: bool,
 }
 
 /// Encodes a metadata change as a partial write if possible, otherwise as a full write.
@@ -70,11 +70,10 @@ fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrite
         delta.checksum.replace(revision, group.store_revision);
         delta.members.insert((*id).clone(), group.store_revision);
     }
-    // Tokens only change with grants and are never removed.
-    if modified.has_new_grants {
-        let granted = changed.iter().filter_map(|id| group.members.get(*id)).flat_map(|it| it.granted.keys());
+    // Tokens are never removed.
+    if modified.has_new_tokens {
         let is_new = |shard: &&u32| former.fencing_tokens.get(*shard) != group.fencing_tokens.get(*shard);
-        delta.tokens.extend(granted.filter(is_new));
+        delta.tokens.extend(group.fencing_tokens.keys().filter(is_new));
     }
     let tokens: Vec<u32> = existing.tokens.union(&delta.tokens).copied().collect();
     let exceeds_threshold = |changed: usize, total: usize| changed.saturating_mul(settings.one_in) > total;

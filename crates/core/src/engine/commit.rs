@@ -55,7 +55,7 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
             group,
             touched: &txn.touched,
             only_touched: txn.only_touched_members_changed(),
-            has_new_grants: txn.stats.grants > 0,
+            has_new_tokens: txn.issued_token.is_some(),
         };
         delta::encode_change(before, &modified, txn.context.settings.partial_writes)
     } else {

@@ -345,6 +345,10 @@ fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     }
     require_fully_retired(txn, migration)?;
     change(txn, id, |migration| migration.state = ends_as);
+    if txn.group.ordering.is_none() {
+        // A key's former shard may have been granted again since the count changed.
+        txn.renew_fencing_tokens();
+    }
     if txn.group.active_resharding_id.as_deref() == Some(id) {
         txn.group.active_resharding_id = None;
     }
@@ -414,12 +418,7 @@ fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
         MigrationState::RollingBack | MigrationState::RolledBack => return Ok(false),
         _ => return Err(StepError::WrongState(migration.state)),
     }
-    let was_unordered = txn.group.ordering.is_none();
     set_count(txn, id, migration.from_shard_count, migration.layouts.rollback)?;
-    if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| was_unordered) {
-        // The fences still order the backlog from before the switch.
-        (ordering.watermark, ordering.first_epoch) = (0, 0);
-    }
     let now = txn.now;
     change(txn, id, |migration| {
         migration.count_restored = true;

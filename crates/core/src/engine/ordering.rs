@@ -11,14 +11,23 @@ use crate::model::ordering::{KeyOrder, WatermarkRaise};
 /// Publishes `layout`, or makes the group unordered.
 pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: Option<ShardLayout>) {
     let before = txn.group.ordering.take();
+    let previous_watermark = before.as_ref().map(|ordering| ordering.watermark);
     txn.group.ordering = layout.map(|layout| {
-        let before = before.unwrap_or_else(|| KeyOrder::starting_at(layout));
-        // The epoch falls if the group adopts the older migration of a group that lost writes.
-        let (watermark, first_epoch) =
-            (before.watermark.min(layout.epoch), before.first_epoch.min(layout.epoch));
-        let replaying = before.replaying.minus(&(0..layout.shard_count).into());
-        KeyOrder { layout, fenced: false, watermark, first_epoch, seeks: before.seeks, replaying }
+        let before = before.unwrap_or_else(|| KeyOrder::after_switch(layout));
+        KeyOrder {
+            layout,
+            fenced: false,
+            // The epoch falls if the group adopts the older migration of a group that lost writes.
+            watermark: before.watermark.min(layout.epoch),
+            first_epoch: before.first_epoch.min(layout.epoch),
+            seeks: before.seeks,
+            replaying: before.replaying.minus(&(0..layout.shard_count).into()),
+        }
     });
+    // Without a watermark, keys continue on their new shards immediately.
+    if layout.is_none() || txn.group.watermark() != previous_watermark {
+        txn.renew_fencing_tokens();
+    }
 }
 
 /// Notes that all fences have reached `epoch`. Returns whether that changed the group.
@@ -38,8 +47,12 @@ pub(crate) fn start_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
 
 /// Lowers the watermark until the new position has been measured.
 pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>) {
+    let floor = txn.group.watermark_floor();
     if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !mutant!(SeekKeepsWatermark)) {
-        (ordering.watermark, ordering.seeks) = (ordering.first_epoch, ordering.seeks.wrapping_add(1));
+        ordering.first_epoch = floor;
+        ordering.watermark = floor;
+        ordering.seeks = ordering.seeks.wrapping_add(1);
+        txn.renew_fencing_tokens();
     }
 }
 
@@ -68,7 +81,7 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
         txn.bump_version();
     }
     if is_raised {
-        txn.bump_version();
+        txn.renew_fencing_tokens();
         txn.emit(Transition::WatermarkRaised { watermark, overridden: raise.is_override });
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Moves ownership towards the target assignment (protocol: "Shard handoff").
 
-use rsc_protocol::{AssignedShard, FencingToken, ShardSet, Timestamp};
+use rsc_protocol::{AssignedShard, ShardSet};
 
 use super::correction::claims;
 use super::event::Transition;
@@ -184,23 +184,15 @@ fn with_tokens(group: &Group, shards: &ShardSet) -> Vec<AssignedShard> {
 
 fn record_grants(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) {
     txn.bump_version();
-    let (metadata_version, now) = (txn.group.metadata_version, txn.now);
-    for shard in shards.iter() {
-        issue_fencing_token(&mut txn.group, shard, now);
-    }
+    let metadata_version = txn.group.metadata_version;
+    let token = txn.next_fencing_token();
+    txn.group.fencing_tokens.extend(shards.iter().map(|shard| (shard, token)));
     if let Some(member) = txn.change(id) {
         let grant = Grant { metadata_version, revoked: false };
         member.granted.extend(shards.iter().map(|shard| (shard, grant)));
     }
     txn.stats.grants += u64::try_from(shards.len()).unwrap_or(u64::MAX);
     txn.emit(Transition::Granted { member_id: id.to_owned(), shards: shards.to_string() });
-}
-
-/// Issues `max(previous + 1, now in ms)`, which increases even if Redis lost the previous token.
-fn issue_fencing_token(group: &mut Group, shard: u32, now: Timestamp) {
-    let at_least = FencingToken(u64::try_from(now.as_millis()).unwrap_or(0));
-    let token = group.fencing_tokens.get(&shard).map_or(at_least, |previous| at_least.max(*previous + 1));
-    group.fencing_tokens.insert(shard, token);
 }
 
 /// Updates rebalance deadlines and unconfirmed grants after a metadata change.

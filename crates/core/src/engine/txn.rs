@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rsc_protocol::{Epoch, MetadataVersion, Timestamp};
+use rsc_protocol::{Epoch, FencingToken, MetadataVersion, Timestamp};
 
 use super::command::Context;
 use super::event::{DecisionStats, Transition};
@@ -28,6 +28,8 @@ pub(crate) struct GroupTxn<'c> {
     pub(crate) metadata_changed: bool,
     pub(crate) version_bumped: bool,
     pub(crate) membership_changed: bool,
+    /// The one fencing token that this transaction issues, once it has needed one.
+    pub(crate) issued_token: Option<FencingToken>,
     /// Every command is a heartbeat.
     pub(crate) only_heartbeats: bool,
     /// The former targets of members that rejoin in this transaction.
@@ -55,6 +57,7 @@ impl<'c> GroupTxn<'c> {
             metadata_changed: false,
             version_bumped: false,
             membership_changed: false,
+            issued_token: None,
             only_heartbeats: false,
             returning: Targets::default(),
             touched: MemberIds::default(),
@@ -87,6 +90,26 @@ impl<'c> GroupTxn<'c> {
         self.group.group_epoch += 1;
         self.bump_version();
         self.group.group_epoch
+    }
+
+    /// Returns a fencing token above all that earlier transactions issued, for any shard.
+    ///
+    /// It is at least the time in milliseconds, so it increases even if Redis lost earlier tokens.
+    pub(crate) fn next_fencing_token(&mut self) -> FencingToken {
+        *self.issued_token.get_or_insert_with(|| {
+            let now = FencingToken(u64::try_from(self.now.as_millis()).unwrap_or(0));
+            let highest = self.group.fencing_tokens.values().max();
+            highest.map_or(now, |highest| now.max(*highest + 1))
+        })
+    }
+
+    /// Raises the fencing token of every shard, because keys are about to continue on other shards.
+    pub(crate) fn renew_fencing_tokens(&mut self) {
+        self.bump_version();
+        let renewed = self.next_fencing_token();
+        for token in self.group.fencing_tokens.values_mut() {
+            *token = renewed;
+        }
     }
 
     /// Returns whether the caller guarantees valid targets and no passed deadline.

@@ -30,11 +30,20 @@ pub struct KeyOrder {
 }
 
 impl KeyOrder {
-    /// Returns the state of a stream that is ordered from `layout` on.
+    /// Returns the state of a new stream, whose fences its creation raises to `layout`.
     #[must_use]
     pub fn starting_at(layout: ShardLayout) -> Self {
         let (watermark, first_epoch) = (layout.epoch, layout.epoch);
         KeyOrder { layout, fenced: true, watermark, first_epoch, seeks: 0, replaying: ShardSet::new() }
+    }
+
+    /// Returns the state of a group whose stream becomes ordered with `layout`.
+    ///
+    /// An earlier resize may have left a key's backlog on another shard, so new messages wait for
+    /// all earlier ones, including those in the shards of [`Layouts::including`].
+    pub(crate) fn after_switch(layout: ShardLayout) -> Self {
+        let replaying = ShardSet::from(0..layout.previous_shard_count).minus(&(0..layout.shard_count).into());
+        KeyOrder { watermark: 0, first_epoch: 0, replaying, ..KeyOrder::starting_at(layout) }
     }
 
     /// Returns whether messages of the current layout may have to wait for older ones.
@@ -120,6 +129,18 @@ impl Layouts {
         *self == Layouts::default()
     }
 
+    /// Makes a switch to ordered cover the `kept` shards, which earlier scale-ins have removed.
+    ///
+    /// They count as part of the preceding layout, so every group replays them once, and the fences
+    /// remember them for groups that are created later.
+    #[must_use]
+    pub fn including(mut self, kept: &ShardSet) -> Self {
+        if let (Some(forward), Some(last)) = (&mut self.forward, kept.last()) {
+            forward.previous_shard_count = forward.previous_shard_count.max(last + 1);
+        }
+        self
+    }
+
     pub(crate) fn iter(&self) -> impl Iterator<Item = ShardLayout> + use<> {
         self.forward.into_iter().chain(self.rollback)
     }
@@ -203,6 +224,14 @@ impl Group {
     /// Returns the active members whose client ignores the watermark.
     pub fn unordered_members(&self) -> impl Iterator<Item = &String> {
         self.live_members().filter(|(_, member)| !member.keeps_order).map(|(id, _)| id)
+    }
+
+    /// Returns the watermark at which a replay of the group's stream starts.
+    #[must_use]
+    pub fn watermark_floor(&self) -> u64 {
+        // Version 0.2.0 stored the epoch of a switch, which lets new messages overtake earlier ones.
+        let was_switched = self.migrations.values().any(|migration| migration.spec().switches_ordering());
+        self.ordering.as_ref().filter(|_| !was_switched).map_or(0, |ordering| ordering.first_epoch)
     }
 
     /// Returns the group's watermark, or `None` if its stream is not ordered.

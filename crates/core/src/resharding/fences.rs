@@ -9,7 +9,7 @@ use super::latest::LatestMigration;
 use super::types::{Action, StreamView};
 use crate::model::group::Group;
 use crate::model::migration::MigrationStep;
-use crate::model::ordering::{KeyOrder, Layouts, ShardFence};
+use crate::model::ordering::{Layouts, ShardFence};
 
 /// Returns an epoch above all that `groups` and `fences` know.
 ///
@@ -35,15 +35,17 @@ pub fn plan_layouts(groups: &[Group], count: u32, ordered: bool, epoch: u64) -> 
     Layouts { forward: ordered.then_some(forward), rollback: was_ordered.then_some(rollback) }
 }
 
-/// Returns one above the highest shard that a layout of the stream has used.
+/// Returns one above the highest shard that the stream has used, whether or not it was ordered.
 ///
 /// The fences alone are not enough: a scale to zero can delete shard 0 and its fence, while shards
 /// that were removed earlier still exist.
 #[must_use]
 pub fn used_shard_limit(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> u32 {
     let migrations = groups.iter().flat_map(|group| group.migrations.values());
-    let layouts = migrations.flat_map(|migration| migration.layouts.iter());
-    let counts = layouts.map(|layout| layout.shard_count.max(layout.previous_shard_count));
+    let counts = migrations.filter(|migration| !migration.never_started()).map(|migration| {
+        let previous_count = migration.layouts.forward.map_or(0, |layout| layout.previous_shard_count);
+        migration.from_shard_count.max(migration.to_shard_count).max(previous_count)
+    });
     counts.chain(fences.values().map(|fence| fence.max_shard_count)).max().unwrap_or(0)
 }
 
@@ -79,12 +81,6 @@ impl NewestLayout {
         // Even without shards, the first fence can reveal a lost layout.
         let mut shards = ShardSet::from(0..self.shard_limit.max(1));
         shards.extend(view.groups.iter().flat_map(|group| group.read_set().iter().collect::<Vec<_>>()));
-        // Until the first resize, no producer can have an older layout, so nothing is written.
-        let is_first = |it: &KeyOrder| it.fenced && it.first_epoch == self.layout.epoch;
-        if view.groups.iter().all(|group| group.ordering.as_ref().is_some_and(is_first)) {
-            let unread: ShardSet = shards.iter().filter(|shard| !view.fences.contains_key(shard)).collect();
-            return (!unread.is_empty()).then_some(Action::ReadFences(unread));
-        }
         let is_behind = |shard: &u32| {
             view.fences.get(shard).is_none_or(|fence| fence.exists && fence.epoch() < self.layout.epoch)
         };

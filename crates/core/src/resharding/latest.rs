@@ -67,7 +67,9 @@ impl LatestMigration {
 
     /// Returns all shards of the old count, the new count and every group's read set.
     pub(crate) fn every_shard(&self, groups: &[Group]) -> ShardSet {
-        let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count);
+        // A switch to ordered also replays the shards that were removed before it.
+        let previous_count = self.spec.layouts.forward.map_or(0, |layout| layout.previous_shard_count);
+        let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count).max(previous_count);
         groups
             .iter()
             .flat_map(|group| group.migration_read_set().to_set().iter().collect::<Vec<_>>())

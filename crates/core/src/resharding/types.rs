@@ -61,8 +61,6 @@ pub enum Action {
         /// The step.
         step: MigrationStep,
     },
-    /// Read the fences of these shards and add them to [`StreamView::fences`].
-    ReadFences(ShardSet),
     /// Raise the fences of these shards and add the results to [`StreamView::fences`].
     RaiseFences {
         /// The layout.

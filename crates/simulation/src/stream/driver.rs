@@ -211,8 +211,7 @@ impl StreamWorld {
             (std::mem::take(&mut driver.groups), std::mem::take(&mut driver.drain_checks), driver.now);
         let next = self.plan_next(&groups, now, &drain_checks, &self.coordinators[index].driver.fences);
         // Only the fences show whether the stream is settled. A rollback does not need to know.
-        let reads_fences =
-            matches!(next.actions.first(), Some(Action::ReadFences(_) | Action::RaiseFences { .. }));
+        let reads_fences = matches!(next.actions.first(), Some(Action::RaiseFences { .. }));
         let requests = &mut self.driver(index).requests;
         let is_due = !reads_fences || matches!(requests.front(), Some(Request::Rollback));
         let request = if is_due { requests.pop_front() } else { None };
@@ -291,8 +290,7 @@ impl StreamWorld {
         };
         let driver = self.driver(index);
         let raises_fences = matches!(action, Action::RaiseFences { .. });
-        driver.is_routine = matches!(action, Action::ReadFences(_))
-            || (raises_fences && driver.groups.iter().all(Group::is_fenced));
+        driver.is_routine = raises_fences && driver.groups.iter().all(Group::is_fenced);
         if !driver.is_routine {
             // Interrupt the time between a layout and its fences most often.
             if !self.crash_point(index, "before a driver action", if raises_fences { 0.15 } else { 0.02 }) {
@@ -327,9 +325,6 @@ impl StreamWorld {
                 let Some(group) = index_of(group.consumer_group()) else { return };
                 let command = Command::Migrate { resharding_id, step };
                 driver.calls.push_back(Call::Actor { group, command });
-            }
-            Action::ReadFences(shards) => {
-                driver.calls.extend(shards.iter().map(|shard| Call::Redis(Op::ReadFence { shard })));
             }
             Action::RaiseFences { layout, shards } => {
                 let raise = |shard| Call::Redis(Op::Fence { shard, layout, group: None });
@@ -433,7 +428,6 @@ fn format_action(action: &Action) -> String {
         Action::RaiseFences { layout, shards } => {
             format!("raise the fences of {} to {layout:?}", shards.describe())
         }
-        Action::ReadFences(shards) => format!("read the fences of {}", shards.describe()),
         Action::CheckDrained(shards) => format!("check drained {:?}", shards.iter().collect::<Vec<_>>()),
         Action::Delete(shards) => format!("delete {:?}", shards.iter().collect::<Vec<_>>()),
     }

@@ -210,6 +210,10 @@ impl StreamWorld {
                 self.counts.scales += 1;
                 let epoch =
                     resharding::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
+                let mut layouts = resharding::plan_layouts(groups, target, ordered, epoch);
+                if ordered && !is_ordered {
+                    layouts = layouts.including(&self.streams.kept_shards(groups, target));
+                }
                 let spec = MigrationSpec {
                     resharding_id: format!("m{}", self.rpc_count),
                     from_shard_count: first.shard_count,
@@ -220,7 +224,7 @@ impl StreamWorld {
                     deprecated_after: deprecated_after.map(|after| Timestamp::from_millis(now + after)),
                     retire,
                     repairs: false,
-                    layouts: resharding::plan_layouts(groups, target, ordered, epoch),
+                    layouts,
                 };
                 let prepare = |group: &Group| Action::Step {
                     group: group.key.clone(),

@@ -51,7 +51,6 @@ impl StreamWorld {
                     routing.filter(|_| self.groups[group].redis.stored.is_some()).map(Box::new),
                 )
             }
-            Op::ReadFence { shard } => RedisReply::Fence(shard, self.streams.fence(shard)),
             Op::Fence { shard, layout, group } => {
                 RedisReply::Fence(shard, self.streams.raise_and_read(shard, layout, group))
             }

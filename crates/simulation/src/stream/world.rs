@@ -87,9 +87,6 @@ pub(crate) enum Op {
     ReadRouting {
         group: usize,
     },
-    ReadFence {
-        shard: u32,
-    },
     /// Raises and reads a fence, and finds the oldest unacknowledged message of `group`.
     Fence {
         shard: u32,

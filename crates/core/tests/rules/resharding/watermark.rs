@@ -41,6 +41,9 @@ fn resize(fixture: &mut Fixture, to_shard_count: u32, epoch: u64) {
 fn waiting() -> Fixture {
     let mut fixture = Fixture::new(1);
     resize(&mut fixture, 1, 10);
+    assert_eq!(fixture.group().watermark(), Some(0), "new messages wait for those from before the switch");
+    let finished = ordering(&fixture).raise_to(10);
+    raise(&mut fixture, &finished);
     resize(&mut fixture, 2, 20);
     assert_eq!(fixture.group().watermark(), Some(10));
     fixture
@@ -78,7 +81,7 @@ fn rises_only_from_current_measurements_and_only_up_to_the_layout() {
     assert_eq!(raise(&mut fixture, &before_seek.raise_to(20)), 30);
     start_seek(&mut fixture, 0);
     finish_seek(&mut fixture);
-    assert_eq!(raise(&mut fixture, &before_seek.raise_to(30)), 10);
+    assert_eq!(raise(&mut fixture, &before_seek.raise_to(30)), 0);
 }
 
 #[test]
@@ -95,6 +98,26 @@ fn replayed_shard_is_read_until_it_is_finished_after_the_seek() {
     let group = fixture.group();
     assert_eq!((group.read_set().to_set(), group.active_resharding_id), ([0, 1, 2, 5].into(), None));
     assert_eq!(finish(&mut fixture), ShardSet::from(0..3));
+}
+
+/// The clock stands still, so the tokens cannot rise through it.
+#[test]
+fn every_change_raises_all_fencing_tokens_above_all_earlier_ones() {
+    let mut fixture = waiting();
+    let mut member = Client::new("p", "p1");
+    let mut highest = None;
+    let mut expect_higher_tokens = |fixture: &mut Fixture| {
+        let shards = member.heartbeat(fixture).assignment.assigned_shards;
+        assert!(!shards.is_empty() && shards.iter().all(|shard| shard.fencing_token > highest), "{shards:?}");
+        highest = shards.iter().filter_map(|shard| shard.fencing_token).max();
+    };
+    expect_higher_tokens(&mut fixture);
+    let finished = ordering(&fixture).raise_to(20);
+    raise(&mut fixture, &finished);
+    expect_higher_tokens(&mut fixture);
+    start_seek(&mut fixture, 5);
+    finish_seek(&mut fixture);
+    expect_higher_tokens(&mut fixture);
 }
 
 #[test]
