@@ -86,7 +86,10 @@ class Message:
 
     @property
     def fencing_token(self) -> int | None:
-        """Increases with each grant of the shard. Store it, and reject writes with a lower one."""
+        """Never falls for a key of an ordered stream, and is lower for the key's former owners.
+
+        Store it in the key's row, and update that row only `WHERE token <= :token`.
+        """
         return self._raw.fencing_token()
 
     @property

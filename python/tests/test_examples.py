@@ -67,7 +67,8 @@ def test_balances_survive_a_kill_and_a_resize(
 
     def token() -> int:
         with ledger.transaction(write=False) as db:
-            return int(db.execute("SELECT token FROM fences WHERE shard = 0").fetchone()[0])
+            query = "SELECT token FROM balances WHERE account = 'account-0'"
+            return int(db.execute(query).fetchone()[0])
 
     victim = start_worker()
     wait_until(lambda: is_listening(port))
@@ -91,7 +92,7 @@ def test_balances_survive_a_kill_and_a_resize(
     assert {account: http(f"{url}/{account}")["cents"] for account in expected} == dict(expected)
     assert not stream.dead_letters()
     with pytest.raises(ledger.Fenced), ledger.transaction() as db:
-        ledger.fence(db, 0, victims_token)
+        ledger.apply(db, "account-0", "late", 1, victims_token)
     for worker in workers:
         worker.process.terminate()
         worker.finish()

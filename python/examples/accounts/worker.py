@@ -7,12 +7,6 @@ import ledger
 import rsc
 
 
-def on_assigned(shard: rsc.Shard) -> None:
-    # Lock out the previous owner, which may be paused in the middle of a batch.
-    with ledger.transaction() as db:
-        ledger.fence(db, shard.index, shard.fencing_token)
-
-
 def handle(messages: list[rsc.Message]) -> None:
     # The batch is acknowledged after the commit. A crash in between repeats it harmlessly.
     with ledger.transaction() as db:
@@ -21,8 +15,7 @@ def handle(messages: list[rsc.Message]) -> None:
                 event = message.text("account"), message.text("id"), int(message.text("cents"))
             except ValueError as error:
                 raise rsc.Permanent("malformed event") from error
-            ledger.fence(db, message.shard, message.fencing_token)
-            ledger.apply(db, *event)
+            ledger.apply(db, *event, message.fencing_token)
 
 
 if __name__ == "__main__":
@@ -32,7 +25,6 @@ if __name__ == "__main__":
         "ledger",
         coordinator=ledger.COORDINATOR,
         redis=ledger.REDIS,
-        on_assigned=on_assigned,
         max_deliveries=20,
     ) as consumer:
         consumer.run_batches(handle, 100)
