@@ -73,6 +73,10 @@ impl Admin {
         self.change(Method::POST, &format!("/groups/{group}/pause"), body, &GONE).await;
     }
 
+    pub(super) async fn resume(&self, group: &str) {
+        self.change(Method::POST, &format!("/groups/{group}/resume"), json!({}), &[]).await;
+    }
+
     /// Redrives the dead letters of all groups.
     pub(super) async fn redrive(&self, groups: &[Group]) {
         for group in groups.iter().filter(|group| group.on_failure == OnFailure::DeadLetter) {

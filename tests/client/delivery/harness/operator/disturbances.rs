@@ -17,7 +17,11 @@ use crate::delivery::harness::steps::Disturbance;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a fault waits for a group to reach the last messages from before a resize.
-const MAX_AIM_TIME: Duration = Duration::from_millis(1_500);
+const MAX_AIM_TIME: Duration = Duration::from_millis(2_500);
+/// How long a fault waits for its consumer to get a shard.
+const MAX_ASSIGN_TIME: Duration = Duration::from_secs(1);
+/// Longer than a resize request takes.
+const HOLD_MS: u64 = 60_000;
 /// How long a fault waits for a shard to move. It does not if it was removed in the meantime.
 const MAX_MOVE_TIME: Duration = Duration::from_secs(5);
 
@@ -26,6 +30,7 @@ pub(super) struct Disturber<'a> {
     pub(super) groups: &'a [Group],
     /// The shard count before the change.
     pub(super) shard_count: u32,
+    pub(super) is_resize: bool,
 }
 
 impl Disturber<'_> {
@@ -42,13 +47,27 @@ impl Disturber<'_> {
             Disturbance::Pause | Disturbance::Retention | Disturbance::Freeze => 0.3,
         };
         let is_after_change = rng.random_bool(share_after_change);
+        // The first group repeats an interrupted message, whereas the second dead-letters it.
+        let group = &self.groups[usize::from(disturbance == Disturbance::Redrive || rng.random_bool(0.2))];
+        // On a slow machine, the group would finish its backlog before the resize request returns.
+        let holds_backlog = self.is_resize
+            && is_after_change
+            && matches!(disturbance, Disturbance::Redrive | Disturbance::Partition);
+        if holds_backlog {
+            self.admin.pause(&group.name, None, HOLD_MS).await;
+        }
         if is_after_change {
             change_applied(&mut request).await;
         } else {
             sleep(Duration::from_millis(rng.random_range(0..400))).await;
         }
         match disturbance {
-            Disturbance::Redrive => self.admin.redrive(self.groups).await,
+            Disturbance::Redrive => {
+                self.admin.redrive(self.groups).await;
+                if holds_backlog {
+                    self.admin.resume(&group.name).await;
+                }
+            }
             Disturbance::Pause => {
                 let group = self.groups.choose(&mut rng).unwrap();
                 let shard = rng.random_bool(0.5).then_some(rng.random_range(0..self.shard_count));
@@ -60,8 +79,9 @@ impl Disturber<'_> {
                 self.admin.set_retention(window).await;
             }
             Disturbance::Partition | Disturbance::Freeze => {
-                // The first group repeats an interrupted message, whereas the second dead-letters it.
-                let group = &self.groups[usize::from(rng.random_bool(0.2))];
+                if holds_backlog {
+                    self.admin.resume(&group.name).await;
+                }
                 let any = rng.random_range(0..group.links.len());
                 let last = if is_after_change { self.last_consumer_of_resize(group).await } else { None };
                 self.cut_off(group, last.unwrap_or(any), disturbance, &mut rng).await;
@@ -87,6 +107,10 @@ impl Disturber<'_> {
     /// Partitions or freezes a consumer until another one has started on one of its shards.
     async fn cut_off(&self, group: &Group, victim: usize, disturbance: Disturbance, rng: &mut StdRng) {
         let member = group.member(victim);
+        let started = Instant::now();
+        while group.shards_of(victim).is_empty() && started.elapsed() < MAX_ASSIGN_TIME {
+            sleep(POLL_INTERVAL).await;
+        }
         let shards = group.shards_of(victim);
         let since_us = now_us();
         if disturbance == Disturbance::Freeze {

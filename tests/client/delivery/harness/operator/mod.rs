@@ -116,12 +116,13 @@ impl Operator {
         self.admin.note(format_args!("step: {:?} with {:?}", step.change, step.disturbances));
 
         let Operator { deployment, admin, traffic, resizer, groups, positions, .. } = self;
-        let disturber = Disturber { admin, groups, shard_count: resizer.shard_count() };
+        let is_resize = step.change == Change::Resize;
+        let disturber = Disturber { admin, groups, shard_count: resizer.shard_count(), is_resize };
         let disturbing = join_all(step.disturbances.iter().map(|disturbance| {
             disturber.run(*disturbance, deployment.resize_request.subscribe(), rng.random())
         }));
         // A redriven message can overtake its key's backlog only if no newer message waits before it.
-        let is_quiet = step.change == Change::Resize && step.disturbances.contains(&Disturbance::Redrive);
+        let is_quiet = is_resize && step.disturbances.contains(&Disturbance::Redrive);
         let publishing = traffic.run(deployment.resize_request.subscribe(), is_quiet, rng.random());
         let changing = async {
             sleep(Duration::from_millis(rng.random_range(0..400))).await;

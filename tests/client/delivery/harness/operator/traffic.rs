@@ -24,7 +24,7 @@ const KEYS_PER_TASK: u32 = 2;
 const MESSAGES_PER_PHASE: usize = 14;
 const INTERVAL: Duration = Duration::from_millis(60);
 /// How long the producers stay silent after a quiet change.
-const QUIET_TIME: Duration = Duration::from_millis(400);
+const QUIET_TIME: Duration = Duration::from_millis(600);
 
 /// A point in the stream. Messages from `sequence` onwards were published at or after `at_ms`.
 #[derive(Clone, Copy, Debug)]
