@@ -10,7 +10,7 @@ use super::key_history::{GroupHistory, Violation, ViolationKind};
 use super::link::Link;
 use super::publisher::{Published, Status};
 
-/// What a group does with a message whose handler fails.
+/// The action that a group takes when a handler fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OnFailure {
     Retry,

@@ -39,7 +39,7 @@ const MAX_RECREATED_SHARDS: u32 = 6;
 const MAX_STALL: Duration = Duration::from_secs(40);
 const CATCH_UP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a finished [`Change`] means for the groups.
+/// The result of a [`Change`], which decides the messages that the groups have to handle.
 enum Effect {
     Resized,
     Sought { group: usize, to: Position, seek_us: u64 },
