@@ -6,6 +6,7 @@ that wait for an operation. The other logs, so that a slow log handler delays no
 
 import asyncio
 import contextlib
+import contextvars
 import json
 import logging
 import os
@@ -44,8 +45,20 @@ def start() -> None:
             return
         completed, logs = _native.wakeup_sockets()
         for name, fd, action in ("rsc-wakeup", completed, _wake), ("rsc-log", logs, _log):
-            threading.Thread(target=_listen, args=(fd, action), name=name, daemon=True).start()
+            spawn(name, _listen, fd, action)
         _state.is_started = True
+
+
+def spawn(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
+    """Starts a daemon thread, so that a stuck handler cannot keep the process alive.
+
+    The thread inherits no context variables, even where Python's threads do by default. They often
+    hold objects that are not thread-safe, such as a database session.
+    """
+    run = contextvars.Context().run
+    thread = threading.Thread(target=run, args=(target, *args), name=name, daemon=True)
+    thread.start()
+    return thread
 
 
 def _listen(fd: int, action: Callable[[], None]) -> None:

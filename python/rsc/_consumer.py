@@ -1,8 +1,6 @@
 """The synchronous consumer, which runs handlers and callbacks in threads."""
 
 import contextlib
-import contextvars
-import threading
 import time
 from collections.abc import Callable
 from typing import Any, Self
@@ -38,6 +36,9 @@ class Consumer(BaseConsumer[None]):
 
         Returning acknowledges the message, and raising has it retried. A handler is never
         interrupted. If `message.is_current` becomes false, its result is discarded.
+
+        As in a `ThreadPoolExecutor`, the threads inherit no context variables from the caller, and
+        each keeps its own between calls.
 
         Args:
             handle_signals: Whether to apply `stop_on_signals`.
@@ -122,7 +123,7 @@ class Consumer(BaseConsumer[None]):
 
     def _on_start(self, native: _native.Consumer) -> None:
         if self._callbacks:
-            _spawn("rsc-callbacks", _serve_callbacks, native, self._callbacks)
+            _bridge.spawn("rsc-callbacks", _serve_callbacks, native, self._callbacks)
 
     def _run(self, handler: Callable[[Any], None], limit: int | None, signals: bool) -> StopReport:
         self._check_callable("handler", handler)
@@ -131,7 +132,7 @@ class Consumer(BaseConsumer[None]):
             native = self._open()
             try:
                 workers = [
-                    _spawn(f"rsc-handler-{index}", self._work, native, handler, limit)
+                    _bridge.spawn(f"rsc-handler-{index}", self._work, native, handler, limit)
                     for index in range(self._concurrency)
                 ]
                 _bridge.wait(stopped := native.stopped())
@@ -155,7 +156,7 @@ class Consumer(BaseConsumer[None]):
                     raw = batch.messages()
                     try:
                         argument = list(map(Message, raw)) if limit else Message(raw[0])
-                        result = contextvars.copy_context().run(handler, argument)
+                        result = handler(argument)
                         if result is not None:
                             base.check_result(result, is_async=False)
                     except BaseException as error:
@@ -164,27 +165,21 @@ class Consumer(BaseConsumer[None]):
                         batch.ack()
 
 
-def _spawn(name: str, target: Callable[..., None], *args: object) -> threading.Thread:
-    """Starts a daemon thread, so that a stuck handler cannot keep the process alive."""
-    run = contextvars.copy_context().run
-    thread = threading.Thread(target=run, args=(target, *args), name=name, daemon=True)
-    thread.start()
-    return thread
-
-
 def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) -> None:
     """Does not refer to the `Consumer`, which can therefore be garbage collected."""
-    base.current.set(native)
     while _bridge.result(native.calls_available()):
         for call in native.take_calls():
             try:
-                _spawn(f"rsc-{call.name}", _invoke, call, callbacks[call.name])
+                _bridge.spawn(f"rsc-{call.name}", _invoke, native, call, callbacks[call.name])
             except RuntimeError:
                 # No thread can be started while the interpreter exits.
-                _invoke(call, callbacks[call.name])
+                _invoke(native, call, callbacks[call.name])
 
 
-def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None:
+def _invoke(
+    native: _native.Consumer, call: _native.Call, callback: Callable[[Any], object]
+) -> None:
+    base.current.set(native)
     try:
         if not call.is_cancelled():
             base.check_result(callback(base.argument_of(call)), is_async=False)

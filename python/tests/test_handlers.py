@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from servers import wait_until
-from support import SHORT_LEASE, Stream, number, running
+from support import SHORT_LEASE, Stream, in_thread, number, running
 
 import rsc
 
@@ -88,15 +88,37 @@ def test_dead_letters_a_permanent_failure_in_a_task_group(stream: Stream) -> Non
     assert letter[b"rsc-deliveries"] == b"1" and b"no amount" in letter[b"rsc-error"]
 
 
-def test_context_variables_do_not_reach_the_next_message(stream: Stream, kind: str) -> None:
+def test_handler_threads_inherit_no_context_and_keep_their_own(stream: Stream) -> None:
+    stream.publish("abc")
+    tenant = contextvars.ContextVar("tenant", default=-1)
+    in_handler: list[int] = []
+    in_callback: list[int] = []
+
+    def handle(message: rsc.Message) -> None:
+        in_handler.append(tenant.get())
+        tenant.set(7)
+        if len(in_handler) == 3:
+            consumer.stop()
+
+    def run() -> None:
+        tenant.set(99)
+        consumer.run(handle)
+
+    consumer = stream.consumer(on_assigned=lambda _: in_callback.append(tenant.get()))
+    in_thread(run).result(timeout=60)
+    assert in_handler == [-1, 7, 7]
+    assert set(in_callback) == {-1}
+
+
+def test_context_variables_of_a_task_do_not_reach_the_next_message(stream: Stream) -> None:
     stream.publish("abc")
     tenant, seen = contextvars.ContextVar("tenant", default=-1), []
 
-    def handle(message: rsc.Message) -> None:
+    async def handle(message: rsc.Message) -> None:
         seen.append(tenant.get())
         tenant.set(number(message))
 
-    with running(getattr(stream, kind)(), as_kind(kind, handle)):
+    with running(stream.async_consumer(), handle):
         wait_until(stream.is_consumed)
     assert seen == [-1, -1, -1]
 
