@@ -54,6 +54,9 @@ pub(super) fn find(
     let mut problems = Vec::new();
     for ((kind, owner, blocks), shards) in rows {
         let mut problem = describe(key, kind, owner, &shards, *at);
+        if kind == Kind::NoConsumer && group.has_members {
+            problem.hint = format!("run rsc explain {} to see why no member has it", names(key));
+        }
         if blocks {
             problem.message += "; this blocks the group, whose newer messages wait to keep key order";
             problem.hint +=
@@ -171,7 +174,7 @@ fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Op
         None if *is_coordinated => (format!("group {name:?}, which has no consumer,"), "start a consumer"),
         None => (
             format!("unmanaged consumer group {name:?}"),
-            "start its consumers, or remove it from these shards with XGROUP DESTROY",
+            "check its consumers; if nothing reads it any more, remove it from these shards with XGROUP DESTROY",
         ),
     };
     Some(FlowProblem {

@@ -79,6 +79,7 @@ pub(super) struct SampledGroup {
     /// The ID and the shards of the running seek.
     pub(super) seek: Option<(String, ShardSet)>,
     pub(super) rebalance_timeout: Duration,
+    pub(super) has_members: bool,
     owners: BTreeMap<u32, Box<str>>,
     is_scaling_in: bool,
     ordering: Option<KeyOrder>,
@@ -94,6 +95,7 @@ impl SampledGroup {
             paused: group.paused_shards(),
             seek: group.controls.seek.as_ref().map(|seek| (seek.seek_id.clone(), seek.shards())),
             rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
+            has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
             is_scaling_in: group.active_migration().is_some_and(|it| !it.removed().is_empty()),
             ordering: group.ordering.clone(),
@@ -111,6 +113,7 @@ impl SampledGroup {
             paused: ShardSet::new(),
             seek: None,
             rebalance_timeout: Duration::from_secs(60),
+            has_members: true,
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
             is_scaling_in: false,
             ordering: None,

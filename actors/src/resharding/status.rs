@@ -168,6 +168,8 @@ fn has_active_members(group: &Group) -> bool {
 }
 
 /// Returns the consumer groups that have a backlog in the checked shards but no active members.
+///
+/// A paused shard does not count, because its backlog is being kept on purpose.
 pub(super) fn unconsumed_groups(groups: &[Group], statuses: &BTreeMap<u32, DrainStatus>) -> Vec<UnreadGroup> {
     let mut unconsumed_groups: BTreeMap<&str, UnreadGroup> = BTreeMap::new();
     for (shard, check) in statuses {
@@ -175,7 +177,8 @@ pub(super) fn unconsumed_groups(groups: &[Group], statuses: &BTreeMap<u32, Drain
         for blocker in blockers.iter().filter(|blocker| blocker.undelivered > 0 || blocker.pending > 0) {
             let coordinated =
                 groups.iter().find(|group| group.key.consumer_group() == blocker.consumer_group);
-            if coordinated.is_some_and(has_active_members) {
+            if coordinated.is_some_and(|group| has_active_members(group) || group.controls.is_paused(*shard))
+            {
                 continue;
             }
             let row = unconsumed_groups.entry(&blocker.consumer_group).or_insert_with(|| UnreadGroup {

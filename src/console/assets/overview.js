@@ -110,7 +110,8 @@ export class OverviewPage {
         const backlog = (blockers.get(waiting)?.backlog ?? 0) + wait.undelivered + wait.pending;
         const isAtLeast = blockers.get(waiting)?.isAtLeast || wait.undeliveredIsAtLeast;
         const hasNoMembers = migrating.get(waiting)?.liveMembers === 0;
-        if (wait.coordinated && backlog && (hasNoMembers || wait.stillSince)) blockers.set(waiting, { backlog, isAtLeast, hasNoMembers, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
+        const isPaused = blockers.get(waiting)?.isPaused || wait.paused;
+        if (wait.coordinated && backlog && (hasNoMembers || wait.stillSince || isPaused)) blockers.set(waiting, { backlog, isAtLeast, hasNoMembers, isPaused, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
       }
     }
     this.readingBlockers = false;
@@ -178,6 +179,7 @@ export class OverviewPage {
     const lag = group.liveMembers === 0 && !isDegraded(group.flow) ? group.flow?.total?.lag : 0;
     if (!blocker && lag) return h("p", { class: "message" }, `No consumers: ${plural(lag, "message is", "messages are")} waiting.`);
     if (blocker?.unmanaged) return h("p", { class: "error" }, "The migration is waiting for the unmanaged group ", h("span", { class: "name" }, blocker.unmanaged), ". Open the group for details.");
+    if (blocker?.isPaused) return h("p", { class: "error" }, "The group is paused, so the migration continues after a resume.");
     if (blocker && !blocker.hasNoMembers) return h("p", { class: "error" }, "The migration has stalled. Open the group for details.");
     return blocker ? h("p", { class: "error" }, `No consumers, so the migration is blocked by ${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`) : null;
   }

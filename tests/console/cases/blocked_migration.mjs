@@ -15,6 +15,9 @@ export default async function ({ page, url, ask, until }) {
   await page.goto(`${url}/console#/`);
   const first = async () => page.locator(".groups tbody tr").first().innerText();
   await until("it is the first of all", async () => /forgotten[\s\S]*No consumers, so the migration is blocked by 1 message/.test(await first()));
+  await call(url, "POST", "streams/orders/groups/forgotten/pause", { requestedBy: "test" });
+  await until("a pause replaces the advice", async () => /forgotten[\s\S]*is paused, so the migration/.test(await first()));
+  await call(url, "POST", "streams/orders/groups/forgotten/resume", { requestedBy: "test" });
   await page.goto(`${url}/console#/group/orders/billing`);
   await new Member(url, "n", { group: "forgotten" }).beat();
   await until("the hint clears", async () => (await waits("forgotten")).includes("1 undelivered") && !(await waits("forgotten")).includes("No consumers"));

@@ -189,6 +189,8 @@ pub(crate) fn describe_blockers(
 /// Obstacles to a migration that the coordinator cannot resolve itself.
 #[derive(Default)]
 pub(crate) struct Blockers<'r> {
+    /// The backlogs that are paused, keyed by stream and consumer group.
+    paused: BTreeMap<(&'r str, &'r str), ShardKeys<'r>>,
     /// Groups that have a backlog but no consumer.
     without_consumers: BTreeMap<&'r str, (&'r MigrationResponse, ShardKeys<'r>)>,
     /// Members that make no progress, keyed by consumer group and member id.
@@ -220,6 +222,9 @@ impl<'r> Blockers<'r> {
                     // The coordinator recreates the consumer group.
                 } else if !wait.coordinated {
                     blockers.unmanaged.entry(group).or_default().insert(shard);
+                } else if wait.paused {
+                    // A paused shard has no owner even if its group has members.
+                    blockers.paused.entry((row.stream_prefix.as_str(), group)).or_default().insert(shard);
                 } else if has_no_consumer && group == row.consumer_group {
                     blockers
                         .without_consumers
@@ -248,6 +253,8 @@ impl<'r> Blockers<'r> {
     pub(crate) fn outlook(&self, has_warnings: bool) -> &'static str {
         if !(self.without_consumers.is_empty() && self.wrong_type.is_empty()) {
             "it needs operator action"
+        } else if !self.paused.is_empty() {
+            "it continues once the paused shards are resumed"
         } else if !self.stalled.is_empty() {
             "draining has stalled: check the consumers"
         } else if has_warnings {
@@ -264,6 +271,10 @@ impl<'r> Blockers<'r> {
     /// Returns a hint for each blocker.
     fn lines(&self, now: Timestamp) -> Vec<String> {
         let mut lines = Vec::new();
+        for ((stream, group), keys) in &self.paused {
+            lines.push(format!("  consumer group {group:?} is paused on {keys}; to continue, resume it:"));
+            lines.push(format!("  {}", shell_command("resume", &[*stream, *group], "--reason TEXT")));
+        }
         for (group, (row, keys)) in &self.without_consumers {
             let can_roll_back = row.can_be_rolled_back && !row.state.is_rollback();
             let rollback = if can_roll_back { ", or roll back:" } else { "" };
