@@ -529,7 +529,7 @@ impl Coordinator {
     ///
     /// # Errors
     /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
-    /// that is neither in the metadata nor in Redis.
+    /// that the stream does not manage.
     pub async fn messages(&self, key: &GroupKey, query: &MessagesQuery) -> Result<MessagesResponse> {
         self.streams.messages(&self.services, key, query).await
     }

@@ -61,6 +61,15 @@ impl Services {
         })
     }
 
+    /// Rejects a request that depends on messages if the store cannot see them.
+    pub(crate) fn require_messages(&self, action: &str) -> Result<()> {
+        if !self.settings.has_unseen_messages {
+            return Ok(());
+        }
+        Err(CoordinatorError::invalid(format!("cannot {action}: the memory store cannot see messages"))
+            .with_hint("run the coordinator with --store redis"))
+    }
+
     /// Returns the store's current time. `name` is the group or stream to log on failure, if any.
     pub(crate) async fn redis_time(&self, name: &str) -> Result<Timestamp> {
         let failed = |error| CoordinatorError::store_logged(&error, "read Redis time", name);

@@ -109,8 +109,14 @@ impl RunningServer {
                 false
             }
         };
-        let coordinator =
-            Coordinator::start(bootstrap::coordinator_settings(config, &instance_id), stores.groups);
+        let settings = bootstrap::coordinator_settings(config, &instance_id);
+        if settings.has_unseen_messages {
+            tracing::warn!(
+                hint = "resizes, seeks, retention and other requests that need them are rejected",
+                "the memory store cannot see messages, and loses all groups on exit"
+            );
+        }
+        let coordinator = Coordinator::start(settings, stores.groups);
         if is_usable {
             rt::spawn(warn_of_missing_permissions(coordinator.clone()));
         }

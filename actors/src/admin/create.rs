@@ -31,7 +31,7 @@ use crate::services::Services;
 use crate::storage::index::{IndexEntry, resolve};
 use crate::storage::provision::{denied, provision};
 use crate::storage::stream_lock::MutexKeepAlive;
-use crate::storage::{fences, index, seek, stream_lock};
+use crate::storage::{fences, index, manifest, seek, stream_lock};
 
 /// Bounds the work of one request: each group is reserved and provisioned separately.
 const MAX_GROUPS_PER_REQUEST: usize = 100;
@@ -294,6 +294,9 @@ async fn initial_ordering(
         true => fences::kept_shards(services, prefix, others, shard_count).await?,
         false => ShardSet::new(),
     };
+    let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
+    let replaying =
+        manifest::without_foreign_keys(services, prefix, others, &replaying).await.map_err(failed)?;
     Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
 }
 

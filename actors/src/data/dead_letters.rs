@@ -108,6 +108,17 @@ pub(super) async fn resume(
     queue.apply(change, token.clone()).await.map(drop)
 }
 
+/// Returns whether an entry of the Redis stream at `key` is a dead letter of `group`.
+pub(super) fn is_dead_letter_of(group: &GroupKey, key: &str, message: &StreamMessage) -> bool {
+    let header = split(message).0;
+    let is_own_stream = match field(header, dead_letter::STREAM) {
+        Some(source) => shard_index(group, source).is_some(),
+        None => key == dead_letter_key(group),
+    };
+    let name = group.consumer_group().as_bytes();
+    is_own_stream && field(header, dead_letter::GROUP).is_none_or(|found| found == name)
+}
+
 fn range_of(change: &DeadLetterChange) -> MessageRange {
     let lowest = *change.ids.first().unwrap_or(&EntryId::MIN);
     MessageRange { lowest, highest: change.last_id, newest_first: false, limit: BATCH_SIZE }
@@ -115,6 +126,7 @@ fn range_of(change: &DeadLetterChange) -> MessageRange {
 
 impl Queue {
     async fn open(services: &Arc<Services>, group: &GroupKey, key: Option<String>) -> Result<Self> {
+        services.require_messages("access dead letters")?;
         if let Some(key) = key.as_deref().filter(|key| *key != dead_letter_key(group)) {
             check_dead_letter_key(key).map_err(CoordinatorError::from_validation)?;
             if shard_index(group, key.as_bytes()).is_some() {
@@ -143,13 +155,7 @@ impl Queue {
 
     /// Returns whether an entry is a dead letter of this group. No other entry is shown or changed.
     fn owns(&self, message: &StreamMessage) -> bool {
-        let header = split(message).0;
-        let is_own_stream = match field(header, dead_letter::STREAM) {
-            Some(source) => shard_index(&self.group, source).is_some(),
-            None => self.key == dead_letter_key(&self.group),
-        };
-        let name = self.group.consumer_group().as_bytes();
-        is_own_stream && field(header, dead_letter::GROUP).is_none_or(|group| group == name)
+        is_dead_letter_of(&self.group, &self.key, message)
     }
 
     /// Selects `ids`, or all current dead letters if there are none.

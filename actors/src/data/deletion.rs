@@ -1,16 +1,18 @@
 //! Deletes a stream (protocol: "Stream deletion").
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::{ShardSet, StoreVersion, lifecycle};
 use rsc_protocol::admin::DeleteGroupRequest;
 use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMessages};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
-use rsc_store::{MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
+use rsc_store::{MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
 
+use super::dead_letters::is_dead_letter_of;
 use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::task::run_detached;
 use crate::admin::validate::check_reason;
@@ -18,11 +20,21 @@ use crate::dispatch::submit;
 use crate::error::{CoordinatorError, InDoubt, Result};
 use crate::message::Request;
 use crate::metrics;
-use crate::query::streams::with_unlisted_shards;
 use crate::runtime::time::millis;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::stream_lock::{self, locked};
+
+/// Dead letters read and deleted at a time.
+const DEAD_LETTERS_PER_PAGE: usize = 500;
+
+/// The groups and keys that a request would delete.
+struct Plan {
+    deletion: StreamDeletion,
+    response: DeleteStreamResponse,
+    /// Why the request is not allowed.
+    rejection: Option<CoordinatorError>,
+}
 
 /// Implements [`Coordinator::delete_stream`](crate::Coordinator::delete_stream).
 pub(crate) async fn delete(
@@ -31,32 +43,24 @@ pub(crate) async fn delete(
     request: DeleteStreamRequest,
 ) -> Result<DeleteStreamResponse> {
     check_reason(&request.requested_by, &request.reason, "the stream is deleted")?;
+    if request.delete_data {
+        services.require_messages("delete a stream's data")?;
+    }
     let (this, prefix) = (Arc::clone(services), prefix.to_owned());
     run_detached(services, (!request.dry_run).then(|| InDoubt::StreamDeletion(prefix.clone())), async move {
         let (services, prefix) = (&this, prefix.as_str());
         if request.dry_run {
-            let stream = load(services, prefix, request.delete_data).await?;
-            let rejection = check(&stream, request.force).err();
+            let stream = Stream::load(services, prefix).await?;
+            let Plan { response, rejection, .. } = plan(services, prefix, &stream, &request).await?;
+            let rejection = check(&stream, request.force).err().or(rejection);
             let rejection = rejection.map(|error| ErrorBody::new(error.code, error.to_string()));
-            return Ok(DeleteStreamResponse {
-                rejection,
-                ..plan(services, prefix, &stream, &request).await?.1
-            });
+            return Ok(DeleteStreamResponse { rejection, ..response });
         }
         let result = locked(services, prefix, |token| start(services, prefix, token, &request)).await;
         metrics::admin_operation("delete_stream", &result);
         result.inspect_err(|error| error.log_admin_failure("delete_stream", prefix, &request.requested_by))
     })
     .await
-}
-
-/// Loads the stream. With `delete_data`, it exists as long as its first shard does.
-async fn load(services: &Services, prefix: &str, delete_data: bool) -> Result<Stream> {
-    let first = services.store.existing_streams(prefix, 0..u32::from(delete_data)).await;
-    if first.map_err(failed("inspect shards", prefix))?.is_empty() {
-        return Stream::load_existing(services, prefix).await;
-    }
-    Stream::load(services, prefix).await
 }
 
 /// Applies the preconditions of group deletion to every group.
@@ -76,9 +80,12 @@ async fn start(
     token: MutexToken,
     request: &DeleteStreamRequest,
 ) -> Result<DeleteStreamResponse> {
-    let stream = load(services, prefix, request.delete_data).await?;
+    let stream = Stream::load(services, prefix).await?;
     check(&stream, request.force)?;
-    let (deletion, response) = plan(services, prefix, &stream, request).await?;
+    let Plan { deletion, response, rejection } = plan(services, prefix, &stream, request).await?;
+    if let Some(rejection) = rejection {
+        return Err(rejection);
+    }
     stream_lock::renew(services, prefix, &token).await?;
     let settings = StreamSettings { deletion: Some(deletion), ..StreamSettings::default() };
     let stored = services.store.set_stream_settings(prefix, Some(&settings)).await;
@@ -89,25 +96,21 @@ async fn start(
 }
 
 /// Finds the stream's keys and counts their messages. Takes over an unfinished deletion.
+///
+/// Fails with `STREAM_NOT_FOUND` if there is nothing to delete.
 async fn plan(
     services: &Services,
     prefix: &str,
     stream: &Stream,
     request: &DeleteStreamRequest,
-) -> Result<(StreamDeletion, DeleteStreamResponse)> {
-    let failed = failed("inspect shards and dead letters", prefix);
-    let StreamDeletion { mut groups, shards, .. } = stream.settings.deletion.clone().unwrap_or_default();
+) -> Result<Plan> {
+    if !stream.exists() && !request.delete_data {
+        return Err(CoordinatorError::no_stream(prefix));
+    }
+    let mut groups = stream.settings.deletion.clone().unwrap_or_default().groups;
     for (name, group) in &stream.groups {
         groups.insert(name.clone(), group.as_ref().ok().map(|group| group.created_at));
     }
-    let mut listed = stream.shards();
-    listed.extend(shards);
-    let found = with_unlisted_shards(services, prefix, listed.clone(), 0).await.map_err(&failed)?;
-    if stream.groups.is_empty() {
-        // Deleting the last group leaves its shards, but no metadata that lists them.
-        listed.extend((0..u32::MAX).take_while(|shard| found.contains(*shard)));
-    }
-    let mut readers = BTreeSet::<String>::new();
     let mut response = DeleteStreamResponse {
         dry_run: request.dry_run,
         delete_data: request.delete_data,
@@ -115,45 +118,89 @@ async fn plan(
         live_members: stream.readable_groups().map(|group| group.live_members().count() as u64).sum(),
         ..DeleteStreamResponse::default()
     };
-    let (mut shards, mut unread) = (Vec::new(), BTreeMap::new());
-    for batch in Vec::from_iter(found.iter()).chunks(MAX_IN_FLIGHT) {
+    let shards = find_shards(services, prefix, stream).await?;
+    let mut unread = BTreeMap::new();
+    for (shard, view) in &shards {
+        response.messages += view.length;
+        count_unread(view, groups.keys().filter(|_| stream.keys.is_in_use(*shard)), &mut unread);
+    }
+    response.shard_keys = shards.len() as u64;
+    response.unread = unread.into_values().filter(|total| total.undelivered + total.pending > 0).collect();
+    let mut rejection = None;
+    if request.delete_data {
+        for key in group_keys(prefix, stream.keys.groups()) {
+            // `a` with `b:c` has the same keys as `a:b` with `c`, which may be in use.
+            let is_taken = services.store.index_contains(&key).await;
+            if !is_taken.map_err(failed("read the group index", prefix))? {
+                groups.entry(key.consumer_group().to_owned()).or_insert(None);
+            }
+        }
+        for group in group_keys(prefix, groups.keys()) {
+            response.dead_letters += count_dead_letters(services, &group).await?;
+        }
+        rejection = check_readers(prefix, stream, &shards).err().filter(|_| !request.force);
+    }
+    if !stream.exists() && shards.is_empty() && response.dead_letters == 0 {
+        return Err(CoordinatorError::no_stream(prefix));
+    }
+    let DeleteStreamRequest { requested_by, reason, delete_data, .. } = request.clone();
+    let shards = shards.into_keys().collect();
+    let deletion = StreamDeletion { groups, shards, delete_data, requested_by, reason };
+    Ok(Plan { deletion, response, rejection })
+}
+
+/// Returns the shard keys that belong to the stream (protocol: "Managed keys").
+async fn find_shards(
+    services: &Services,
+    prefix: &str,
+    stream: &Stream,
+) -> Result<BTreeMap<u32, Box<StreamView>>> {
+    let failed = failed("inspect shards", prefix);
+    let keys = &stream.keys;
+    let mut candidates = keys.shards();
+    let committed: ShardSet =
+        stream.settings.deletion.iter().flat_map(|deletion| deletion.shards.iter().copied()).collect();
+    let is_count_known = match stream.groups.is_empty() {
+        true => candidates.contains(0),
+        false => stream.readable_groups().next().is_some(),
+    };
+    if !is_count_known && keys.groups().next().is_some() {
+        candidates.extend(keys.find_unlisted(services, prefix, 0).await.map_err(&failed)?.iter());
+    }
+    candidates.extend(committed.iter());
+    let mut shards = BTreeMap::new();
+    let group = stream.groups.keys().next().map_or("", String::as_str);
+    for batch in Vec::from_iter(candidates.iter()).chunks(MAX_IN_FLIGHT) {
         let batch: ShardSet = batch.iter().copied().collect();
-        let name = groups.keys().next().map_or("", String::as_str);
-        for (shard, view) in
-            services.store.shard_views(prefix, name, &batch, &batch).await.map_err(&failed)?
-        {
-            let ShardView::Stream(view) = view else { continue };
-            // An unlisted stream without any of the groups may belong to another application.
-            let names = view.groups.iter().map(|it| &it.consumer_group);
-            let is_known =
-                |name: &String| groups.contains_key(name) || (groups.is_empty() && readers.contains(name));
-            if listed.contains(shard) || names.clone().any(is_known) {
-                readers.extend(names.cloned());
-                shards.push(shard);
-                response.messages += view.length;
-                count_unread(&view, groups.keys().filter(|_| listed.contains(shard)), &mut unread);
+        let views = services.store.shard_views(prefix, group, &batch, &batch).await.map_err(&failed)?;
+        for (shard, view) in views {
+            if let ShardView::Stream(view) = view
+                && (committed.contains(shard) || keys.owns(shard, &view) || keys.has_group_on(&view))
+            {
+                shards.insert(shard, view);
             }
         }
         report_progress();
     }
-    response.shard_keys = shards.len() as u64;
-    response.unread = unread.into_values().filter(|it| it.undelivered + it.pending > 0).collect();
-    if request.delete_data {
-        // A group that was deleted earlier has left its Redis consumer group and its dead letters.
-        for name in readers {
-            let Ok(key) = GroupKey::new(prefix, &name) else { continue };
-            // `a` with `b:c` has the same keys as `a:b` with `c`, which may be in use.
-            if !services.store.index_contains(&key).await.map_err(&failed)? {
-                groups.entry(name).or_insert(None);
-            }
-        }
-        for key in dead_letter_keys(prefix, groups.keys()) {
-            response.dead_letters += services.store.time_and_length(&key).await.map_err(&failed)?.1;
-            report_progress();
+    Ok(shards)
+}
+
+/// Rejects deleting shards that another application or deployment appears to be using.
+fn check_readers(prefix: &str, stream: &Stream, shards: &BTreeMap<u32, Box<StreamView>>) -> Result<()> {
+    for (shard, view) in shards {
+        let mut unmanaged = view.groups.iter().filter(|group| !stream.keys.has_group(&group.consumer_group));
+        // Once the last group is deleted, someone else may have taken the shards over.
+        if let Some(reader) = unmanaged.find(|group| group.consumers > 0 || stream.groups.is_empty()) {
+            let key = shard_key(prefix, *shard);
+            let message = format!(
+                "cannot delete {key}: it has the unmanaged consumer group {:?}",
+                reader.consumer_group
+            );
+            return Err(CoordinatorError::new(ErrorCode::GroupHasActiveMembers, message)
+                .with_hint("keep the data if that group needs it, or force the deletion"));
         }
     }
-    let DeleteStreamRequest { requested_by, reason, delete_data, .. } = request.clone();
-    Ok((StreamDeletion { groups, shards, delete_data, requested_by, reason }, response))
+    Ok(())
 }
 
 /// Adds the backlog of one shard to `totals`. A `required` group that is missing has read nothing.
@@ -183,8 +230,63 @@ fn count_unread<'a>(
     }
 }
 
-fn dead_letter_keys<'a>(prefix: &str, groups: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-    groups.into_iter().filter_map(|name| Some(dead_letter_key(&GroupKey::new(prefix, name).ok()?))).collect()
+fn group_keys<'a>(prefix: &str, names: impl IntoIterator<Item = &'a String>) -> Vec<GroupKey> {
+    names.into_iter().filter_map(|name| GroupKey::new(prefix, name).ok()).collect()
+}
+
+/// One page of a group's default dead-letter stream.
+struct DeadLetterPage {
+    /// The group's dead letters.
+    own: Vec<EntryId>,
+    /// Whether there are other entries, such as those of a group that shares the key.
+    has_others: bool,
+    /// The start of the next page.
+    next: Option<EntryId>,
+}
+
+async fn read_dead_letters(services: &Services, group: &GroupKey, lowest: EntryId) -> Result<DeadLetterPage> {
+    let key = dead_letter_key(group);
+    let range =
+        MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit: DEAD_LETTERS_PER_PAGE };
+    let page = services.store.read_stream(&key, &range).await.map_err(failed("read dead letters", &key))?;
+    report_progress();
+    let own = page.messages.iter().filter(|message| is_dead_letter_of(group, &key, message));
+    let own: Vec<EntryId> = own.map(|message| message.id).collect();
+    let next = page.messages.last().filter(|_| page.more).and_then(|last| last.id.next());
+    Ok(DeadLetterPage { has_others: own.len() < page.messages.len(), own, next })
+}
+
+async fn count_dead_letters(services: &Services, group: &GroupKey) -> Result<u64> {
+    let mut count = 0;
+    let mut next = Some(EntryId::MIN);
+    while let Some(lowest) = next {
+        let page = read_dead_letters(services, group, lowest).await?;
+        count += page.own.len() as u64;
+        next = page.next;
+    }
+    Ok(count)
+}
+
+/// Deletes a group's dead letters from its default key, and the key unless it has other entries.
+async fn delete_dead_letters(services: &Services, group: &GroupKey, token: &MutexToken) -> Result<()> {
+    let prefix = group.stream_prefix();
+    let key = dead_letter_key(group);
+    let mut is_shared = false;
+    let mut next = Some(EntryId::MIN);
+    while let Some(lowest) = next {
+        let page = read_dead_letters(services, group, lowest).await?;
+        if !page.own.is_empty() {
+            stream_lock::renew(services, prefix, token).await?;
+            let deleted = services.store.delete_messages(&key, &page.own).await;
+            deleted.map_err(failed("delete dead letters with XDEL", &key))?;
+        }
+        is_shared |= page.has_others;
+        next = page.next;
+    }
+    if is_shared {
+        return Ok(());
+    }
+    delete_key(services, prefix, token, (key, None)).await
 }
 
 /// Completes the stored deletion, if there is one. Every step is idempotent.
@@ -213,15 +315,15 @@ pub(super) async fn finish(services: &Arc<Services>, prefix: &str, token: MutexT
             }
         }
         if *delete_data {
-            let dead_letters =
-                dead_letter_keys(prefix, deletion.groups.keys()).into_iter().map(|key| (key, None));
-            let shards = deletion
-                .shards
-                .clone()
-                .into_iter()
-                .map(|at| (shard_key(prefix, at), Some(fence_key(prefix, at))));
-            let deletions = dead_letters.chain(shards).map(|keys| delete_key(services, prefix, &token, keys));
+            for group in group_keys(prefix, deletion.groups.keys()) {
+                delete_dead_letters(services, &group, &token).await?;
+            }
+            let shards = deletion.shards.clone().into_iter();
+            let keys = shards.map(|shard| (shard_key(prefix, shard), Some(fence_key(prefix, shard))));
+            let deletions = keys.map(|keys| delete_key(services, prefix, &token, keys));
             stream::iter(deletions).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
+            stream_lock::renew(services, prefix, &token).await?;
+            services.store.delete_manifest(prefix).await.map_err(failed("delete a manifest", prefix))?;
         }
         tracing::info!(prefix, delete_data, requested_by, reason, "stream deleted");
     }

@@ -28,6 +28,7 @@ pub(crate) async fn repair(
 ) -> Result<RepairResponse> {
     check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
     check_reason(&request.requested_by, &request.reason, "the shards are repaired")?;
+    services.require_messages("repair shards")?;
     if request.dry_run {
         return plan(services, prefix).await;
     }

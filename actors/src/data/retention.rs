@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::resharding::Retire;
 use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse};
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
-use rsc_store::{MutexToken, StreamSettings, Trim};
+use rsc_store::{MutexToken, ShardView, StreamSettings, Trim};
 
 use super::stream::{MAX_IN_FLIGHT, Stream, failed};
 use crate::admin::task::run_detached;
@@ -18,6 +19,7 @@ use crate::error::{CoordinatorError, InDoubt, Result};
 use crate::metrics;
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
+use crate::storage::manifest;
 use crate::storage::stream_lock::{self, locked};
 
 /// 100 years.
@@ -46,6 +48,9 @@ pub(crate) async fn set(
     if let Some(window_ms) = window_ms.filter(|window_ms| *window_ms > MAX_WINDOW_MS) {
         let message = format!("windowMs is {window_ms}: at most {MAX_WINDOW_MS} (100 years) is allowed");
         return Err(CoordinatorError::invalid(message));
+    }
+    if window_ms.is_some() {
+        services.require_messages("turn on retention")?;
     }
     let (this, prefix) = (Arc::clone(services), prefix.to_owned());
     run_detached(services, (!dry_run).then(|| InDoubt::Retention(prefix.clone())), async move {
@@ -98,7 +103,7 @@ async fn preview(
 ) -> Result<RetentionResponse> {
     let mut response = RetentionResponse { window_ms, ..RetentionResponse::default() };
     let Some(window_ms) = window_ms else { return Ok(response) };
-    let shards = stream.shards().iter().map(|shard| (shard, None)).collect();
+    let shards = trimmed_shards(stream).iter().map(|shard| (shard, None)).collect();
     let mut holders = BTreeMap::new();
     for (shard_index, trim) in trim_shards(services, prefix, stream, window_ms, shards).await? {
         response.trimmable += trim.count;
@@ -151,7 +156,7 @@ async fn trim_batch(
     let stream = Stream::reload(services, prefix, index).await?;
     let Some(window_ms) = stream.settings.retention_window_ms else { return Ok(true) };
     let made = |shard| Some((calls.get(&shard).copied().unwrap_or(Some(0))?, shard));
-    let mut unfinished: Vec<(usize, u32)> = stream.shards().iter().filter_map(made).collect();
+    let mut unfinished: Vec<(usize, u32)> = trimmed_shards(&stream).iter().filter_map(made).collect();
     unfinished.sort_unstable();
     let batch: ShardSet = unfinished.iter().take(SHARDS_PER_BATCH).map(|(_, shard)| *shard).collect();
     let deadlines = stream_lock::shard_deadlines(services, prefix, &token, &batch).await?;
@@ -166,6 +171,16 @@ async fn trim_batch(
     Ok(is_finished)
 }
 
+/// Returns the shards that retention applies to.
+fn trimmed_shards(stream: &Stream) -> ShardSet {
+    let shards = stream.keys.shards();
+    if stream.readable_groups().next().is_some() {
+        return shards;
+    }
+    // A later group continues from the other shards, and an unreadable one may be using any shard.
+    shards.iter().filter(|shard| stream.groups.is_empty() && stream.keys.retired(*shard).is_some()).collect()
+}
+
 /// Runs the trim script once per shard. A shard without a deadline is only counted.
 async fn trim_shards(
     services: &Services,
@@ -175,22 +190,54 @@ async fn trim_shards(
     shards: Vec<(u32, Option<Timestamp>)>,
 ) -> Result<BTreeMap<u32, Trim>> {
     let trims = shards.into_iter().map(|(shard, not_after)| async move {
-        // A seek may be about to move a cursor back to messages that it has promised to replay.
-        let seeking = |group: &Group| {
-            let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
-            Some((group.key.consumer_group().to_owned(), "SEEKING".to_owned(), cursor))
-        };
-        if let holder @ Some(_) = stream.readable_groups().find_map(seeking) {
-            return Ok((shard, Trim { holder, ..Trim::default() }));
-        }
-        // A group never reads a shard that was retired before it was created.
-        let may_read =
-            |group: &Group| group.read_set().contains(shard) || group.active_resharding_id.is_some();
-        let required = stream.groups.iter().filter(|(_, group)| group.as_ref().map_or(true, may_read));
-        let required: Vec<String> = required.map(|(name, _)| name.clone()).collect();
-        let trim = services.store.trim(&shard_key(prefix, shard), window_ms, &required, not_after).await;
+        let trim = trim_shard(services, prefix, stream, window_ms, shard, not_after).await?;
         report_progress();
-        Ok((shard, trim.map_err(failed("trim shards with XTRIM", prefix))?))
+        Ok((shard, trim))
     });
     stream::iter(trims).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
+}
+
+/// Trims one shard, and deletes it if a scale-in has left that to retention and it is now empty.
+async fn trim_shard(
+    services: &Services,
+    prefix: &str,
+    stream: &Stream,
+    window_ms: u64,
+    shard: u32,
+    not_after: Option<Timestamp>,
+) -> Result<Trim> {
+    // A seek may be about to move a cursor back to messages that it has promised to replay.
+    let seeking = |group: &Group| {
+        let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
+        Some((group.key.consumer_group().to_owned(), "SEEKING".to_owned(), cursor))
+    };
+    if let holder @ Some(_) = stream.readable_groups().find_map(seeking) {
+        return Ok(Trim { holder, ..Trim::default() });
+    }
+    // The length of a shard that no group reads.
+    let mut unused_length = None;
+    if !stream.keys.is_in_use(shard) {
+        match manifest::view(services, prefix, shard).await.map_err(failed("inspect shards", prefix))? {
+            ShardView::Stream(view) if stream.keys.owns(shard, &view) => unused_length = Some(view.length),
+            _ => return Ok(Trim::default()),
+        }
+    }
+    // A group never reads a shard that was retired before it was created.
+    let may_read = |group: &Group| group.read_set().contains(shard) || group.active_resharding_id.is_some();
+    let required = stream.groups.iter().filter(|(_, group)| group.as_ref().map_or(true, may_read));
+    let required: Vec<String> = required.map(|(name, _)| name.clone()).collect();
+    let retired = stream.keys.retired(shard);
+    let drained_at = retired.map(|retired| retired.managed_until);
+    let trim =
+        services.store.trim(&shard_key(prefix, shard), window_ms, &required, drained_at, not_after).await;
+    let trim = trim.map_err(failed("trim shards with XTRIM", prefix))?;
+    if let Some(not_after) = not_after
+        && retired.is_some_and(|retired| retired.retire == Some(Retire::Delete))
+        && required.is_empty()
+        && unused_length == Some(trim.count)
+    {
+        let deleted = manifest::delete_shard(services, prefix, shard, &[], not_after).await;
+        deleted.map_err(failed("delete a removed shard", prefix))?;
+    }
+    Ok(trim)
 }

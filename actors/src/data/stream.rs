@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::{Group, ShardSet};
+use rsc_core::Group;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{StoreError, StreamSettings};
 
@@ -10,15 +10,17 @@ use crate::error::{CoordinatorError, Result};
 use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::index;
+use crate::storage::manifest::ManagedKeys;
 
 /// Number of shards processed concurrently.
 pub(super) const MAX_IN_FLIGHT: usize = 16;
 
-/// A stream's settings and groups.
+/// A stream's settings, groups and keys.
 pub(super) struct Stream {
     pub(super) settings: StreamSettings,
     /// The metadata of each group by name, or the reason why it is unusable.
     pub(super) groups: BTreeMap<String, Result<Group>>,
+    pub(super) keys: ManagedKeys,
 }
 
 impl Stream {
@@ -57,7 +59,7 @@ impl Stream {
         keys: Vec<Vec<GroupKey>>,
     ) -> Result<Self> {
         let failed = failed("read a stream", prefix);
-        let mut groups = BTreeMap::new();
+        let mut groups: BTreeMap<String, Result<Group>> = BTreeMap::new();
         for candidates in keys {
             let unambiguous =
                 candidates.first().filter(|key| key.hash_tag().matches(':').count() == 1).cloned();
@@ -70,25 +72,25 @@ impl Stream {
                 (Err(error), None) => return Err(error),
             };
         }
-        Ok(Stream { settings, groups })
+        let readable: Vec<&Group> = groups.values().flatten().collect();
+        let mut keys = ManagedKeys::load(services, prefix, &readable).await.map_err(&failed)?;
+        keys.add_groups(groups.keys().chain(&settings.groups).cloned());
+        Ok(Stream { settings, groups, keys })
     }
 
     /// Like [`Self::load`], but fails with `STREAM_NOT_FOUND` for an unknown stream.
     pub(super) async fn load_existing(services: &Services, prefix: &str) -> Result<Self> {
         let stream = Self::load(services, prefix).await?;
-        let exists = !stream.groups.is_empty() || stream.settings != StreamSettings::default();
-        exists.then_some(stream).ok_or_else(|| CoordinatorError::no_stream(prefix))
+        stream.exists().then_some(stream).ok_or_else(|| CoordinatorError::no_stream(prefix))
+    }
+
+    /// Returns whether the stream has a group or a setting. Its keys may remain without either.
+    pub(super) fn exists(&self) -> bool {
+        !self.groups.is_empty() || self.settings != StreamSettings::default()
     }
 
     pub(super) fn readable_groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.values().flatten()
-    }
-
-    /// Returns the current and removed shards that the metadata lists.
-    pub(super) fn shards(&self) -> ShardSet {
-        let mut shards = ShardSet::new();
-        self.readable_groups().for_each(|group| shards.extend(group.known_shards().iter()));
-        shards
     }
 }
 

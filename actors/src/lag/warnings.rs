@@ -13,7 +13,6 @@ use rsc_store::ShardSample;
 use super::sample_now;
 use super::shard::backlog;
 use crate::error::{CoordinatorError, Result};
-use crate::query::streams::with_unlisted_shards;
 use crate::services::Services;
 use crate::storage::index;
 
@@ -49,7 +48,8 @@ pub(crate) async fn of_creation(services: &Services, groups: &[Group]) -> Vec<St
 
 /// Warns about the consumer groups that miss messages at the `planned` or the current shard count.
 ///
-/// Without a plan, also warns about those that block the drain. A plan lists them separately.
+/// Without a plan, also warns about those that block the drain. A plan lists them separately,
+/// unless they are paused.
 pub(crate) async fn of_resharding(services: &Services, prefix: &str, planned: Option<u32>) -> Vec<String> {
     let warnings = async {
         let groups = index::load_stream_groups(services, prefix).await?;
@@ -69,9 +69,19 @@ pub(crate) async fn of_resharding(services: &Services, prefix: &str, planned: Op
         let mut warnings = Vec::new();
         for name in names {
             let group = groups.iter().find(|group| group.key.consumer_group() == name);
+            let is_paused = |shard| group.is_some_and(|group| group.controls.is_paused(shard));
+            if let Some(left) = unread(&samples, name, |shard, _| is_removed(shard) && is_paused(shard)) {
+                warnings.push(format!(
+                    "the migration waits for group {name:?}, which is paused, to finish {left}; \
+                     to continue, run rsc resume {} {}",
+                    shell_quote(prefix),
+                    shell_quote(name)
+                ));
+            }
             if planned.is_none()
                 && group.is_none_or(|group| group.live_members().next().is_none())
-                && let Some(left) = unread(&samples, name, |shard, exists| exists && is_removed(shard))
+                && let Some(left) =
+                    unread(&samples, name, |shard, exists| exists && is_removed(shard) && !is_paused(shard))
             {
                 let state = if group.is_some() { "has no consumers" } else { "is unmanaged" };
                 warnings
@@ -110,9 +120,12 @@ async fn sample_from(
     listed: Range<u32>,
     groups: &[String],
 ) -> Result<Samples> {
+    services.require_messages("count messages")?;
     let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", prefix);
-    let shards =
-        with_unlisted_shards(services, prefix, listed.clone().into(), listed.end).await.map_err(failed)?;
+    let mut shards = ShardSet::from(listed.clone());
+    let limit = services.settings.max_shard_count;
+    let above = services.store.find_shards(prefix, listed.end, shards.last(), limit).await.map_err(failed)?;
+    shards.extend(above.iter());
     sample_now(services, prefix, &shards, groups).await.map_err(failed)
 }
 

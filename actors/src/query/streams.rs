@@ -25,6 +25,7 @@ use crate::error::{CoordinatorError, Result};
 use crate::metrics;
 use crate::services::Services;
 use crate::storage::index;
+use crate::storage::manifest::{self, ManagedKeys};
 
 const MAX_CONCURRENT_READS: usize = 4;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,6 +80,7 @@ fn kibibytes(page: &MessagePage) -> u32 {
 
 impl StreamReader {
     pub(crate) async fn offsets(&self, services: &Services, key: &GroupKey) -> Result<OffsetsResponse> {
+        services.require_messages("read offsets")?;
         let group = group::metadata(services, key).await?;
         let fetch = self.limited("offsets", key, inspect_shards(services, &group));
         let views = self.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
@@ -96,6 +98,7 @@ impl StreamReader {
         services: &Services,
         key: &GroupKey,
     ) -> Result<ConsumptionResponse> {
+        services.require_messages("count pending messages")?;
         let group = group::metadata(services, key).await?;
         let shards = views::consumed_shards(&group);
         let (prefix, name) = (key.stream_prefix(), key.consumer_group());
@@ -133,16 +136,12 @@ impl StreamReader {
         key: &GroupKey,
         query: &MessagesQuery,
     ) -> Result<MessagesResponse> {
+        services.require_messages("read messages")?;
         let group = group::metadata(services, key).await?;
         let (prefix, shard) = (key.stream_prefix(), query.shard_index);
-        let newest_first = query.order == RecordOrder::Desc;
-        let (lowest, highest) = (query.lowest, query.highest);
-        let range = MessageRange { lowest, highest, newest_first, limit: query.limit };
-        let fetch = self.limited("messages", key, services.store.messages(prefix, shard, &range));
-        let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
-        let page = page.map_err(Arc::unwrap_or_clone)?;
-        let is_stream = page.key_type.as_deref() == Some("stream");
-        if !is_stream && !group.known_shards().contains(shard) {
+        if !group.read_set().contains(shard)
+            && !*self.limited("messages", key, is_removed_shard(services, &group, shard)).await?
+        {
             let message = format!(
                 "stream {prefix} has no shard {shard}: it has {}",
                 rsc_protocol::pluralize(group.shard_count, "shard")
@@ -150,6 +149,12 @@ impl StreamReader {
             return Err(CoordinatorError::new(ErrorCode::NotFound, message)
                 .with_hint("the offsets list current and removed shards"));
         }
+        let newest_first = query.order == RecordOrder::Desc;
+        let (lowest, highest) = (query.lowest, query.highest);
+        let range = MessageRange { lowest, highest, newest_first, limit: query.limit };
+        let fetch = self.limited("messages", key, services.store.messages(prefix, shard, &range));
+        let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
+        let page = page.map_err(Arc::unwrap_or_clone)?;
         Ok(messages_response(key, query, &page))
     }
 
@@ -210,28 +215,37 @@ pub struct MessagesQuery {
     pub limit: usize,
 }
 
-async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
-    let key = &group.key;
-    let shards =
-        with_unlisted_shards(services, key.stream_prefix(), group.known_shards(), group.shard_count).await?;
-    let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
-    services.store.shard_views(key.stream_prefix(), key.consumer_group(), &shards, &unrouted).await
+/// Returns whether the group's stream has had `shard`, and nothing else has taken its key.
+async fn is_removed_shard(services: &Services, group: &Group, shard: u32) -> Result<bool, StoreError> {
+    let prefix = group.key.stream_prefix();
+    let keys = ManagedKeys::load(services, prefix, &[group]).await?;
+    if !keys.shards().contains(shard) {
+        return Ok(false);
+    }
+    Ok(match manifest::view(services, prefix, shard).await? {
+        ShardView::Absent => true,
+        ShardView::OtherType { .. } => false,
+        ShardView::Stream(stream) => keys.owns(shard, &stream),
+    })
 }
 
-/// Adds the streams that exist at index `from` or above to the `shards` in the metadata.
-///
-/// Such streams exist if Redis lost a scale-out (protocol: "Metadata correction") or an old
-/// migration was pruned.
-pub(crate) async fn with_unlisted_shards(
-    services: &Services,
-    prefix: &str,
-    mut shards: ShardSet,
-    from: u32,
-) -> Result<ShardSet, StoreError> {
-    let max = services.settings.max_shard_count;
-    let found = services.store.find_shards(prefix, from, shards.last(), max).await?;
-    shards.extend(found.iter());
-    Ok(shards)
+/// Returns the stream's shards, including those of a scale-out that Redis has lost (protocol:
+/// "Managed keys").
+async fn inspect_shards(services: &Services, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
+    let prefix = group.key.stream_prefix();
+    let keys = ManagedKeys::load(services, prefix, &[group]).await?;
+    let mut shards = keys.find_unlisted(services, prefix, group.shard_count).await?;
+    shards.extend(keys.shards().iter());
+    let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
+    let mut views =
+        services.store.shard_views(prefix, group.key.consumer_group(), &shards, &unrouted).await?;
+    let known = group.known_shards();
+    views.retain(|shard, view| match view {
+        ShardView::Absent => known.contains(*shard),
+        ShardView::OtherType { .. } => keys.is_in_use(*shard),
+        ShardView::Stream(stream) => keys.owns(*shard, stream) || keys.has_group_on(stream),
+    });
+    Ok(views)
 }
 
 fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) -> MessagesResponse {

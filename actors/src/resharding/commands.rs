@@ -66,7 +66,13 @@ pub(crate) async fn scale(
         check_groups(&prefix, &groups, only_group.as_ref())?;
         check_no_seek(&groups)?;
         let target = requested.unwrap_or(groups[0].shard_count);
-        check_ordered(&groups, target, &request)?;
+        let ordered = check_ordered(&groups, target, &request)?;
+        if target < groups[0].shard_count {
+            services.require_messages("drain shards")?;
+        }
+        if ordered && (target != groups[0].shard_count || !is_ordered(&groups)) {
+            services.require_messages("keep key order across a resize")?;
+        }
         if groups.iter().any(|group| target > group.shard_count) {
             blocked::ensure_free_memory(services).await?;
         }
@@ -266,6 +272,7 @@ pub(crate) async fn roll_back(
     request: RollbackRequest,
 ) -> Result<RollbackOutcome> {
     check_reason(&request.requested_by, &request.reason, "the migration is rolled back")?;
+    resharder.services.require_messages("roll back a migration")?;
     let (this, group, id) = (Arc::clone(resharder), group.clone(), resharding_id.to_owned());
     let in_doubt = Some(InDoubt::Rollback(id.clone()));
     run_detached(&resharder.services, in_doubt, async move {

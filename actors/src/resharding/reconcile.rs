@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
-use rsc_core::{Command, Group, MigrationStep, ShardSet};
+use rsc_core::{Command, Group, Migration, MigrationStep, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::resharding::Retire;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{BlockReason, DrainStatus, MutexToken, ShardDeletion};
 
@@ -19,7 +21,7 @@ use crate::runtime::timeout::report_progress;
 use crate::services::Services;
 use crate::storage::provision::provision;
 use crate::storage::stream_lock::MutexKeepAlive;
-use crate::storage::{fences, index, stream_lock};
+use crate::storage::{fences, index, manifest, stream_lock};
 
 /// Limits how long a pass holds the stream mutex. The next pass continues the work.
 const MAX_ITERATIONS: usize = 64;
@@ -83,6 +85,11 @@ async fn run_steps(
                     checks.extend(planner_checks(&drains.check(prefix, &shards, &groups).await?))
                 }
                 Action::Delete(shards) => {
+                    let retained = leave_to_retention(services, prefix, &groups, &shards, now).await?;
+                    // The migration treats them as deleted, so that it does not wait for the window.
+                    let deleted = DrainCheck { is_empty: true, ..DrainCheck::default() };
+                    checks.extend(retained.iter().map(|shard| (shard, deleted.clone())));
+                    let shards = shards.minus(&retained);
                     let deadlines = stream_lock::shard_deadlines(services, prefix, token, &shards).await?;
                     checks.extend(delete(services, prefix, deadlines, &groups).await?);
                 }
@@ -101,6 +108,9 @@ async fn run_steps(
                 }
                 Action::Step { group, resharding_id, step } => {
                     checks.clear();
+                    if step == MigrationStep::Finish {
+                        record_kept_shards(services, &groups, &group, now).await?;
+                    }
                     commit_step(services, &group, &resharding_id, step).await?;
                 }
             }
@@ -160,6 +170,52 @@ pub(super) async fn ensure_streams(services: &Services, group: &GroupKey, shards
     }
 }
 
+/// Records the shards that a group's migration has removed and kept, before the migration finishes.
+async fn record_kept_shards(
+    services: &Services,
+    groups: &[Group],
+    key: &GroupKey,
+    now: Timestamp,
+) -> Result<()> {
+    let migration = groups.iter().find(|group| group.key == *key).and_then(Group::active_migration);
+    let kept = migration.filter(|migration| !migration.deleting).map(Migration::removed).unwrap_or_default();
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let prefix = key.stream_prefix();
+    let recorded = manifest::record_retired(services, prefix, groups, &kept, Retire::Keep, now).await;
+    recorded.map_err(|error| CoordinatorError::store_logged(&error, "record removed shards", prefix))
+}
+
+/// Returns those of `shards` that hold messages while retention is on. Retention deletes them once
+/// it has trimmed their last message.
+async fn leave_to_retention(
+    services: &Services,
+    prefix: &str,
+    groups: &[Group],
+    shards: &ShardSet,
+    now: Timestamp,
+) -> Result<ShardSet> {
+    let failed = |error| CoordinatorError::store_logged(&error, "apply the replay window", prefix);
+    let settings = services.store.stream_settings(prefix).await.map_err(failed)?;
+    let mut retained = ShardSet::new();
+    if settings.is_none_or(|settings| settings.retention_window_ms.is_none()) {
+        return Ok(retained);
+    }
+    for shard in shards.iter() {
+        let (_, length) = services.store.time_and_length(&shard_key(prefix, shard)).await.map_err(failed)?;
+        retained.extend((length > 0).then_some(shard));
+        report_progress();
+    }
+    if !retained.is_empty() {
+        manifest::record_retired(services, prefix, groups, &retained, Retire::Delete, now)
+            .await
+            .map_err(failed)?;
+        tracing::info!(prefix, shards = %retained, "keeping removed shards for the replay window");
+    }
+    Ok(retained)
+}
+
 /// Deletes removed shards. Each deletion atomically checks that the shard is drained and that its
 /// deadline has not passed.
 async fn delete(
@@ -171,7 +227,7 @@ async fn delete(
     let coordinated = group_names(groups);
     let coordinated = coordinated.as_slice();
     let deletions = shards.into_iter().map(|(shard, not_after)| async move {
-        let outcome = services.store.delete_shard(prefix, shard, coordinated, not_after).await;
+        let outcome = manifest::delete_shard(services, prefix, shard, coordinated, not_after).await;
         outcome.map(|outcome| (shard, outcome))
     });
     let mut checks = BTreeMap::new();
@@ -179,13 +235,10 @@ async fn delete(
     while let Some(outcome) = outcomes.next().await {
         let failed = |error| CoordinatorError::store_logged(&error, "delete an empty shard", prefix);
         let (shard, outcome) = outcome.map_err(failed)?;
-        metrics::shard_deleted(matches!(outcome, ShardDeletion::Deleted));
         let check = match outcome {
-            ShardDeletion::Deleted => {
-                tracing::info!(prefix, shard, "deleted drained shard");
+            ShardDeletion::Deleted | ShardDeletion::Absent => {
                 DrainCheck { is_empty: true, ..DrainCheck::default() }
             }
-            ShardDeletion::Absent => DrainCheck { is_empty: true, ..DrainCheck::default() },
             ShardDeletion::TooLate => {
                 let message = format!("timed out deleting removed shards of stream {prefix}");
                 return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message)

@@ -2,6 +2,7 @@
 
 pub(crate) mod fences;
 pub(crate) mod index;
+pub(crate) mod manifest;
 pub(crate) mod provision;
 pub(crate) mod seek;
 pub(crate) mod stream_lock;

@@ -71,6 +71,7 @@ pub(crate) fn unresolved(to: Position, shards: &ShardSet) -> Seek {
 
 /// Sets the cursors of `seek` from the current ends of its shards, and returns what it read.
 pub(crate) async fn resolve(services: &Services, group: &GroupKey, seek: &mut Seek) -> Result<Streams> {
+    services.require_messages("move a group's cursors")?;
     if !services.store.may_move_cursors(group).await.map_err(store_error(group))? {
         let message = format!("the Redis user may not run XGROUP SETID on {}:*", group.stream_prefix());
         return Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message)
@@ -159,7 +160,7 @@ pub(crate) async fn advance(
     let mut count_budget = COUNT_BUDGET;
     for step in shards.chunks(SHARDS_PER_STEP) {
         let (step, started) = (step.iter().copied().collect(), Instant::now());
-        let moves = plan_moves(services, group, &seek, &step, started + count_budget).await?;
+        let mut moves = plan_moves(services, group, &seek, &step, started + count_budget).await?;
         count_budget = count_budget.saturating_sub(started.elapsed());
         // The order matters: deadlines first, then the confirmation, then the moves.
         let times = services.store.shard_times(group.stream_prefix(), &step).await;
@@ -167,8 +168,9 @@ pub(crate) async fn advance(
         if !is_still_ready(services, group, &seek).await? {
             return Ok(None);
         }
-        let moves = times.into_iter().zip(moves).map(|((shard, time), to)| {
-            services.store.move_cursor(group, shard, to, time.plus(millis(MOVE_WINDOW)))
+        let moves = times.into_iter().filter_map(|(shard, time)| {
+            let to = moves.remove(&shard)?;
+            Some(services.store.move_cursor(group, shard, to, time.plus(millis(MOVE_WINDOW))))
         });
         if try_join_all(moves).await.map_err(store_error(group))?.contains(&false) {
             tracing::info!(%group, seek_id = seek.seek_id, "cursor move missed its deadline");
@@ -179,17 +181,23 @@ pub(crate) async fn advance(
     Ok(Some(ControlChange::CursorsMoved(seek.seek_id)))
 }
 
-/// Returns the move of each of `shards`, in order.
+/// Returns the move of each of `shards` that has a cursor to move.
 async fn plan_moves(
     services: &Services,
     group: &GroupKey,
     seek: &Seek,
     shards: &ShardSet,
     deadline: Instant,
-) -> Result<Vec<CursorMove>> {
+) -> Result<BTreeMap<u32, CursorMove>> {
     let streams = read_streams(services, group, shards).await?;
-    let mut moves = Vec::new();
+    let mut moves = BTreeMap::new();
     for (&shard, &resolved) in seek.cursors.iter().filter(|(shard, _)| shards.contains(**shard)) {
+        // Retention may have deleted a removed shard just before the seek was stored.
+        if !streams.contains_key(&shard)
+            && stored_group(services, group).await?.is_some_and(|group| shard >= group.shard_count)
+        {
+            continue;
+        }
         let current = cursor_of(group, shard, &streams)?;
         let (cursor, settle_until) = match seek.to {
             // Members may have read newer messages before they released the shard.
@@ -204,17 +212,21 @@ async fn plan_moves(
             let (unread, is_complete) = count(services, group, (shard, stream), unread, deadline).await?;
             entries_read = is_complete.then(|| added.saturating_sub(unread));
         }
-        moves.push(CursorMove { cursor, entries_read, settle_until });
+        moves.insert(shard, CursorMove { cursor, entries_read, settle_until });
         report_progress();
     }
     Ok(moves)
 }
 
 async fn is_still_ready(services: &Services, group: &GroupKey, seek: &Seek) -> Result<bool> {
+    Ok(stored_group(services, group).await?.is_some_and(|group| group.ready_seek() == Some(seek)))
+}
+
+async fn stored_group(services: &Services, group: &GroupKey) -> Result<Option<Group>> {
     let ReadResult::Metadata { fields, .. } = services.store.read(group).await.map_err(store_error(group))?
     else {
-        return Ok(false);
+        return Ok(None);
     };
     let loaded = rsc_core::load(group, &fields, &services.settings.timing);
-    Ok(loaded.is_ok_and(|loaded| loaded.group.ready_seek() == Some(seek)))
+    Ok(loaded.ok().map(|loaded| loaded.group))
 }

@@ -109,7 +109,8 @@ error_codes! {
     /// The group cannot be deleted because it has active members.
     ///
     /// Stop the consumers, or repeat the request with `"force": true`. A crashed member counts as
-    /// active until its lease expires.
+    /// active until its lease expires. Deleting a stream's data also gets this error if an
+    /// unmanaged consumer group may still be reading it.
     GroupHasActiveMembers = ("GROUP_HAS_ACTIVE_MEMBERS", 409, Reread),
     /// The stream is being resharded.
     ///

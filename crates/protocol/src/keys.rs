@@ -88,6 +88,12 @@ impl Keys {
         format!("{}:{{{stream_prefix}}}:stream-mutex", self.prefix)
     }
 
+    /// The hash that names a stream's shards and groups beyond its groups' metadata (ADR 0041).
+    #[must_use]
+    pub fn manifest(&self, stream_prefix: &str) -> String {
+        format!("{}:{{{stream_prefix}}}:manifest", self.prefix)
+    }
+
     /// Returns the hash tag (`streamPrefix:consumerGroup`) of a metadata key, or `None` for other
     /// keys.
     #[must_use]

@@ -107,7 +107,8 @@ pub enum Retire {
     #[default]
     Keep,
     /// Delete the key atomically with a final drain check, so that a late message either prevents
-    /// the deletion or is rejected by `NOMKSTREAM`.
+    /// the deletion or is rejected by `NOMKSTREAM`. While retention is on, the key stays until its
+    /// messages have left the replay window.
     Delete,
 }
 

@@ -104,7 +104,8 @@ pub struct DeleteStreamRequest {
     /// Also delete the shards and the groups' default dead-letter streams.
     #[serde(default)]
     pub delete_data: bool,
-    /// Delete the stream even if it has active members, a migration or unreadable metadata.
+    /// Delete the stream even if it has active members, a migration, unreadable metadata or, with
+    /// `deleteData`, unmanaged readers.
     #[serde(default)]
     pub force: bool,
     /// Report what would be deleted, and change nothing.

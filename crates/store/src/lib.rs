@@ -16,6 +16,7 @@ pub use api::audit::AuditTrail;
 pub use api::cursors::{CountRange, CursorMove, Cursors};
 pub use api::drain::{BlockReason, DrainBlocker, DrainStatus, ShardDeletion};
 pub use api::fences::Fences;
+pub use api::manifest::{Manifest, ManifestShard};
 pub use api::sample::{GroupSample, SampleOptions, ShardSample, StreamSample};
 pub use api::stream_data::{
     DeadLetterAction, DeadLetterChange, NewMessage, PendingOperation, PendingWork, StreamData,

@@ -125,7 +125,7 @@ fn configuration(arguments: &DevArguments, redis_port: Option<u16>) -> anyhow::R
         Some(port) => flag("redis.urls", vec![format!("redis://127.0.0.1:{port}")].into()),
         None => flag("store.type", "memory".into()),
     });
-    let sources = Sources { flags, insecure: true, ..Sources::default() };
+    let sources = Sources { flags, insecure: true, assume_no_messages: true, ..Sources::default() };
     Ok(config::load(&sources)?.config)
 }
 

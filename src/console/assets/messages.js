@@ -88,7 +88,11 @@ export class Messages {
     const found = [];
     for (let rest = range; rest && found.length < limit && this.search === search;) {
       const query = Object.entries({ limit, order: search.order, key: search.key, ...rest }).filter(([, item]) => item);
-      const page = await get(`${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`);
+      const page = await get(`${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`).catch((error) => {
+        // The offsets also list shards whose metadata Redis has lost, but their messages are not shown.
+        if (error.code !== "NOT_FOUND" || search.shard) throw error;
+      });
+      if (!page) break;
       found.push(...page.messages.map((message) => ({ ...message, shard, streamKey: search.shard ? null : page.streamKey })));
       search.page = page;
       rest = page.next && { ...rest, [search.order === "asc" ? "from" : "to"]: page.next };

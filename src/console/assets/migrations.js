@@ -69,7 +69,7 @@ export class Migrations {
       row.rollback ? h("p", {}, "rolled back by ", h("span", { class: "name" }, row.rollback.requestedBy), ": ", row.rollback.reason, " · ", time(row.rollback.requestedAt)) : null,
       row.waitsFor ? h("p", { class: "message" }, row.waitsFor) : null,
       row.deprecatedAfter && isActive ? h("p", {}, "can be rolled back for at least ", countdown(millis(row.deprecatedAfter), "0 s")) : null,
-      row.retiredShards.length ? h("p", {}, `drained: ${ranges(row.retiredShards.map((item) => item.shardIndex))}; `, row.retire === "DELETE" ? "their keys are deleted" : "their keys are kept") : null,
+      row.retiredShards.length ? h("p", {}, `drained: ${ranges(row.retiredShards.map((item) => item.shardIndex))}; `, row.retire === "DELETE" ? "their keys are deleted, after the replay window if retention is on" : "their keys are kept") : null,
       row.drain.length ? this.drain(row) : null);
   }
 

@@ -85,7 +85,7 @@ function setRetention({ stream, windowMs, session, onDone }) {
 function removeStream({ stream, session, onDone }) {
   const name = textField(["Type the stream name, ", isolated(stream)], "", { required: true, spellcheck: "false" });
   const data = checkField("Also delete all messages and dead letters");
-  const force = checkField("Force deletion despite live members, a running migration or corrupt metadata");
+  const force = checkField("Force deletion despite live members, a running migration, corrupt metadata or unmanaged readers");
   confirmPlan({
     title: ["Delete the stream ", isolated(stream)],
     text: "All of its groups are deleted, and its producers and consumers stop.",
@@ -96,7 +96,7 @@ function removeStream({ stream, session, onDone }) {
     },
     show: (plan) => [
       h("p", {}, `${plural(plan.consumerGroups.length, "group")} with ${plural(plan.liveMembers, "live member")} would be deleted. `,
-        plan.deleteData ? `${plural(plan.messages, "message")} and ${plural(plan.deadLetters, "dead letter")} would be deleted.` : `${plural(plan.messages, "message")} would be kept.`),
+        plan.deleteData ? `${plural(plan.messages, "message")} and ${plural(plan.deadLetters, "dead letter")} would be deleted.` : plan.shardKeys ? `${plural(plan.messages, "message")} would be kept.` : "Any messages would be kept."),
       plan.unread.map((item) => h("p", {}, isolated(item.consumerGroup), `: ${item.undeliveredIsAtLeast ? "at least " : ""}${count(item.undelivered)} undelivered, ${count(item.pending)} pending`)),
     ],
   });

@@ -2,8 +2,10 @@
 
 mod dead_letters;
 mod deletion;
+mod foreign_keys;
 mod mutex;
 mod pending;
+mod removed_shards;
 mod retention;
 mod tail;
 
@@ -55,6 +57,20 @@ impl Fixture {
     fn fill(&self, key: &str, count: u32) {
         let script = "for i = 1, ARGV[1] do redis.call('XADD', KEYS[1], '1-' .. i, 'n', i) end";
         self.redis.exec(&["EVAL", script, "1", key, &count.to_string()]);
+    }
+
+    /// Appends a message that `billing` and `mail` have acknowledged.
+    fn fill_acknowledged(&self, key: &str, id: &str) {
+        self.exec(&format!("XADD {key} {id} n 1"));
+        self.exec(&format!("XGROUP SETID {key} billing $"));
+        self.exec(&format!("XGROUP SETID {key} mail $"));
+    }
+
+    /// Returns the keys that match `pattern`, sorted.
+    fn keys(&self, pattern: &str) -> Vec<String> {
+        let mut keys: Vec<String> = self.redis.query(&["KEYS", pattern]);
+        keys.sort();
+        keys
     }
 
     fn length(&self, key: &str) -> u64 {

@@ -321,6 +321,9 @@ async fn reports_messages_in_removed_shards() {
     // Write to a removed shard, and to one that the metadata has never listed.
     run("XADD orders:3 7-0 k v").await;
     run("XADD orders:9 8-0 k v").await;
+    run("XGROUP CREATE orders:9 a 0").await;
+    // Another application's stream.
+    run("XADD orders:10 8-0 k v").await;
     let report = tool.doctor().await;
     report.expect("shard.unread", "warning", "orders:3");
     let finding = report.expect("shard.unread", "warning", "orders:9");

@@ -16,7 +16,7 @@ use crate::group::engine;
 use crate::message::{Reply, Request, Response, unhealthy_response};
 use crate::metrics;
 use crate::services::Services;
-use crate::storage::index;
+use crate::storage::{index, manifest};
 
 /// The newest entry is normally enough; the rest allow for malformed ones.
 const HISTORY_ENTRIES_TO_READ: usize = 16;
@@ -87,6 +87,9 @@ async fn attempt(
         },
         Err(key) => plan_unusable(services, txn, key, force, lock.now).await?,
     };
+    // The group's shards and dead letters outlive its metadata.
+    let metadata = txn.state.cache.last_seen().map(|seen| &seen.group);
+    manifest::record_group(services, txn.group, metadata, lock.now).await.map_err(TxnError::Store)?;
     let outcome = match lock.renew_if_needed(txn).await {
         Ok(()) => {
             services.store.delete(txn.group, &lock.token, plan.expected.as_ref(), Some(&plan.tombstone)).await

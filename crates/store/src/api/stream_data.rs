@@ -7,6 +7,7 @@ use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
 use serde::{Deserialize, Serialize};
 
+use crate::api::manifest::Manifest;
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
 
@@ -33,16 +34,38 @@ pub trait StreamData: Send + Sync + 'static {
         settings: Option<&StreamSettings>,
     ) -> Result<(), StoreError>;
 
+    /// Returns the manifest of a stream, which is empty if none is stored.
+    async fn manifest(&self, _prefix: &str) -> Result<Manifest, StoreError> {
+        Ok(Manifest::default())
+    }
+
+    /// Adds groups and shards to the manifest of a stream, replacing shards with the same index.
+    async fn add_to_manifest(&self, _prefix: &str, _additions: &Manifest) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Removes one shard from the manifest of a stream.
+    async fn remove_from_manifest(&self, _prefix: &str, _shard: u32) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    /// Deletes the manifest of a stream.
+    async fn delete_manifest(&self, _prefix: &str) -> Result<(), StoreError> {
+        Ok(())
+    }
+
     /// Atomically trims the messages of the shard at `key` that are older than `window_ms` and that
     /// every Redis consumer group has acknowledged. Removes about 10,000 at most.
     ///
     /// Nothing is trimmed if one of the `required` groups is missing, or after `not_after` on the
-    /// shard server's clock. Without `not_after`, the messages are only counted.
+    /// shard server's clock. Without `not_after`, the messages are only counted. A shard without
+    /// consumer groups loses only messages from before `drained_at`.
     async fn trim(
         &self,
         _key: &str,
         _window_ms: u64,
         _required: &[String],
+        _drained_at: Option<Timestamp>,
         _not_after: Option<Timestamp>,
     ) -> Result<Trim, StoreError> {
         Ok(Trim::default())

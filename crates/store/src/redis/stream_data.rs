@@ -10,9 +10,13 @@ use rsc_protocol::monitoring::EntryId;
 use super::RedisStore;
 use super::reply::{bytes, number, optional, parse_id, row, text, timestamp, unexpected};
 use super::scripts::SCRIPTS;
+use crate::api::manifest::Manifest;
 use crate::api::stream_data::{NewMessage, StreamData, StreamSettings, Trim};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
+
+/// Field names and values per `HSET`. Lua cannot unpack more than about 8,000.
+const MAX_HSET_ARGUMENTS: usize = 2_000;
 
 #[async_trait]
 impl StreamData for RedisStore {
@@ -48,15 +52,45 @@ impl StreamData for RedisStore {
         }
     }
 
+    async fn manifest(&self, prefix: &str) -> Result<Manifest, StoreError> {
+        let key = self.keys.manifest(prefix);
+        let reply = self.run_command("manifest", &key, redis::cmd("HGETALL").arg(&key)).await?;
+        let mut manifest = Manifest::default();
+        for (name, value) in reply.into_map_iter().map_err(|_| unexpected("expected field-value pairs"))? {
+            manifest.decode_field(&bytes(name)?, &bytes(value)?);
+        }
+        Ok(manifest)
+    }
+
+    async fn add_to_manifest(&self, prefix: &str, additions: &Manifest) -> Result<(), StoreError> {
+        let key = self.keys.manifest(prefix);
+        for fields in additions.encode().chunks(MAX_HSET_ARGUMENTS) {
+            let mut command = vec!["HSET"];
+            command.extend(fields.iter().map(String::as_str));
+            self.write_when_full(&key, &command).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_from_manifest(&self, prefix: &str, shard: u32) -> Result<(), StoreError> {
+        self.write_when_full(&self.keys.manifest(prefix), &["HDEL", &Manifest::shard_field(shard)]).await
+    }
+
+    async fn delete_manifest(&self, prefix: &str) -> Result<(), StoreError> {
+        self.write_when_full(&self.keys.manifest(prefix), &["DEL"]).await
+    }
+
     async fn trim(
         &self,
         key: &str,
         window_ms: u64,
         required: &[String],
+        drained_at: Option<Timestamp>,
         not_after: Option<Timestamp>,
     ) -> Result<Trim, StoreError> {
         let not_after = not_after.map(|time| time.as_millis().to_string()).unwrap_or_default();
-        let arguments = [&[window_ms.to_string(), not_after], required].concat();
+        let drained_at = drained_at.map_or(0, Timestamp::as_millis).max(0).to_string();
+        let arguments = [&[window_ms.to_string(), not_after, drained_at], required].concat();
         let [count, more, holder] = row(self.run_bulk(&SCRIPTS.trim, &[key], &arguments).await?)?;
         let holder = optional(holder, |holder| {
             let [group, reason, id] = row(holder)?;

@@ -19,8 +19,8 @@ fn shard(count: u32) -> (RedisServer, RedisStore) {
 
 async fn trim(store: &RedisStore, window_ms: u64, required: &[&str]) -> (u64, String) {
     let required: Vec<String> = required.iter().map(|name| (*name).to_owned()).collect();
-    let counted = store.trim(KEY, window_ms, &required, None).await.unwrap();
-    let trimmed = store.trim(KEY, window_ms, &required, Some(Timestamp::MAX)).await.unwrap();
+    let counted = store.trim(KEY, window_ms, &required, None, None).await.unwrap();
+    let trimmed = store.trim(KEY, window_ms, &required, None, Some(Timestamp::MAX)).await.unwrap();
     assert_eq!(counted, trimmed);
     let holder = trimmed.holder.map(|(group, reason, id)| format!("{group} {reason} {id}"));
     (trimmed.count, holder.unwrap_or_default())
@@ -66,11 +66,11 @@ async fn keeps_the_replay_window() {
 async fn limits_its_work_and_obeys_the_deadline() {
     let (server, store) = shard(15_000);
     server.exec(&["XGROUP", "CREATE", KEY, "billing", "1-14999"]);
-    let late = store.trim(KEY, 0, &[], Some(Timestamp::MIN)).await.unwrap();
+    let late = store.trim(KEY, 0, &[], None, Some(Timestamp::MIN)).await.unwrap();
     assert_eq!(late, Trim { count: 0, more: true, holder: None });
     assert!(!store.delete_stream_key(KEY, None, Timestamp::MIN).await.unwrap());
     for expected in [(10_100, true), (4_899, false)] {
-        let trimmed = store.trim(KEY, 0, &[], Some(Timestamp::MAX)).await.unwrap();
+        let trimmed = store.trim(KEY, 0, &[], None, Some(Timestamp::MAX)).await.unwrap();
         assert_eq!((trimmed.count, trimmed.more), expected);
     }
 }

@@ -127,9 +127,9 @@ impl Daemon {
         DaemonBuilder { arguments, environment: Vec::new(), file: None }
     }
 
-    /// Configures a daemon with the in-memory store.
+    /// Configures a daemon with the in-memory store, which treats every shard as empty.
     pub fn memory() -> DaemonBuilder {
-        Daemon::builder(&["--store", "memory"])
+        Daemon::builder(&["--store", "memory", "--assume-no-messages"])
     }
 
     /// Configures a daemon that stores metadata in `redis`.

@@ -74,7 +74,7 @@ pub(crate) struct ScaleArguments {
 enum RetireMode {
     /// Keep the keys
     Keep,
-    /// Delete the keys
+    /// Delete the keys; with retention on, once their messages have left the replay window
     Delete,
 }
 

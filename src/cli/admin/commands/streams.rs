@@ -59,7 +59,8 @@ pub(crate) struct DeleteStreamArguments {
     /// Also delete all messages and dead letters, even unread ones
     #[arg(long)]
     delete_data: bool,
-    /// Delete even if members are live, a migration is running or metadata is corrupt
+    /// Delete even if members are live, a migration is running, metadata is corrupt or unmanaged
+    /// groups read the data
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -166,6 +167,7 @@ fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
         format!("{} in {}", pluralize(response.messages, "message"), pluralize(response.shard_keys, "shard"));
     let data = match response.delete_data {
         true => format!("including {messages} and {}", pluralize(response.dead_letters, "dead letter")),
+        false if response.shard_keys == 0 => "keeping any messages and read positions".to_owned(),
         false => format!("keeping {messages} and the read positions"),
     };
     let mut lines = vec![format!(

@@ -197,13 +197,21 @@ async fn inspect_stream(
 ) -> Result<StreamFindings, StoreError> {
     let mut findings = StreamFindings { prefix: prefix.to_owned(), ..StreamFindings::default() };
     for group in groups {
-        let mut shards = group.known_shards();
+        let known = group.known_shards();
+        let mut shards = known.clone();
         shards.extend(extra.iter());
         let read = group.read_set().to_set();
         let retired: ShardSet = shards.iter().filter(|shard| !read.contains(*shard)).collect();
         let name = group.key.consumer_group();
         for (shard, mut view) in redis.store.shard_views(prefix, name, &shards, &retired).await? {
             if let ShardView::Stream(view) = &mut view {
+                // An unlisted stream without any of the groups belongs to another application.
+                let is_managed = |name: &str| groups.iter().any(|group| group.key.consumer_group() == name);
+                if !known.contains(shard)
+                    && !view.groups.iter().any(|found| is_managed(&found.consumer_group))
+                {
+                    continue;
+                }
                 for replaying in groups.iter().filter(|group| group.is_replaying(shard)) {
                     view.backlog.retain(|blocker| blocker.consumer_group != replaying.key.consumer_group());
                 }

@@ -1,8 +1,8 @@
 -- Trims the messages that every consumer group has acknowledged and that are older than the replay
 -- window (protocol: "Retention").
 -- KEYS: 1 shard stream
--- ARGV: 1 window in ms, 2 deadline in ms of server time or '' to only count, then the groups that
--- must exist
+-- ARGV: 1 window in ms, 2 deadline in ms of server time or '' to only count, 3 the time in ms
+-- at which a scale-in had drained the shard or 0, then the groups that must exist
 -- Returns { count, 1 if more may be trimmable, { group, reason, oldest ID } or nil }.
 
 -- The number of messages that one call trims or counts.
@@ -48,10 +48,15 @@ for _, info in ipairs(groups) do
   local start = after(group['last-delivered-id'])
   hold(group.name, 'UNDELIVERED', start and redis.call('XRANGE', key, start, '+', 'COUNT', 1)[1])
 end
-for i = 3, #ARGV do
+for i = 4, #ARGV do
   hold(ARGV[i], 'GROUP_MISSING', not exists[ARGV[i]] and first)
 end
-if #groups == 0 or sortable(keep) <= sortable(first[1]) then
+-- Without consumer groups, only the drain shows which messages have been read.
+local drained = ARGV[3] .. '-0'
+if #groups == 0 and sortable(drained) < sortable(keep) then
+  keep = drained
+end
+if sortable(keep) <= sortable(first[1]) then
   return { 0, 0, holder }
 end
 

@@ -1,0 +1,39 @@
+//! `rsc serve --store memory`, which cannot see the messages in Redis.
+
+use rsc_protocol::ErrorCode;
+use rsc_testkit::{Cli, Daemon};
+
+#[tokio::test]
+async fn warns_and_refuses_what_depends_on_messages() {
+    let daemon = Daemon::builder(&["--store", "memory"]).start();
+    let cli = Cli::for_daemon(&daemon);
+    let run = async |command: &str| cli.run(&Vec::from_iter(command.split(' '))).await;
+    run("create orders g --shards 2").await.expect_success();
+    run("create plain g --shards 2 --ordered false").await.expect_success();
+    let added = run("scale plain 3 --reason r --output json").await.expect_success().json();
+    let rollback = format!("rollback plain g {} --reason r", added["reshardingId"].as_str().unwrap());
+    for command in [
+        "scale orders 1 --reason r",
+        "scale orders 1 --reason r --dry-run",
+        "scale orders 3 --reason r",
+        &rollback,
+        "seek orders g --to earliest --reason r",
+        "create orders late --start latest",
+        "retention orders --window 1h --reason r",
+        "repair shards orders --reason r",
+        "dlq list orders g",
+        "dlq redrive orders g --all --reason r",
+        "tail orders",
+        "delete-stream orders --delete-data --reason r",
+    ] {
+        let refused = run(command).await;
+        assert!(refused.code == 2 && refused.stderr.contains("memory store"), "{command}: {refused:?}");
+    }
+    for view in ["offsets", "consumption", "shards/0/messages"] {
+        let path = format!("/coord/v1/monitoring/streams/orders/groups/g/{view}");
+        daemon.api().get(&path).await.expect_error(ErrorCode::InvalidRequest);
+    }
+    let deleted = run("delete orders g --reason r").await.expect_success();
+    assert!(deleted.stderr.contains("could not check for unread messages"), "{deleted:?}");
+    daemon.wait_for_log("the memory store cannot see messages").await;
+}
