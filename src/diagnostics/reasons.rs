@@ -119,7 +119,7 @@ fn correction(group: &Group) -> Option<ReasonRow> {
 fn delayed_grants(snapshot: &GroupSnapshot) -> Option<ReasonRow> {
     let until = snapshot.group.grants_from.filter(|until| *until > snapshot.read_at)?;
     let message = format!(
-        "members of a previous group with this name may still be reading; grants start {}",
+        "fenced members, or members of a previous group with this name, may still be reading; grants start {}",
         due(until, snapshot.read_at)
     );
     Some(ReasonRow { until: Some(until), ..row(Reason::GrantsWait, None, &ShardSet::new(), message) })

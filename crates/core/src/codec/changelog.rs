@@ -17,6 +17,8 @@ use crate::config::Settings;
 
 /// The number of writes in the changelog.
 pub const CHANGELOG_LEN: u64 = 32;
+/// A longer entry is left out, which costs other instances one full load.
+const MAX_ENTRY_BYTES: usize = 128 << 10;
 /// Fields that are fetched with every change. The store's lock script has the same list.
 const ALWAYS_FETCHED: [&str; 6] =
     ["revision", "liveRevision", "writeId", "schemaVersion", "layoutVersion", "updatedAt"];
@@ -72,8 +74,9 @@ fn entry(write: &Write, before: &StoreVersion, after: &StoreVersion) -> (String,
     }
     let names = members.len() * 2 + write.leases.len() + write.removed_leases.len();
     let lines = 2 + usize::from(write.revision().is_some()) + names;
-    if text.split('\n').count() != lines {
-        // A member id from another implementation contains a newline. Break the chain.
+    // A member id from another implementation can contain a newline.
+    if text.split('\n').count() != lines || text.len() > MAX_ENTRY_BYTES {
+        // Break the chain.
         text.clone_from(&after.write_id);
     }
     (slot(after.live_revision), text)

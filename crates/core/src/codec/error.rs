@@ -23,6 +23,8 @@ pub enum LoadError {
     Schema { found: String },
     #[error("layoutVersion {found} is not supported; this coordinator reads up to {LAYOUT_VERSION}")]
     Layout { found: u64 },
+    #[error("it has about {bytes} bytes, which is too large to load")]
+    Oversized { bytes: u64 },
     #[error("field revision is {revision} but the stored storeRevision is {store_revision}")]
     RevisionMismatch { revision: StoreRevision, store_revision: StoreRevision },
     #[error("field {0} is missing")]

@@ -61,6 +61,10 @@ pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
 /// # Errors
 /// Returns the first failed check. The caller must not overwrite the hash in that case.
 pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result<Loaded, LoadError> {
+    // The store returns this field in place of a hash that exceeds its size limit.
+    if let Some(bytes) = number(fields, "oversizedBytes")? {
+        return Err(LoadError::Oversized { bytes });
+    }
     let schema = text(fields, "schemaVersion")?;
     let unsupported = |found: &dyn ToString| LoadError::Schema { found: found.to_string() };
     let check_schema = |mut supported: RangeInclusive<u64>| match schema {

@@ -12,6 +12,8 @@ use crate::model::migration::Migration;
 pub enum CommandError {
     #[error("group {group} has reached its limit of {}", live_members(*.limit))]
     GroupFull { group: GroupKey, limit: usize },
+    #[error("the IDs and names of the members of group {group} have reached their limit of {limit} bytes")]
+    MembersTooLarge { group: GroupKey, limit: usize },
     #[error("group {group} has no member {member_id}")]
     MemberNotFound { group: GroupKey, member_id: String },
     #[error("cannot evict {member_id}: group {group} is recovering from lost Redis writes")]
@@ -105,7 +107,7 @@ impl CommandError {
     #[must_use]
     pub fn code(&self) -> ErrorCode {
         match self {
-            Self::GroupFull { .. } => ErrorCode::GroupMaxSizeReached,
+            Self::GroupFull { .. } | Self::MembersTooLarge { .. } => ErrorCode::GroupMaxSizeReached,
             Self::MemberNotFound { .. } => ErrorCode::NotFound,
             Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
                 ErrorCode::MetadataSyncInProgress
@@ -139,6 +141,9 @@ impl CommandError {
     pub fn hint(&self) -> Option<&'static str> {
         Some(match self {
             Self::GroupFull { .. } => "raise coordination.max-members-per-group",
+            Self::MembersTooLarge { .. } => {
+                "use shorter member IDs and names, or raise coordination.max-members-per-group"
+            }
             Self::MemberNotFound { .. } => "check the group's members",
             Self::EvictDuringCorrection { .. } | Self::DeleteDuringCorrection { .. } => {
                 "try again after its members have synchronised"

@@ -8,6 +8,9 @@ use crate::model::group::Group;
 use crate::model::member::Termination;
 use crate::model::warning::WarningKind;
 
+/// The most JSON that the transitions of one history entry may take.
+const MAX_TRANSITION_BYTES: usize = 32 << 10;
+
 /// An event for the log and the group history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "type", rename_all = "SCREAMING_SNAKE_CASE", rename_all_fields = "camelCase")]
@@ -146,7 +149,7 @@ impl Transition {
 pub struct DecisionStats {
     /// Requests that revealed lost writes.
     pub evidence_of_loss: u64,
-    /// Progress rows dropped as duplicates or for unreported shards.
+    /// Progress rows dropped as duplicates or for shards that the member does not have.
     pub progress_rows_dropped: u64,
     /// Members fenced by the ownership check.
     pub ownership_violations: u64,
@@ -173,6 +176,15 @@ pub struct DecisionStats {
 /// Encodes an entry of the group history. Protocol rules never read it.
 pub(crate) fn history_entry(group: &Group, transitions: &[Transition]) -> String {
     let mut members = group.members.values();
+    let mut room = MAX_TRANSITION_BYTES;
+    let mut stored = Vec::new();
+    for transition in transitions {
+        let bytes = serde_json::to_vec(transition).map_or(usize::MAX, |json| json.len());
+        if bytes < room {
+            room -= bytes + 1;
+            stored.push(transition);
+        }
+    }
     let mut entry = serde_json::json!({
         "at": group.updated_at,
         "metadataVersion": group.metadata_version,
@@ -180,8 +192,11 @@ pub(crate) fn history_entry(group: &Group, transitions: &[Transition]) -> String
         "assignmentEpoch": group.assignment_epoch,
         "state": group.state,
         "shardCount": group.shard_count,
-        "transitions": transitions,
+        "transitions": stored,
     });
+    if stored.len() < transitions.len() {
+        entry["omittedTransitions"] = (transitions.len() - stored.len()).into();
+    }
     // Repeated regrants bump the version without a history entry (`drop_repeated_regrants`). Flag
     // this, so that recreating the group from its history does not reuse a version.
     if members.any(|member| member.unconfirmed.is_some_and(|grants| grants.logged)) {

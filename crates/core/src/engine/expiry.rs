@@ -10,7 +10,6 @@ use super::event::Transition;
 use super::txn::GroupTxn;
 use super::{anomalies, correction, holds, membership};
 use crate::config::millis;
-use crate::model::deadlines::MAX_TERMINATED_MEMBERS;
 use crate::model::group::{HoldCause, RoutingCap};
 use crate::model::member::{Member, Termination};
 
@@ -34,7 +33,12 @@ pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
         expire(txn);
         fence_stuck_drainers(txn);
         correction::fence_stuck(txn);
-        prune(txn);
+        prune_stale(txn);
+    }
+    // The limits also hold while expiry is suspended, because clients can cause that.
+    if !txn.is_idle() {
+        let excess = txn.group.excess_terminated_members().into_iter().cloned().collect();
+        prune(txn, excess);
     }
     holds::remove_expired(txn);
     anomalies::remove_expired(txn);
@@ -88,34 +92,26 @@ fn fence_stuck_drainers(txn: &mut GroupTxn<'_>) {
     }
 }
 
-fn prune(txn: &mut GroupTxn<'_>) {
+fn prune_stale(txn: &mut GroupTxn<'_>) {
     let retention = millis(txn.context.settings.stale_member_retention_ms);
     let now = txn.now;
     let stale = members_where(txn, |member| {
         !member.is_live() && member.terminated_at.is_none_or(|at| now.since(at) >= retention)
     });
-    let stale = stale.into_iter().chain(excess_terminated_members(txn)).collect::<BTreeSet<_>>();
-    txn.group.members.retain(|id, _| !stale.contains(id));
-    for id in stale {
+    prune(txn, stale.into_iter().collect());
+}
+
+fn prune(txn: &mut GroupTxn<'_>, ids: BTreeSet<String>) {
+    if ids.is_empty() {
+        return;
+    }
+    txn.group.members.retain(|id, _| !ids.contains(id));
+    for id in ids {
         txn.group.correction_starters.retain(|starter| starter.member_id != id);
         txn.touched.shift_remove(&id);
         txn.removed.push(id);
         txn.metadata_changed = true;
     }
-}
-
-/// Returns the oldest terminated members beyond [`MAX_TERMINATED_MEMBERS`].
-fn excess_terminated_members(txn: &GroupTxn<'_>) -> Vec<String> {
-    let mut terminal: Vec<_> = txn
-        .group
-        .members
-        .iter()
-        .filter(|(_, member)| !member.is_live())
-        .map(|(id, member)| (member.terminated_at, id))
-        .collect();
-    let excess = terminal.len().saturating_sub(MAX_TERMINATED_MEMBERS);
-    terminal.sort_unstable();
-    terminal.into_iter().take(excess).map(|(_, id)| id.clone()).collect()
 }
 
 /// Restarts timers that wait for routing leases, after a Redis clock jump.

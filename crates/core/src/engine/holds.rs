@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet};
 
+use super::correction::claims;
 use super::txn::GroupTxn;
 use crate::model::group::{Hold, HoldCause};
 
@@ -32,6 +33,12 @@ pub(crate) fn set(
     if until <= txn.now || shards.is_empty() || is_skipped {
         return;
     }
+    txn.metadata_changed = true;
+    if shards.len() > txn.group.hold_capacity(id, instance_id.as_deref()) {
+        // Blocking every grant is as safe as the holds, and takes no space.
+        txn.group.grants_from = txn.group.grants_from.max(Some(until));
+        return;
+    }
     // Keep one hold per incarnation and shard, so that repeated fencing cannot grow the metadata.
     let mut held_before = BTreeMap::new();
     txn.group.holds.retain(|hold| {
@@ -58,7 +65,6 @@ pub(crate) fn set(
             follows_lease: false,
         });
     }
-    txn.metadata_changed = true;
 }
 
 /// Lifts the sender's holds if a newer request proves that it stopped reading.
@@ -84,6 +90,8 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     });
     let lifted = before - txn.group.holds.len();
     if lifted > 0 {
+        let claimed = txn.member(&request.member_id).map(|member| member.lease.lost_claims.clone());
+        claims::store_lost_claims(txn, &request.member_id, &claimed.unwrap_or_default());
         txn.metadata_changed = true;
         txn.stats.holds_lifted += u64::try_from(lifted).unwrap_or(u64::MAX);
     }

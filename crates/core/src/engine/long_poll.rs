@@ -20,7 +20,7 @@ use crate::model::member_map::MemberIds;
 /// An applied heartbeat whose response is delayed.
 #[derive(Clone, Debug)]
 pub struct ParkedHeartbeat {
-    /// The request, without its progress rows.
+    /// The request, without its progress rows and released shards, of which it can have any number.
     pub request: Arc<HeartbeatRequest>,
     /// Whether the wait has timed out.
     is_due: bool,
@@ -59,7 +59,12 @@ impl ParkedHeartbeat {
             revoking: to_set(&response.assignment.revoking_shards),
         };
         let heartbeat_at = group.members.get(&request.member_id)?.lease.last_heartbeat_at;
-        let request = HeartbeatRequest { shard_progress: Vec::new(), ..request.clone() };
+        let draining = request.revoking_shards.iter().filter(|report| !report.is_finished());
+        let request = HeartbeatRequest {
+            shard_progress: Vec::new(),
+            revoking_shards: draining.cloned().collect(),
+            ..request.clone()
+        };
         Some(ParkedHeartbeat { request: Arc::new(request), is_due: false, heartbeat_at, view })
     }
 }

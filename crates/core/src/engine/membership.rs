@@ -16,6 +16,7 @@ use super::{anomalies, correction, holds, longest_lease, ownership};
 use crate::config::millis;
 use crate::model::group::HoldCause;
 use crate::model::member::{LeaseState, Member, Superseded, Termination};
+use crate::model::size::{self, MAX_SUPERSEDED_BYTES};
 use crate::model::warning::WarningKind;
 
 /// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.
@@ -78,6 +79,10 @@ pub(crate) fn check_incarnation(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
             "another incarnation of this member has been accepted: rejoin with epoch 0",
         ));
     }
+    if let Some(rejection) = reserve_bytes(txn, 0, request.instance_id.as_deref().map_or(0, size::text_bytes))
+    {
+        return Some(rejection);
+    }
     if let Some(member) = txn.change(&request.member_id) {
         member.instance_id.clone_from(&request.instance_id);
     }
@@ -89,7 +94,7 @@ pub(crate) fn handle_unknown(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest)
     if request.member_epoch != HeartbeatEpoch::JOIN {
         return Outcome::Status(Status::UnknownMemberId, "unknown member: join with epoch 0".to_owned());
     }
-    if let Some(rejection) = check_member_limit(txn) {
+    if let Some(rejection) = check_member_limit(txn).or_else(|| reserve_join(txn, request)) {
         return rejection;
     }
     admit(txn, request);
@@ -102,7 +107,7 @@ pub(crate) fn handle_terminated(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
     let left = txn.member(&request.member_id).is_some_and(Member::has_left);
     match request.member_epoch {
         HeartbeatEpoch::JOIN => {
-            if let Some(rejection) = check_member_limit(txn) {
+            if let Some(rejection) = check_member_limit(txn).or_else(|| reserve_join(txn, request)) {
                 return rejection;
             }
             admit(txn, request);
@@ -164,17 +169,21 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
         (Some(sequence), Some(applied)) => sequence > applied,
         _ => false,
     };
-    if same_instance && newer {
-        admit(txn, request);
-        txn.emit(Transition::MemberRestarted { member_id: id.clone() });
-        return Outcome::Assignment;
-    }
+    let is_restart = same_instance && newer;
     let late_copy_of_instance =
         same_instance && member.has_heartbeat && request.metadata_version < member.join_metadata_version;
-    if late_copy_of_instance || same_request {
+    if !is_restart && (late_copy_of_instance || same_request) {
         return Outcome::retry("delayed duplicate of an earlier join");
     }
-    supersede(txn, request);
+    if let Some(rejection) = reserve_join(txn, request) {
+        return rejection;
+    }
+    if is_restart {
+        admit(txn, request);
+        txn.emit(Transition::MemberRestarted { member_id: id.clone() });
+    } else {
+        supersede(txn, request);
+    }
     Outcome::Assignment
 }
 
@@ -214,6 +223,27 @@ fn check_member_limit(txn: &GroupTxn<'_>) -> Option<Outcome> {
     })
 }
 
+/// Reserves the space for a join, which replaces the live member with the same ID.
+fn reserve_join(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
+    let id = &request.member_id;
+    let replaced = txn.member(id).filter(|member| member.is_live());
+    let freed = replaced.map_or(0, |member| size::member_bytes(id, member));
+    let texts = [request.member_name.as_ref(), request.instance_id.as_ref(), Some(&request.request_id)];
+    reserve_bytes(txn, freed, size::identity_bytes(id, texts))
+}
+
+/// Counts a change in the size of the live members, or rejects growth beyond the limit.
+fn reserve_bytes(txn: &mut GroupTxn<'_>, freed: usize, needed: usize) -> Option<Outcome> {
+    let limit = size::max_live_member_bytes(&txn.context.settings);
+    let total = txn.live_size().members.saturating_sub(freed) + needed;
+    if needed > freed && total > limit {
+        let error = CommandError::MembersTooLarge { group: txn.group.key.clone(), limit };
+        return Some(Outcome::Ready(Reply::Rejected(error)));
+    }
+    txn.live_size().members = total;
+    None
+}
+
 fn effective_sequence(request: &HeartbeatRequest) -> Option<u64> {
     request.instance_id.as_ref().and(request.sequence)
 }
@@ -236,6 +266,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     }
     superseded.retain(|one| Some(&one.instance_id) != request.instance_id.as_ref());
     prune_superseded(&mut superseded, txn);
+    fit_superseded(&mut superseded, former.as_ref(), txn);
     let same_instance = request.instance_id.is_some()
         && former.as_ref().is_some_and(|member| member.instance_id == request.instance_id);
     let sequence_before = former.as_ref().filter(|_| same_instance).and_then(|member| member.lease.sequence);
@@ -289,6 +320,17 @@ fn prune_superseded(superseded: &mut Vec<Superseded>, txn: &GroupTxn<'_>) {
         }
         superseded.remove(0);
     }
+}
+
+/// Drops a member's oldest incarnations while those of the whole group exceed their limit.
+fn fit_superseded(superseded: &mut Vec<Superseded>, former: Option<&Member>, txn: &mut GroupTxn<'_>) {
+    let replaced = former.filter(|member| member.is_live());
+    let freed = replaced.map_or(0, |member| size::superseded_bytes(&member.superseded));
+    let others = txn.live_size().superseded.saturating_sub(freed);
+    while !superseded.is_empty() && others + size::superseded_bytes(superseded) > MAX_SUPERSEDED_BYTES {
+        superseded.remove(0);
+    }
+    txn.live_size().superseded = others + size::superseded_bytes(superseded);
 }
 
 pub(crate) fn busy_workers(request: &HeartbeatRequest) -> u32 {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::{HeartbeatRequest, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{HeartbeatRequest, ShardProgress, ShardSet};
 
 use super::command::Outcome;
 use super::correction::claims;
@@ -126,11 +128,7 @@ fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, r
     }
     let lost = claims.minus(&allowed);
     claims::lift_own_holds(txn, id, &lost);
-    if txn.member(id).is_some_and(|member| member.lease.lost_claims != lost)
-        && let Some(member) = txn.touch(id)
-    {
-        member.lease.lost_claims = lost;
-    }
+    claims::store_lost_claims(txn, id, &lost);
 }
 
 fn fence_for_claims(
@@ -162,7 +160,7 @@ fn fence_for_claims(
 /// Grants newer than the report's version are kept, because the member has not seen them yet.
 fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     let id = &request.member_id;
-    let (progress, dropped) = progress_rows(request);
+    let (progress, dropped) = progress_rows(txn.group.key.stream_prefix(), request, &report);
     txn.stats.progress_rows_dropped += dropped;
     let Some(member) = txn.member(id) else { return };
     let stays = |shard: u32, grant: &Grant| {
@@ -201,20 +199,22 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     }
 }
 
-/// Returns one progress row per reported shard, and the number of rows dropped.
-fn progress_rows(request: &HeartbeatRequest) -> (Vec<rsc_protocol::ShardProgress>, u64) {
-    let reported: ShardSet = request
-        .owned_shards
-        .iter()
-        .map(|shard| shard.shard_index)
-        .chain(request.revoking_shards.iter().map(|report| report.shard.shard_index))
-        .collect();
+/// Returns one progress row per shard of the accepted `report`, and the number of rows dropped.
+///
+/// No text of the client is stored as it is, so that a row has a fixed maximum size.
+fn progress_rows(prefix: &str, request: &HeartbeatRequest, report: &Report) -> (Vec<ShardProgress>, u64) {
+    let valid_id = |text: Option<&str>| Some(text?.parse::<EntryId>().ok()?.to_string());
     let mut seen = ShardSet::new();
     let rows: Vec<_> = request
         .shard_progress
         .iter()
-        .filter(|row| reported.contains(row.shard.shard_index) && seen.insert(row.shard.shard_index))
-        .cloned()
+        .filter(|row| report.contains(row.shard.shard_index) && seen.insert(row.shard.shard_index))
+        .map(|row| ShardProgress {
+            stream_key: shard_key(prefix, row.shard.shard_index),
+            last_delivered_id: valid_id(row.last_delivered_id.as_deref()),
+            last_acked_id: valid_id(row.last_acked_id.as_deref()),
+            ..*row
+        })
         .collect();
     let dropped = request.shard_progress.len() - rows.len();
     (rows, u64::try_from(dropped).unwrap_or(u64::MAX))

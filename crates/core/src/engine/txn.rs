@@ -10,6 +10,7 @@ use crate::config::{Settings, millis};
 use crate::model::group::Group;
 use crate::model::member::Member;
 use crate::model::member_map::{MemberIds, Targets};
+use crate::model::size::LiveSize;
 use crate::model::warning::Anomaly;
 
 /// A group being modified, with tracking of the changes to persist.
@@ -41,6 +42,7 @@ pub(crate) struct GroupTxn<'c> {
     pub(crate) still_unconfirmed: BTreeSet<String>,
     pub(crate) anomalies: Vec<Anomaly>,
     pub(crate) stats: DecisionStats,
+    live_size: Option<LiveSize>,
 }
 
 impl<'c> GroupTxn<'c> {
@@ -63,7 +65,15 @@ impl<'c> GroupTxn<'c> {
             still_unconfirmed: BTreeSet::new(),
             anomalies: Vec::new(),
             stats: DecisionStats::default(),
+            live_size: None,
         }
+    }
+
+    /// Returns the size of the live members, which the caller must update when it admits one.
+    ///
+    /// It is measured once, so members that are terminated later in the batch still count.
+    pub(crate) fn live_size(&mut self) -> &mut LiveSize {
+        self.live_size.get_or_insert_with(|| self.group.live_size())
     }
 
     /// Marks a client-visible change. The version increases once per transaction.

@@ -9,9 +9,6 @@ use super::member_map::with_targets;
 use super::routing::MAX_INDEX_AGE;
 use crate::config::{Settings, millis};
 
-/// The most terminated members a group retains, regardless of the retention period.
-pub(crate) const MAX_TERMINATED_MEMBERS: usize = 1_000;
-
 impl Group {
     /// Returns the earliest time at which a lease, hold or other timer expires.
     #[must_use]
@@ -68,7 +65,7 @@ impl Group {
         if self.is_correcting() {
             return None;
         }
-        // A newly terminated member may exceed `MAX_TERMINATED_MEMBERS`.
+        // A newly terminated member may exceed the limits on terminated members.
         let live = changed.map(|id| self.members.get(id).filter(|member| member.is_live()));
         let next = self.next_deadline_with(live.collect::<Option<Vec<_>>>()?.into_iter(), settings);
         Some(next.map_or(until, |next| next.min(until)))
@@ -133,7 +130,7 @@ impl Group {
 
     /// Returns whether the next transaction must prune terminated members.
     pub(crate) fn has_excess_terminated_members(&self) -> bool {
-        self.members.values().filter(|member| !member.is_live()).count() > MAX_TERMINATED_MEMBERS
+        !self.excess_terminated_members().is_empty()
     }
 
     /// Sets a deadline for each member that must release shards, and clears the others.

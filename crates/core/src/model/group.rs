@@ -47,7 +47,8 @@ pub struct Group {
     pub holds: Vec<Hold>,
     /// The last fencing token issued for each shard.
     pub fencing_tokens: foldhash::HashMap<u32, FencingToken>,
-    /// Blocks grants until the leases of a deleted group with the same name have expired.
+    /// Blocks all grants while readers may exist that have no hold: the members of a deleted group
+    /// with the same name, or parties whose holds exceeded the size limit.
     pub grants_from: Option<Timestamp>,
     /// The longest member lease that any instance issues. `None` if another implementation wrote
     /// the group. Read it through [`Group::longest_lease_ms`].

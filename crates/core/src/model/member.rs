@@ -98,7 +98,8 @@ pub struct LeaseState {
     /// The `requestedAt` of the correction in which `sent_version` was sent.
     #[serde(rename = "answeredAtRound", skip_serializing_if = "Option::is_none")]
     pub sent_in_correction: Option<Timestamp>,
-    /// Shards in the member's last report that it does not own according to Redis.
+    /// Shards in the member's last report that are on hold for it, because it does not own them
+    /// according to Redis.
     #[serde(skip_serializing_if = "ShardSet::is_empty")]
     pub lost_claims: ShardSet,
 }
@@ -205,6 +206,8 @@ impl Member {
         self.revoking.clear();
         self.rebalance_deadline_at = None;
         self.unconfirmed = None;
+        self.lease.shard_progress = Vec::new();
+        self.lease.lost_claims = ShardSet::new();
     }
 
     /// Returns the shards of `target` that are granted and not revoked, but not reported.

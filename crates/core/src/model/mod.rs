@@ -8,5 +8,6 @@ pub(crate) mod member_map;
 pub(crate) mod migration;
 pub(crate) mod ordering;
 pub(crate) mod routing;
+pub(crate) mod size;
 pub(crate) mod tombstone;
 pub(crate) mod warning;

@@ -15,7 +15,9 @@ pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
     }
     match entry["transitions"].as_array() {
         Some(transitions) => {
-            transitions.iter().map(|transition| escaped(&describe_transition(transition))).collect()
+            let omitted = entry["omittedTransitions"].as_u64().map(|count| format!("and {count} more"));
+            let lines = transitions.iter().map(|transition| escaped(&describe_transition(transition)));
+            lines.chain(omitted).collect()
         }
         None => vec![escaped(&entry.to_string())],
     }

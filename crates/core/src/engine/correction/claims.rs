@@ -36,14 +36,21 @@ fn set_holds(
     let party =
         CorrectionParty { member_id: request.member_id.clone(), instance_id: request.instance_id.clone() };
     let now = txn.now;
-    let Some(correction) = &mut txn.group.metadata_correction else {
+    let Some(correction) = &txn.group.metadata_correction else {
         return;
     };
     if shards.is_empty() || correction.hold_setters.contains(&party) {
         return;
     }
-    correction.hold_setters.push(party);
-    correction.updated_at = now;
+    // The party's entry in `hold_setters` takes the space of one hold.
+    let Some(room) = txn.group.hold_capacity(&party.member_id, party.instance_id.as_deref()).checked_sub(1)
+    else {
+        return;
+    };
+    if let Some(correction) = &mut txn.group.metadata_correction {
+        correction.hold_setters.push(party);
+        correction.updated_at = now;
+    }
     let sequence = request.instance_id.as_ref().and(request.sequence);
     // After a restart of the correction, extend existing holds instead of duplicating them.
     let mut found = ShardSet::new();
@@ -61,7 +68,7 @@ fn set_holds(
     }
     let existing = txn.group.holds.iter().filter(|hold| hold.cause == HoldCause::LostFuture).count();
     let capacity = (4 * txn.group.read_set().len() + MAX_EXTRA_HOLDS).saturating_sub(existing);
-    for shard_index in shards.minus(&found).iter().take(capacity) {
+    for shard_index in shards.minus(&found).iter().take(capacity.min(room)) {
         txn.group.holds.push(Hold {
             shard_index,
             member_id: request.member_id.clone(),
@@ -107,10 +114,19 @@ pub(crate) fn hold_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequ
     let Some(member) = txn.member(id) else { return };
     let lost = claims.minus(&member.ownership());
     let until = member.lease.member_lease_expires_at;
-    let changed = member.lease.lost_claims != lost;
     set_holds(txn, request, &lost, until, true);
-    if changed && let Some(member) = txn.touch(id) {
-        member.lease.lost_claims = lost;
+    store_lost_claims(txn, id, &lost);
+}
+
+/// Stores which of the member's correction holds it still claims.
+///
+/// Claims without a hold are left out, so that the limit on holds also applies here.
+pub(crate) fn store_lost_claims(txn: &mut GroupTxn<'_>, id: &str, claims: &ShardSet) {
+    let held: ShardSet = own_holds(txn, id).iter().filter(|shard| claims.contains(*shard)).collect();
+    if txn.member(id).is_some_and(|member| member.lease.lost_claims != held)
+        && let Some(member) = txn.touch(id)
+    {
+        member.lease.lost_claims = held;
     }
 }
 

@@ -7,6 +7,7 @@
 use rsc_protocol::HeartbeatRequest;
 
 use crate::engine::txn::GroupTxn;
+use crate::model::size::{MAX_STARTER_BYTES, party_bytes};
 
 const DEBT_PER_SUSPENDED_MS: i64 = 2;
 /// The debt, in leases, at which a member's evidence is ignored.
@@ -22,6 +23,11 @@ const MAX_STARTS_PER_MEMBER_ID: usize = 16;
 pub(super) fn allow_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     let debt_is_below = |leases: i64| debt(txn) < txn.longest_lease().saturating_mul(leases);
     let starters = txn.group.correction_starters.iter();
+    let sizes =
+        starters.clone().map(|starter| party_bytes(&starter.member_id, starter.instance_id.as_deref()));
+    if sizes.sum::<usize>() >= MAX_STARTER_BYTES {
+        return false;
+    }
     match txn.member(&request.member_id) {
         Some(member) if member.instance_id == request.instance_id => debt_is_below(MEMBER_DEBT_LIMIT),
         Some(_) => {

@@ -5,4 +5,5 @@ mod eviction;
 mod incarnations;
 mod join_and_leave;
 mod mixed_leases;
+mod size_limits;
 mod timers;
