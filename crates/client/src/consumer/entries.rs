@@ -58,6 +58,12 @@ impl MessageId {
         let (millis, number) = id.split_once('-').unwrap_or((id, "0"));
         MessageId(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
     }
+
+    /// Returns the start of the range after this ID. Redis rejects such a range after the highest
+    /// possible ID, so that range contains the ID itself.
+    pub(crate) fn range_after(self) -> String {
+        if self == MessageId(u64::MAX, u64::MAX) { self.to_string() } else { format!("({self}") }
+    }
 }
 
 impl std::fmt::Display for MessageId {

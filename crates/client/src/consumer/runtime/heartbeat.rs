@@ -29,6 +29,10 @@ const PERMANENT_ERROR_BACKOFF: Duration = Duration::from_secs(3);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A rejoin that is blocked for this many polls appears in the health report.
 const REJOIN_POLLS_BEFORE_REPORT: u32 = 20;
+/// This many `RETRY` responses in a row are logged as a warning. Fewer are normal.
+const RETRIES_BEFORE_WARNING: u64 = 3;
+/// The warning is repeated after this many more.
+const RETRIES_BETWEEN_WARNINGS: u64 = 30;
 
 /// Sends heartbeats until the member terminates.
 pub(crate) async fn run(member: Arc<Member>, commands: UnboundedReceiver<Command>) {
@@ -74,6 +78,8 @@ struct HeartbeatLoop<'a> {
     logged_error: Option<RequestError>,
     /// The last response reason logged and whether it meant a missing group, to suppress repeats.
     logged_reason: (String, bool),
+    /// The number of `RETRY` responses in a row.
+    retries: u64,
 }
 
 impl<'a> HeartbeatLoop<'a> {
@@ -99,6 +105,7 @@ impl<'a> HeartbeatLoop<'a> {
             in_flight: Fuse::terminated(),
             logged_error: None,
             logged_reason: Default::default(),
+            retries: 0,
         }
     }
 
@@ -173,11 +180,12 @@ impl<'a> HeartbeatLoop<'a> {
         self.member.status.lock().last_error = Some(error.to_string());
         let retry_after =
             if error.is_permanent() { Some(PERMANENT_ERROR_BACKOFF) } else { error.retry_after() };
-        // Log the first failure, and after that only new permanent errors.
-        if error.is_permanent() && self.logged_error.as_ref().and_then(RequestError::code) != error.code() {
+        // Log the first failure, and after that only errors with a new code.
+        let is_new = self.logged_error.as_ref().and_then(RequestError::code) != error.code();
+        if error.is_permanent() && is_new {
             tracing::error!(member, %error, "heartbeat rejected; retrying");
             self.logged_error = Some(error);
-        } else if self.logged_error.is_none() {
+        } else if self.logged_error.is_none() || (is_new && error.code().is_some()) {
             tracing::warn!(member, %error, "heartbeat failed; retrying");
             self.logged_error = Some(error);
         }
@@ -196,6 +204,11 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     fn log_reason(&mut self, request: &HeartbeatRequest, response: &HeartbeatResponse) {
+        self.retries = if response.status == Status::Retry { self.retries + 1 } else { 0 };
+        if self.retries % RETRIES_BETWEEN_WARNINGS == RETRIES_BEFORE_WARNING {
+            let (member, reason) = (self.member.id(), &response.reason);
+            tracing::warn!(member, retries = self.retries, reason, "coordinator keeps requesting retries");
+        }
         // A join needs no prior membership, so this status can only refer to the group.
         let group_missing =
             response.status == Status::UnknownMemberId && request.member_epoch == HeartbeatEpoch::JOIN;
@@ -348,6 +361,7 @@ async fn wait_for_lost_shards(member: &Member) {
     for poll in 1.. {
         let Some(description) = member.all_sessions().iter().find_map(active_work) else { return };
         if poll == REJOIN_POLLS_BEFORE_REPORT {
+            tracing::warn!(member = member.id(), reason = description, "rejoin is blocked");
             member.status.lock().last_error = Some(description);
         }
         tokio::time::sleep(REJOIN_POLL_INTERVAL).await;

@@ -73,7 +73,7 @@ impl PendingScan {
             query.arg("IDLE").arg(min_idle_ms);
         }
         query
-            .arg(format!("({}", self.after))
+            .arg(self.after.range_after())
             .arg(before.map_or("+".to_owned(), |id| format!("({id}")))
             .arg(PAGE_SIZE);
         let rows = entries::parse_pending(send(session, &query).await?).map_err(CommandError::Unknown)?;

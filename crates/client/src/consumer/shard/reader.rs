@@ -209,7 +209,7 @@ impl<'a> Reader<'a> {
         let session = self.session;
         let (context, stream) = (&session.context, session.key());
         let mut query = claims::command("XPENDING", context, stream);
-        query.arg(format!("({}", self.known_up_to)).arg("+").arg(1);
+        query.arg(self.known_up_to.range_after()).arg("+").arg(1);
         let commands = [read_command(context, stream, count, ">"), query];
         let send_within = || session.lease.remaining().saturating_sub(LEASE_MARGIN);
         let mut replies =
@@ -221,6 +221,7 @@ impl<'a> Reader<'a> {
         let pending = reply().and_then(|rows| entries::parse_pending(rows).map_err(CommandError::Unknown));
         // After a failure, the messages just read are pending, so a scan claims them in order.
         let lowest = pending.inspect_err(|_| self.scan = Some(PendingScan::full()))?.pop().map(|row| row.id);
+        let lowest = lowest.filter(|lowest| *lowest > self.known_up_to);
         context.redis_activity.record_success();
         let first = slots.first().map(|slot| slot.entry.position);
         if lowest.is_some_and(|lowest| first.is_none_or(|first| lowest < first)) {
