@@ -129,6 +129,9 @@ impl CoordinatorError {
             {
                 "upgrade the coordinator"
             }
+            Corruption::Decode(error) if matches!(**error, LoadError::Oversized { .. }) => {
+                "force the deletion of the group, and create it again"
+            }
             _ => "repair it, or force the deletion of the group",
         };
         Self::new(ErrorCode::GroupMetadataCorrupt, message).with_hint(hint).with_source(cause)

@@ -52,8 +52,13 @@ pub(crate) async fn list(
     limit: usize,
 ) -> Result<DeadLetterList> {
     let queue = Queue::open(services, group, key).await?;
-    let lowest = after.map_or(EntryId::MIN, |id| id.next().unwrap_or(id));
-    let page = queue.read(MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit }).await?;
+    let page = match after.map_or(Some(EntryId::MIN), EntryId::next) {
+        Some(lowest) => {
+            let range = MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit };
+            queue.read(range, None).await?
+        }
+        None => MessagePage::default(),
+    };
     Ok(DeadLetterList {
         next: page.messages.last().filter(|_| page.more).map(|message| message.id),
         messages: page.messages.iter().filter(|message| queue.owns(message)).map(to_api_message).collect(),
@@ -129,8 +134,12 @@ impl Queue {
         Ok(Queue { services: Arc::clone(services), group: group.clone(), created_at, key, skipped })
     }
 
-    async fn read(&self, range: MessageRange) -> Result<MessagePage> {
-        let page = self.services.store.read_stream(&self.key, &range).await;
+    /// Reads a page in order to apply `action`. Only a redrive needs all of a very large message.
+    async fn read(&self, range: MessageRange, action: Option<DeadLetterAction>) -> Result<MessagePage> {
+        let page = match action {
+            Some(DeadLetterAction::Redrive) => self.services.store.read_stream(&self.key, &range).await,
+            _ => self.services.store.preview_stream(&self.key, &range).await,
+        };
         let page = page.map_err(failed("read dead letters", &self.key))?;
         report_progress();
         match page.key_type.as_deref() {
@@ -157,7 +166,7 @@ impl Queue {
         // Fix the end first, so that messages that fail again are not redriven again.
         let newest =
             MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
-        let end = self.read(newest).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
+        let end = self.read(newest, None).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
         Ok(DeadLetterChange {
             consumer_group: self.group.consumer_group().to_owned(),
             created_at: self.created_at,
@@ -173,7 +182,7 @@ impl Queue {
         let (mut count, mut missing, mut rest) = (0, change.ids.clone(), Some(range_of(change)));
         while let Some(range) = rest {
             let selected;
-            (selected, rest) = self.select(range, &change.ids).await?;
+            (selected, rest) = self.select(range, &change.ids, None).await?;
             count += selected.len() as u64;
             for message in selected {
                 missing.remove(&message.id);
@@ -205,11 +214,12 @@ impl Queue {
         &self,
         range: MessageRange,
         ids: &BTreeSet<EntryId>,
+        action: Option<DeadLetterAction>,
     ) -> Result<(Vec<StreamMessage>, Option<MessageRange>)> {
         if self.services.runtime.shutdown.is_terminating() {
             return Err(CoordinatorError::terminating());
         }
-        let MessagePage { mut messages, more, .. } = self.read(range).await?;
+        let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
         let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
         messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
         if ids.is_empty() && self.key != dead_letter_key(&self.group) {
@@ -233,7 +243,7 @@ impl Queue {
             let message = format!("group {} was deleted and created again", self.group);
             return Err(CoordinatorError::new(ErrorCode::GroupNotFound, message));
         }
-        let (selected, rest) = self.select(range, &change.ids).await?;
+        let (selected, rest) = self.select(range, &change.ids, Some(change.action)).await?;
         stream_lock::renew(&self.services, self.group.stream_prefix(), token).await?;
         let results = match change.action {
             DeadLetterAction::Redrive if !selected.is_empty() => self.append(&selected).await?,

@@ -30,7 +30,8 @@ const MAX_CONCURRENT_READS: usize = 4;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_CACHED_GROUPS: u64 = 1_000;
-const MAX_CACHED_MESSAGES_KIB: u64 = 64 * 1024;
+/// For the pages of messages, and again for those of histories.
+const MAX_CACHED_PAGES_KIB: u64 = 16 * 1024;
 
 /// A group and its metadata version.
 type GroupVersion = (GroupKey, MetadataVersion);
@@ -55,8 +56,16 @@ impl Default for StreamReader {
             Cache::builder().max_capacity(MAX_CACHED_GROUPS).time_to_live(CACHE_TTL).build()
         }
         let messages = Cache::builder()
-            .weigher(|_, page: &Arc<MessagePage>| kibibytes(page))
-            .max_capacity(MAX_CACHED_MESSAGES_KIB)
+            .weigher(|_, page: &Arc<MessagePage>| {
+                let fields = page.messages.iter().flat_map(|message| &message.fields);
+                kibibytes(fields.map(|(name, value)| name.len() + value.len()))
+            })
+            .max_capacity(MAX_CACHED_PAGES_KIB)
+            .time_to_live(CACHE_TTL)
+            .build();
+        let histories = Cache::builder()
+            .weigher(|_, page: &Arc<HistoryPage>| kibibytes(page.entries.iter().map(|(_, text)| text.len())))
+            .max_capacity(MAX_CACHED_PAGES_KIB)
             .time_to_live(CACHE_TTL)
             .build();
         StreamReader {
@@ -65,15 +74,14 @@ impl Default for StreamReader {
             pending: group_cache(),
             waits: group_cache(),
             messages,
-            histories: group_cache(),
+            histories,
         }
     }
 }
 
-/// Estimates a page's memory use, including per-field overhead.
-fn kibibytes(page: &MessagePage) -> u32 {
-    let fields = page.messages.iter().flat_map(|message| &message.fields);
-    let bytes: usize = fields.map(|(name, value)| name.len() + value.len() + 64).sum();
+/// Estimates a page's memory use from the lengths of its fields.
+fn kibibytes(lengths: impl Iterator<Item = usize>) -> u32 {
+    let bytes: usize = lengths.map(|length| length + 64).sum();
     u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX)
 }
 
@@ -140,6 +148,8 @@ impl StreamReader {
         let range = MessageRange { lowest, highest, newest_first, limit: query.limit };
         let fetch = self.limited("messages", key, services.store.messages(prefix, shard, &range));
         let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
+        // The cache enforces its capacity only here, or after many more insertions.
+        self.messages.run_pending_tasks().await;
         let page = page.map_err(Arc::unwrap_or_clone)?;
         let is_stream = page.key_type.as_deref() == Some("stream");
         if !is_stream && !group.known_shards().contains(shard) {
@@ -165,6 +175,7 @@ impl StreamReader {
         }
         let fetch = self.limited("history", key, services.store.history(key, before, limit));
         let page = self.histories.try_get_with((key.clone(), before, limit), fetch).await;
+        self.histories.run_pending_tasks().await;
         let page = page.map_err(Arc::unwrap_or_clone)?;
 
         Ok(HistoryResponse {
@@ -252,5 +263,6 @@ fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) 
 pub(crate) fn to_api_message(message: &rsc_store::StreamMessage) -> Message {
     let text = rsc_protocol::monitoring::FieldText;
     let pair = |(name, value): &(Vec<u8>, Vec<u8>)| (text(name.clone()), text(value.clone()));
-    Message { id: message.id, fields: message.fields.iter().map(pair).collect() }
+    let fields = message.fields.iter().map(pair).collect();
+    Message { id: message.id, fields, omitted_bytes: message.omitted_bytes }
 }

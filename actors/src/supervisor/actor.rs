@@ -1,6 +1,7 @@
 //! The supervisor actor.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, WrapFuture};
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -11,6 +12,8 @@ use crate::group::grace::version_poll_interval;
 use crate::message::ActorEnded;
 use crate::metrics;
 use crate::services::Services;
+
+const TOMBSTONE_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Restarts crashed group actors and schedules the periodic [`discovery`](super::discovery) jobs.
 ///
@@ -44,6 +47,17 @@ impl Supervisor {
         }));
     }
 
+    fn remove_tombstones(&mut self, ctx: &mut Context<Self>) {
+        let services = Arc::clone(&self.services);
+        let job = async move { services.store.remove_expired_tombstones().await };
+        ctx.spawn(job.into_actor(self).map(|result, _, ctx| {
+            if let Err(error) = result {
+                tracing::warn!(%error, "failed to remove expired tombstones");
+            }
+            ctx.run_later(TOMBSTONE_CHECK_INTERVAL, Self::remove_tombstones);
+        }));
+    }
+
     fn poll_versions(&mut self, ctx: &mut Context<Self>) {
         let job = actix_rt::spawn(discovery::poll_active_groups(Arc::clone(&self.services)));
         ctx.spawn(job.into_actor(self).map(|result, actor, ctx| {
@@ -68,6 +82,7 @@ impl Actor for Supervisor {
         }
         ctx.spawn(shutdown.terminating().into_actor(self).map(|(), _, ctx| ctx.stop()));
         ctx.run_later(version_poll_interval(self.services.settings.shortest_lease()), Self::poll_versions);
+        ctx.run_later(TOMBSTONE_CHECK_INTERVAL, Self::remove_tombstones);
         self.refresh_index(ctx);
     }
 }

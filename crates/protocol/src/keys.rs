@@ -68,6 +68,12 @@ impl Keys {
         format!("{}:groups", self.prefix)
     }
 
+    /// The set of tombstone keys, which coordinators remove when they are old enough (ADR 0043).
+    #[must_use]
+    pub fn tombstones(&self) -> String {
+        format!("{}:tombstones", self.prefix)
+    }
+
     /// The hash of stream settings, with one field per stream prefix (ADR 0035).
     #[must_use]
     pub fn streams(&self) -> String {

@@ -279,6 +279,10 @@ pub struct Message {
     pub id: EntryId,
     /// Field names and values in stored order. Names may repeat.
     pub fields: Vec<(FieldText, FieldText)>,
+    /// The bytes missing from `fields` because the message is larger than a page (4 MiB). Absent if
+    /// the message is complete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted_bytes: Option<u64>,
 }
 
 /// Response of `GET …/history`.

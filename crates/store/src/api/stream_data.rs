@@ -64,7 +64,12 @@ pub trait StreamData: Send + Sync + 'static {
         Ok((Timestamp::MIN, 0))
     }
 
-    /// Reads messages from the stream at `key`. A page ends early at about 4 MiB.
+    /// Like [`Self::read_stream`], but shortens a message that is larger than a page.
+    async fn preview_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
+        self.read_stream(key, range).await
+    }
+
+    /// Reads complete messages from the stream at `key`: at most 4 MiB, or one larger message.
     async fn read_stream(&self, _key: &str, _range: &MessageRange) -> Result<MessagePage, StoreError> {
         Ok(MessagePage::default())
     }

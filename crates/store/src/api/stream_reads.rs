@@ -78,7 +78,7 @@ pub trait StreamReads: Send + Sync + 'static {
         shards: &ShardSet,
     ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError>;
 
-    /// Reads messages from a shard. A page ends early at about 4 MiB.
+    /// Reads messages from a shard. A page has at most 4 MiB, and a larger message is shortened.
     async fn messages(
         &self,
         stream_prefix: &str,
@@ -206,6 +206,8 @@ pub struct StreamMessage {
     pub id: EntryId,
     /// Field names and values in stored order.
     pub fields: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The bytes missing from `fields`, if the message was shortened to fit into a page.
+    pub omitted_bytes: Option<u64>,
 }
 
 /// One page of a history.

@@ -118,8 +118,7 @@ pub trait MetadataStore: Send + Sync + 'static {
         write: &Write,
     ) -> WriteOutcome;
 
-    /// Deletes the metadata and history, writes `tombstone` with a one-day TTL and releases the
-    /// mutex.
+    /// Deletes the metadata and history, writes `tombstone` and releases the mutex.
     ///
     /// Without `expected`, the metadata key is deleted even if it is corrupt or of the wrong type.
     /// Nothing is deleted if the history or tombstone key has the wrong type, because it may belong
@@ -165,8 +164,15 @@ pub trait GroupIndex: Send + Sync + 'static {
     /// Adds the group to the index.
     async fn index_add(&self, group: &GroupKey) -> Result<(), StoreError>;
 
-    /// Removes the group from the index.
+    /// Removes a deleted group from the index, and schedules the removal of its tombstone.
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError>;
+
+    /// Removes the scheduled tombstones that are older than [`Tombstone::TTL_MS`].
+    ///
+    /// Does nothing in a store that expires them by itself.
+    async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
 }
 
 /// Locks streams, and creates, checks and deletes their shards.

@@ -22,6 +22,7 @@ mod settings;
 mod stream_admin;
 mod stream_data;
 mod stream_reads;
+mod tombstones;
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use rsc_core::{RoutingState, StoreVersion, Tombstone, Write, WriteKind};
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_redis::{CommandError, ConnectionRole, Deployment, IoRuntime, RedisClient, SettingsError};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tracing::Instrument;
 
@@ -58,6 +60,8 @@ pub struct RedisStore {
     keys: Keys,
     client: RedisClient,
     mutex_ttl: String,
+    max_metadata_bytes: String,
+    page_permits: Semaphore,
     command_timeout: Duration,
     connect_timeout: Duration,
     wait_replicas: u32,
@@ -84,6 +88,8 @@ impl RedisStore {
             keys: settings.keys.clone(),
             client,
             mutex_ttl: settings.mutex_ttl.as_millis().to_string(),
+            max_metadata_bytes: settings.max_metadata_bytes.to_string(),
+            page_permits: Semaphore::new(stream_reads::MAX_CONCURRENT_PAGES),
             command_timeout: settings.command_timeout,
             connect_timeout: settings.connection.connect_timeout,
             wait_replicas: settings.wait_replicas,
@@ -283,6 +289,7 @@ impl MetadataStore for RedisStore {
                     &revision,
                     &live_revision,
                     &write_id,
+                    &self.max_metadata_bytes,
                 ],
             )
             .await
@@ -369,10 +376,8 @@ impl MetadataStore for RedisStore {
         let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
         let checked = if expected.is_some() { "1" } else { "0" };
         let [revision, live_revision, write_id] = version_args(expected.unwrap_or(&StoreVersion::default()));
-        let ttl = Tombstone::TTL_MS.to_string();
         let fields = tombstone.map(tombstone_fields);
-        let mut arguments: Vec<&str> =
-            vec![token.as_str(), checked, &revision, &live_revision, &write_id, &ttl];
+        let mut arguments: Vec<&str> = vec![token.as_str(), checked, &revision, &live_revision, &write_id];
         arguments.extend(fields.iter().flatten().flat_map(|(name, text)| [*name, text.as_str()]));
         let keys = [metadata.as_str(), &mutex, &self.keys.history(group), &self.keys.tombstone(group)];
         let reply = self.run(&SCRIPTS.delete, &keys, &arguments).await;
@@ -384,7 +389,7 @@ impl MetadataStore for RedisStore {
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
         let (metadata, tombstone) = (self.keys.metadata(group), self.keys.tombstone(group));
         let keys = [metadata.as_str(), &tombstone, &self.keys.mutex(group)];
-        let reply = self.run::<&str>(&SCRIPTS.read, &keys, &[]).await;
+        let reply = self.run(&SCRIPTS.read, &keys, &[&self.max_metadata_bytes]).await;
         reply::parse_read(reply.map_err(CommandError::into_error)?)
     }
 
@@ -429,6 +434,18 @@ impl GroupIndex for RedisStore {
     }
 
     async fn index_remove(&self, group: &GroupKey) -> Result<(), StoreError> {
+        match self.track_tombstone(group).await {
+            Ok(()) => {}
+            // A tombstone that stays does less harm than an index entry that does.
+            Err(error @ StoreError::Rejected(_)) => {
+                tracing::warn!(%group, %error, "failed to schedule the removal of a tombstone");
+            }
+            Err(error) => return Err(error),
+        }
         self.index_command("SREM", "index_remove", group).await.map(|_| ())
+    }
+
+    async fn remove_expired_tombstones(&self) -> Result<(), StoreError> {
+        tombstones::remove_expired(self).await
     }
 }

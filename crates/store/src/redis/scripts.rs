@@ -53,6 +53,8 @@ scripts! {
     renew_leases: lua!("renew_leases"),
     create: lua!("common", "create"),
     delete: lua!("common", "delete"),
+    expire_tombstone: lua!("expire_tombstone"),
+    page: lua!("page"),
     read: lua!("common", "read"),
     lock: lua!("common", "lock"),
     unlock: lua!("common", "unlock"),

@@ -22,9 +22,20 @@ pub struct RedisSettings {
     pub wait_replicas: u32,
     /// Whether the audit trail is stored in Redis.
     pub audit_enabled: bool,
+    /// Larger group metadata is reported as unreadable instead of being loaded.
+    pub max_metadata_bytes: u64,
 }
 
 impl RedisSettings {
+    /// Returns a metadata limit that no group of this size can reach (protocol: "Size limits").
+    #[must_use]
+    pub fn metadata_limit(max_members: u64, max_shards: u64) -> u64 {
+        const BYTES_PER_STEP: u64 = 64 << 20;
+        const MEMBERS_OR_SHARDS_PER_STEP: u64 = 10_000;
+        let steps = max_members.max(max_shards).div_ceil(MEMBERS_OR_SHARDS_PER_STEP).max(1);
+        steps.saturating_mul(BYTES_PER_STEP)
+    }
+
     /// Creates settings with two connections, a 5 s mutex TTL and a 2 s command timeout.
     #[must_use]
     pub fn new(url: impl Into<String>) -> Self {
@@ -40,6 +51,7 @@ impl RedisSettings {
             command_timeout: Duration::from_secs(2),
             wait_replicas: 0,
             audit_enabled: false,
+            max_metadata_bytes: Self::metadata_limit(0, 0),
         }
     }
 

@@ -10,6 +10,7 @@ use rsc_protocol::monitoring::EntryId;
 use super::RedisStore;
 use super::reply::{bytes, number, optional, parse_id, row, text, timestamp, unexpected};
 use super::scripts::SCRIPTS;
+use super::stream_reads::Oversized;
 use crate::api::stream_data::{NewMessage, StreamData, StreamSettings, Trim};
 use crate::api::stream_reads::{MessagePage, MessageRange};
 use crate::api::types::StoreError;
@@ -84,7 +85,11 @@ impl StreamData for RedisStore {
     }
 
     async fn read_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
-        self.page(key, range).await
+        self.page(key, range, Oversized::Keep).await
+    }
+
+    async fn preview_stream(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
+        self.page(key, range, Oversized::Shorten).await
     }
 
     async fn append(&self, messages: &[NewMessage]) -> Result<Vec<Result<bool, StoreError>>, StoreError> {

@@ -30,10 +30,20 @@ use crate::metrics;
 const MAX_IN_FLIGHT: usize = 16;
 /// Commands per round trip. Each batch gets the full command timeout.
 const BATCH_SIZE: usize = 250;
-/// Small, because the size of the messages is not known yet.
-const INITIAL_FETCH_SIZE: usize = 10;
-/// A page ends once it exceeds this size.
+/// The size of a page, unless it consists of one larger message that must stay complete.
 const MAX_PAGE_BYTES: usize = 4 << 20;
+/// Pages that are read at the same time. Further reads wait, outside their command timeout.
+pub(super) const MAX_CONCURRENT_PAGES: usize = 4;
+
+/// A field name and its value.
+type Field = (Vec<u8>, Vec<u8>);
+
+/// What to do with a message that exceeds a page by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Oversized {
+    Shorten,
+    Keep,
+}
 
 #[async_trait]
 impl StreamReads for RedisStore {
@@ -142,7 +152,7 @@ impl StreamReads for RedisStore {
         shard: u32,
         range: &MessageRange,
     ) -> Result<MessagePage, StoreError> {
-        self.page(&shard_key(stream_prefix, shard), range).await
+        self.page(&shard_key(stream_prefix, shard), range, Oversized::Shorten).await
     }
 
     async fn history(
@@ -177,7 +187,7 @@ impl StreamReads for RedisStore {
                     (key, command)
                 })
                 .collect();
-            for ((group, _), reply) in
+            for ((group, after), reply) in
                 batch.iter().zip(self.monitoring_pipeline("history_after", &commands).await?)
             {
                 entries.push(match reply {
@@ -187,7 +197,10 @@ impl StreamReads for RedisStore {
                             values.reverse();
                         }
                         let oldest = values.into_iter().take(limit);
-                        entry_texts(oldest.map(parse_message).collect::<Result<_, _>>()?)
+                        let mut texts = entry_texts(oldest.map(parse_message).collect::<Result<_, _>>()?);
+                        // The range includes `after` if no ID can follow it.
+                        texts.retain(|(id, _)| id > after);
+                        texts
                     }
                     Err(error) if error.is_permission_denied() && !reversed => {
                         self.history_xrange_denied.store(true, Ordering::Relaxed);
@@ -218,7 +231,7 @@ impl RedisStore {
             return Ok(HistoryPage::default());
         };
         let range = MessageRange { lowest: EntryId::MIN, highest, newest_first: true, limit };
-        let page = self.page(key, &range).await?;
+        let page = self.page(key, &range, Oversized::Shorten).await?;
         if let Some(kind) = page.key_type.as_deref().filter(|kind| *kind != "stream") {
             return Err(WrongTypeError {
                 key: key.to_owned(),
@@ -243,49 +256,38 @@ impl RedisStore {
         replies.map_err(CommandError::into_error)
     }
 
-    /// Reads a page in batches that grow while the messages are small. A single request for 1,000
-    /// messages could return a gigabyte.
-    pub(super) async fn page(&self, key: &str, range: &MessageRange) -> Result<MessagePage, StoreError> {
-        let mut page = MessagePage::default();
-        let (mut bytes, mut fetch_size) = (0, INITIAL_FETCH_SIZE);
-        let mut rest = Some(*range);
-        while let Some(range) = rest {
-            // Fetch one extra message to learn whether there is another page.
-            let missing = (range.limit + 1).saturating_sub(page.messages.len());
-            let count = fetch_size.min(missing);
-            let type_of = redis::cmd("TYPE").arg(key).to_owned();
-            let commands = [(key.to_owned(), type_of), (key.to_owned(), range_command(key, &range, count))];
-            let mut replies = self.monitoring_pipeline("messages", &commands).await?.into_iter();
-            let mut next = || replies.next().ok_or_else(|| unexpected("fewer replies than commands"));
-            let kind = text(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
-            if kind != "stream" {
-                page.key_type = (kind != "none").then_some(kind);
-                return Ok(page);
-            }
-            page.key_type = Some(kind);
-            let values = list(next()?.map_err(|server_error| server_error.with_key(key).into_error())?)?;
-            let is_last = values.len() < count;
-            for value in values {
-                let message = parse_message(value)?;
-                bytes += message.fields.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
-                page.messages.push(message);
-            }
-            if page.messages.len() > range.limit {
-                page.messages.truncate(range.limit);
-                page.more = true;
-                return Ok(page);
-            }
-            if is_last {
-                return Ok(page);
-            }
-            rest = remaining_range(&range, page.messages.last());
-            if bytes >= MAX_PAGE_BYTES {
-                page.more = rest.is_some();
-                return Ok(page);
-            }
-            fetch_size = if bytes < MAX_PAGE_BYTES / 8 { fetch_size * 4 } else { INITIAL_FETCH_SIZE };
-        }
-        Ok(page)
+    /// Reads a page, whose size the script limits before anything is sent.
+    pub(super) async fn page(
+        &self,
+        key: &str,
+        range: &MessageRange,
+        oversized: Oversized,
+    ) -> Result<MessagePage, StoreError> {
+        let (command, first, last) = if range.newest_first {
+            ("XREVRANGE", range.highest, range.lowest)
+        } else {
+            ("XRANGE", range.lowest, range.highest)
+        };
+        let arguments = [
+            command.to_owned(),
+            first.to_string(),
+            last.to_string(),
+            range.limit.to_string(),
+            MAX_PAGE_BYTES.to_string(),
+            u8::from(oversized == Oversized::Shorten).to_string(),
+        ];
+        let _permit = self.page_permits.acquire().await;
+        let [kind, more, entries] = row(self.run_bulk(&SCRIPTS.page, &[key], &arguments).await?)?;
+        let parse_entry = |entry| {
+            let [id, fields, omitted] = row(entry)?;
+            let omitted_bytes = optional(omitted, number)?;
+            Ok(StreamMessage { id: parse_id(id)?, fields: parse_fields(fields)?, omitted_bytes })
+        };
+        Ok(MessagePage {
+            key_type: Some(text(kind)?).filter(|kind| kind != "none"),
+            messages: list(entries)?.into_iter().map(parse_entry).collect::<Result<_, StoreError>>()?,
+            more: number(more)? != 0,
+        })
     }
 }
 
@@ -297,32 +299,6 @@ fn entry_texts(messages: Vec<StreamMessage>) -> Vec<(EntryId, String)> {
         (message.id, text.unwrap_or_default())
     };
     messages.into_iter().map(text).collect()
-}
-
-fn range_command(key: &str, range: &MessageRange, count: usize) -> Cmd {
-    let (lowest, highest) = (range.lowest.to_string(), range.highest.to_string());
-    let mut command = if range.newest_first {
-        let mut command = redis::cmd("XREVRANGE");
-        command.arg(key).arg(highest).arg(lowest);
-        command
-    } else {
-        let mut command = redis::cmd("XRANGE");
-        command.arg(key).arg(lowest).arg(highest);
-        command
-    };
-    command.arg("COUNT").arg(count);
-    command
-}
-
-/// Returns the part of `range` after `last`, or `None` if it is empty.
-fn remaining_range(range: &MessageRange, last: Option<&StreamMessage>) -> Option<MessageRange> {
-    let last = last?.id;
-    let rest = if range.newest_first {
-        MessageRange { highest: last.previous()?, ..*range }
-    } else {
-        MessageRange { lowest: last.next()?, ..*range }
-    };
-    (rest.lowest <= rest.highest).then_some(rest)
 }
 
 fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
@@ -372,6 +348,10 @@ fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
 
 fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
     let [id, fields] = row(value)?;
+    Ok(StreamMessage { id: parse_id(id)?, fields: parse_fields(fields)?, omitted_bytes: None })
+}
+
+fn parse_fields(fields: Value) -> Result<Vec<Field>, StoreError> {
     let fields: Vec<Vec<u8>> = list(fields)?.into_iter().map(bytes).collect::<Result<_, _>>()?;
     if !fields.len().is_multiple_of(2) {
         return Err(unexpected("message field has no value"));
@@ -381,5 +361,5 @@ fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {
     while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
         pairs.push((name, value));
     }
-    Ok(StreamMessage { id: parse_id(id)?, fields: pairs })
+    Ok(pairs)
 }

@@ -13,6 +13,8 @@ use crate::support::{create_group, expect_applied, group, lease_write, lock_and_
 /// Fills the server and returns a store that has not connected or loaded its scripts yet.
 fn fill(server: &RedisServer) -> RedisStore {
     server.exec(&["SCRIPT", "FLUSH"]);
+    // This policy also evicts every key that has a TTL.
+    server.exec(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
     server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
     store(server.url())
 }
@@ -43,7 +45,9 @@ async fn existing_group_accepts_every_write() {
     assert!(store.index_contains(&group).await.unwrap());
     store.append_audit("{}", 10).await.unwrap();
     assert_eq!(store.audit(None, 5).await.unwrap().entries.len(), 1);
-    assert_eq!(store.lock_stream("orders", &token()).await.unwrap(), None);
+    let holder = token();
+    assert_eq!(store.lock_stream("orders", &holder).await.unwrap(), None);
+    assert!(store.extend_stream_lock("orders", &holder).await.unwrap());
 
     let (holder, _) = lock_and_load(&store, &group, None).await;
     expect_applied(store.delete(&group, &holder, Some(&version), Some(&Tombstone::default())).await);
@@ -75,4 +79,25 @@ async fn access_check_reports_memory_and_still_checks_permissions() {
     server.exec(&["ACL", "SETUSER", "default", "-hset"]);
     let check = store.check_access(&[], &[].into(), true).await.unwrap();
     assert_eq!(check.missing_permissions[0].commands, ["HSET"]);
+}
+
+#[tokio::test]
+async fn removes_tombstones_after_a_day() {
+    let server = RedisServer::start();
+    let store = store(server.url());
+    let now = store.ping().await.unwrap();
+    let groups = [(group("orders"), 23_i64), (group("parcels"), 25)];
+    for (group, _) in &groups {
+        create_group(&store, group).await;
+    }
+    let store = fill(&server);
+    for (group, hours) in &groups {
+        let (holder, _) = lock_and_load(&store, group, None).await;
+        let tombstone = Tombstone { deleted_at: now.plus(-hours * 3_600_000), ..Tombstone::default() };
+        expect_applied(store.delete(group, &holder, None, Some(&tombstone)).await);
+        store.index_remove(group).await.unwrap();
+    }
+    store.remove_expired_tombstones().await.unwrap();
+    assert_eq!(server.query::<Vec<String>>(&["KEYS", "*:tombstone"]), [TOMBSTONE]);
+    assert_eq!(server.query::<Vec<String>>(&["SMEMBERS", "redis-stream:coord:tombstones"]), [TOMBSTONE]);
 }

@@ -97,8 +97,7 @@ async fn deletion_is_atomic_with_missing_permission() {
             }
             WriteOutcome::Applied(_) => {
                 assert!(!server.exists(METADATA), "{command}");
-                let ttl: i64 = server.try_query(&["PTTL", TOMBSTONE]).unwrap();
-                assert!(ttl > 0, "{command}: {ttl}");
+                assert!(server.exists(TOMBSTONE), "{command}");
             }
             other => panic!("{command}: {other:?}"),
         }

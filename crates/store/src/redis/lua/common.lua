@@ -19,8 +19,19 @@ local function allow_oom(key)
   redis.pcall('HDEL', key, '')
 end
 
+local function redis_time_ms()
+  local time = redis.call('TIME')
+  return time[1] * 1000 + math.floor(time[2] / 1000)
+end
+
+-- Sets a mutex for `ttl` ms. The deadline is part of the value, because a full Redis evicts keys
+-- that have a TTL under the volatile-* policies.
+local function set_mutex(call, mutex, token, ttl)
+  call('SET', mutex, string.format('%s until %.0f', token, redis_time_ms() + ttl))
+end
+
 -- Returns the token that holds the mutex, or false. Also returns the key's type if it is not a
--- string.
+-- string, and the remaining ms if the value has a deadline.
 local function mutex_holder(mutex)
   local kind = redis.call('TYPE', mutex).ok
   if kind == 'none' then
@@ -29,17 +40,52 @@ local function mutex_holder(mutex)
   if kind ~= 'string' then
     return false, kind
   end
-  return redis.call('GET', mutex)
+  local value = redis.call('GET', mutex)
+  local token, deadline = string.match(value, '^(.*) until (%d+)$')
+  if not token then
+    return value
+  end
+  local remaining = deadline - redis_time_ms()
+  return remaining >= 0 and token, nil, remaining
 end
 
--- Builds the reply for a held mutex and caps its TTL at `ttl`. A longer or missing TTL, caused by a
--- clock jump or a manual SET, would block the group. A running holder renews its TTL anyway.
-local function busy(mutex, holder, ttl)
-  local remaining = redis.call('PTTL', mutex)
-  if remaining < 0 or remaining > tonumber(ttl) then
-    redis.pcall('PEXPIRE', mutex, ttl)
+-- Builds the reply for a held mutex and limits it to `ttl` ms. A later or missing deadline, caused
+-- by a clock jump or a manual SET, would block the group. A running holder renews it anyway.
+local function busy(mutex, holder, remaining, ttl)
+  if not remaining then
+    -- The holder may be version 0.2.0, which uses a TTL and expects its value to stay.
+    remaining = redis.call('PTTL', mutex)
+    if remaining < 0 or remaining > tonumber(ttl) then
+      redis.pcall('PEXPIRE', mutex, ttl)
+    end
+  elseif remaining > tonumber(ttl) then
+    allow_oom(mutex)
+    set_mutex(redis.pcall, mutex, holder, ttl)
   end
   return { 'busy', holder }
+end
+
+-- Returns the fields of a metadata hash. If it exceeds `max_bytes`, returns only its version and
+-- `oversizedBytes`, because loading it would stall Redis and exhaust the coordinator's memory.
+local function read_metadata(metadata, max_bytes)
+  local names = { 'revision', 'liveRevision', 'writeId', 'aggregateBytes' }
+  local stored = redis.call('HMGET', metadata, unpack(names))
+  local bytes = redis.pcall('MEMORY', 'USAGE', metadata, 'SAMPLES', '0')
+  if type(bytes) ~= 'number' then
+    -- The command is optional. The lease fields are usually smaller than the snapshot.
+    bytes = 2 * (tonumber(stored[4]) or 0)
+  end
+  if bytes <= tonumber(max_bytes) then
+    return redis.call('HGETALL', metadata)
+  end
+  local fields = { 'oversizedBytes', string.format('%.0f', bytes) }
+  for i, name in ipairs(names) do
+    if stored[i] then
+      fields[#fields + 1] = name
+      fields[#fields + 1] = stored[i]
+    end
+  end
+  return fields
 end
 
 -- Compares as strings, because Lua numbers lose precision above 2^53.

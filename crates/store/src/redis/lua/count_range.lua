@@ -3,8 +3,9 @@
 -- ARGV: 1 exclusive start, 2 inclusive end, 3 group whose pending entries to count, or ''
 -- Returns the count and the ID up to which it is complete.
 local MAX_ENTRIES = 2000
--- XRANGE returns payloads, so the batches start small and their total size is limited.
+-- XRANGE returns payloads, so its batches are small and their total size is limited.
 local MAX_BYTES = 4194304
+local MAX_BATCH_SIZE = ARGV[3] == '' and 8 or 128
 local last, counted, bytes, batch_size = ARGV[1], 0, 0, 1
 while last ~= ARGV[2] and counted < MAX_ENTRIES and bytes < MAX_BYTES do
   local entries
@@ -20,6 +21,6 @@ while last ~= ARGV[2] and counted < MAX_ENTRIES and bytes < MAX_BYTES do
   end
   counted = counted + #entries
   last = #entries < batch_size and ARGV[2] or entries[#entries][1]
-  batch_size = math.min(batch_size * 2, 128)
+  batch_size = math.min(batch_size * 2, MAX_BATCH_SIZE)
 end
 return { counted, last }

@@ -55,7 +55,7 @@ if conflict then
   return { 'conflict', conflict }
 end
 
-redis.call('SET', KEYS[2], ARGV[1], 'PX', ARGV[2])
+set_mutex(redis.call, KEYS[2], ARGV[1], ARGV[2])
 -- Taking the mutex was the first write, so it must be undone if HSET fails.
 local failure
 call_in_chunks(function(...)

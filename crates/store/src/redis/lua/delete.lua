@@ -1,8 +1,8 @@
 -- Deletes a group's metadata and history, writes a tombstone and unlocks.
 -- KEYS: 1 metadata, 2 mutex, 3 history, 4 tombstone
--- ARGV: 1 token, 2 '1' to check the version, 3-5 expected version, 6 tombstone TTL in ms, then the
--- tombstone's field-value pairs, if any
-local FIRST_FIELD = 7
+-- ARGV: 1 token, 2 '1' to check the version, 3-5 expected version, then the tombstone's
+-- field-value pairs, if any
+local FIRST_FIELD = 6
 local holder, wrong_type = mutex_holder(KEYS[2])
 if wrong_type then
   return { 'mutex_type', wrong_type }
@@ -37,10 +37,6 @@ if #ARGV >= FIRST_FIELD then
   local written = redis.pcall('HSET', KEYS[4], unpack(ARGV, FIRST_FIELD))
   if is_error(written) then
     return roll_back(written)
-  end
-  local expires = redis.pcall('PEXPIRE', KEYS[4], ARGV[6])
-  if is_error(expires) then
-    return roll_back(expires)
   end
 end
 local deleted = redis.pcall('DEL', KEYS[1], KEYS[3])

@@ -8,6 +8,8 @@
 local MAX_COUNT = 100
 -- XRANGE returns payloads, so counting also stops at this size.
 local MAX_COUNT_BYTES = 262144
+-- Small messages can be followed by large ones, which one XRANGE would load all at once.
+local MAX_MESSAGES_PER_READ = 8
 -- Commands that one script call may spend on pending entries.
 local RESUMABLE_BUDGET = 2000
 local ATOMIC_BUDGET = 10000
@@ -71,7 +73,7 @@ local function count_after(key, id, stop, limit)
       return counted, 1, oldest, messages[#messages][1], bytes
     end
     start = after(messages[#messages][1])
-    batch_size = math.min(batch_size * 2, limit - counted)
+    batch_size = math.min(batch_size * 2, MAX_MESSAGES_PER_READ, limit - counted)
   end
   return counted, 0, oldest, nil, bytes
 end

@@ -8,5 +8,6 @@ end
 if holder ~= ARGV[1] then
   return { 'lost' }
 end
-redis.call('PEXPIRE', KEYS[1], ARGV[2])
+allow_oom(KEYS[1])
+set_mutex(redis.call, KEYS[1], ARGV[1], ARGV[2])
 return { 'held' }

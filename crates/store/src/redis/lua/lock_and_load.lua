@@ -1,7 +1,7 @@
 -- Acquires a group's mutex and returns its metadata, or returns the current holder.
 -- KEYS: 1 metadata, 2 mutex, 3 tombstone
 -- ARGV: 1 token, 2 token to take over or '', 3 mutex TTL in ms, 4 '1' if the caller has a cached
--- version, 5-7 that version
+-- version, 5-7 that version, 8 maximum size in bytes
 --
 -- Both constants must match the changelog in rsc-core.
 local CHANGELOG_SIZE = 32
@@ -54,12 +54,12 @@ local function read(metadata, names)
   return fields, removed
 end
 
-local holder, wrong_type = mutex_holder(KEYS[2])
+local holder, wrong_type, remaining = mutex_holder(KEYS[2])
 if wrong_type then
   return { 'mutex_type', wrong_type }
 end
 if holder and holder ~= ARGV[1] and (ARGV[2] == '' or holder ~= ARGV[2]) then
-  return busy(KEYS[2], holder, ARGV[3])
+  return busy(KEYS[2], holder, remaining, ARGV[3])
 end
 
 local time = redis.call('TIME')
@@ -78,11 +78,11 @@ else
     if names then
       reply = { 'changed', time[1], time[2], has_ttl, read(KEYS[1], names) }
     else
-      reply = { 'loaded', time[1], time[2], has_ttl, redis.call('HGETALL', KEYS[1]) }
+      reply = { 'loaded', time[1], time[2], has_ttl, read_metadata(KEYS[1], ARGV[8]) }
     end
   end
 end
 
 allow_oom(KEYS[1])
-redis.call('SET', KEYS[2], ARGV[1], 'PX', ARGV[3])
+set_mutex(redis.call, KEYS[2], ARGV[1], ARGV[3])
 return reply

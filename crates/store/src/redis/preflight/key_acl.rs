@@ -45,12 +45,11 @@ const METADATA: &[Call] = &[
 ];
 const HISTORY: &[Call] =
     &[SCRIPT, ("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"]), ("DEL", &[])];
-const TOMBSTONE: &[Call] =
-    &[SCRIPT, ("TYPE", &[]), ("HGETALL", &[]), ("HSET", &["f", "v"]), ("PEXPIRE", &["1"]), ("DEL", &[])];
+const TOMBSTONE: &[Call] = &[SCRIPT, ("TYPE", &[]), ("HGETALL", &[]), ("HSET", &["f", "v"]), ("DEL", &[])];
 const INDEX: &[Call] = &[("SMEMBERS", &[]), ("SISMEMBER", &["m"]), ("SADD", &["m"]), ("SREM", &["m"])];
 const STREAMS: &[Call] =
     &[SCRIPT, ("HGETALL", &[]), ("HMGET", &["f"]), ("HSET", &["f", "v"]), ("HDEL", &["f"])];
-const AUDIT: &[Call] = &[("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"])];
+const AUDIT: &[Call] = &[SCRIPT, ("TYPE", &[]), ("XADD", &["*", "f", "v"]), ("XREVRANGE", &["+", "-"])];
 
 /// A key and the commands that the coordinator runs on it.
 #[derive(Clone, Debug)]
@@ -118,7 +117,7 @@ impl RedisStore {
             "metadata" => METADATA,
             "history" => HISTORY,
             "tombstone" => TOMBSTONE,
-            "groups" => INDEX,
+            "groups" | "tombstones" => INDEX,
             "streams" => STREAMS,
             "audit" => AUDIT,
             _ => MUTEX,

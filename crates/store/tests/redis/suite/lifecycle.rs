@@ -219,8 +219,10 @@ pub(crate) async fn delete_leaves_expiring_tombstone_and_unlocks(fixture: &Backe
     expect_applied(fixture.store.delete(&group, &creator, Some(&version), Some(&tombstone(&group))).await);
     assert_eq!(fixture.key_type(&fixture.keys.metadata(&group)), "none");
     assert_eq!(fixture.key_type(&fixture.keys.history(&group)), "none");
-    let left = fixture.ttl_ms(&fixture.keys.tombstone(&group)).unwrap();
-    assert!((86_300_000..=86_400_000).contains(&left), "{left}");
+    match (fixture.server(), fixture.ttl_ms(&fixture.keys.tombstone(&group))) {
+        (Some(_), left) => assert_eq!(left, None, "a full Redis could evict it"),
+        (None, left) => assert!((86_300_000..=86_400_000).contains(&left.unwrap()), "{left:?}"),
+    }
     let found = fixture.store.read(&group).await.unwrap();
     let ReadResult::Missing { tombstone: Some(read), .. } = found else { panic!("{found:?}") };
     assert_eq!(read, tombstone(&group));

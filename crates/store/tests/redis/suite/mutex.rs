@@ -104,6 +104,10 @@ pub(crate) async fn relocking_resets_ttl(fixture: &Backend) {
     create_group(&*fixture.store, &group).await;
     let (first, _) = lock_and_load(&*fixture.store, &group, None).await;
     let key = fixture.keys.mutex(&group);
+    // As after a backward jump of the clock.
+    fixture.expire_in(&key, Duration::from_secs(3_600));
+    assert!(!is_unlocked(&*fixture.store, &group).await);
+    assert!(fixture.ttl_ms(&key).is_some_and(|left| left <= 600_000), "a late deadline is capped");
     fixture.expire_in(&key, SHORT);
     fixture.store.lock_and_load(&group, &first, None, None).await.unwrap();
     assert!(is_long(fixture.ttl_ms(&key)));

@@ -25,6 +25,17 @@ enum RawAccess {
     Memory(MemoryStore),
 }
 
+/// Returns the token and the deadline in `key`, if it is a mutex that has them.
+fn mutex_with_deadline(server: &RedisServer, key: &str) -> Option<(String, i64)> {
+    let value: String = server.try_query(&["GET", key]).ok()?;
+    let (token, deadline) = value.rsplit_once(" until ")?;
+    Some((token.to_owned(), deadline.parse().unwrap()))
+}
+
+fn now_ms() -> i64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
+}
+
 impl Backend {
     /// Creates a store on a new Redis server.
     pub(crate) fn redis(mutex_ttl: Duration) -> Self {
@@ -105,7 +116,10 @@ impl Backend {
     pub(crate) fn expire_in(&self, key: &str, ttl: Duration) {
         let ttl_ms = i64::try_from(ttl.as_millis()).unwrap();
         match &self.raw {
-            RawAccess::Redis(server) => server.blocking_connection().pexpire(key, ttl_ms).unwrap(),
+            RawAccess::Redis(server) => match mutex_with_deadline(server, key) {
+                Some((token, _)) => self.put_string(key, &format!("{token} until {}", now_ms() + ttl_ms)),
+                None => server.blocking_connection().pexpire(key, ttl_ms).unwrap(),
+            },
             RawAccess::Memory(store) => store.edit(|keyspace| keyspace.expire_in(key, ttl_ms)),
         }
     }
@@ -114,7 +128,9 @@ impl Backend {
         match &self.raw {
             RawAccess::Redis(server) => {
                 let remaining: i64 = server.blocking_connection().pttl(key).unwrap();
-                (remaining >= 0).then_some(remaining)
+                let until_deadline =
+                    mutex_with_deadline(server, key).map(|(_, deadline)| deadline - now_ms());
+                until_deadline.or((remaining >= 0).then_some(remaining))
             }
             RawAccess::Memory(store) => store.edit(|keyspace| keyspace.ttl_ms(key)),
         }
