@@ -1,13 +1,14 @@
 //! The `rsc` binary: the coordinator server and its command-line tools.
 //!
-//! Each module imports only from those before it: `signals`, `config`, `auth`, `diagnostics`,
-//! `telemetry`, `services`, `console`, `http`, `server`, `cli`.
+//! Each module imports only from those before it: `escape`, `signals`, `config`, `auth`,
+//! `diagnostics`, `telemetry`, `services`, `console`, `http`, `server`, `cli`.
 
 mod auth;
 mod cli;
 mod config;
 mod console;
 mod diagnostics;
+mod escape;
 mod http;
 mod server;
 mod services;
@@ -19,7 +20,7 @@ use std::process::ExitCode;
 use rsc_store::{SettingsError, StoreError};
 
 use cli::admin::AdminCommand;
-use cli::stdio::{print, print_error};
+use cli::stdio::{print, print_document, print_error};
 use cli::{Command, ConfigCommand, RepairCommand};
 
 /// A heartbeat makes many small allocations, some of which are freed on another thread (ADR 0028).
@@ -44,7 +45,7 @@ fn main() -> ExitCode {
             })
         }
         Command::Config { command: ConfigCommand::Show(arguments) } => {
-            with_configuration(arguments.sources(), |loaded| print(&loaded.config.to_masked_toml()?))
+            with_configuration(arguments.sources(), |loaded| print_document(&loaded.config.to_masked_toml()?))
         }
         Command::HashPassword => finish(cli::maintenance::hash_password::run()),
         Command::Consume(arguments) => finish(cli::stream::consume::run(&arguments)),

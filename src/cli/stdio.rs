@@ -3,10 +3,21 @@
 use std::io::Write;
 use std::process::ExitCode;
 
+use crate::escape::{escaped_lines, json_escaped};
 use crate::telemetry::log_writer;
 
-/// Writes to standard output, ignoring a closed pipe (`rsc config show | head -1`).
+/// Writes text to standard output, with control characters escaped.
 pub(crate) fn print(text: &str) -> anyhow::Result<ExitCode> {
+    write(&escaped_lines(text))
+}
+
+/// Writes JSON or TOML to standard output, with control characters escaped in its own syntax.
+pub(crate) fn print_document(document: &str) -> anyhow::Result<ExitCode> {
+    write(&json_escaped(document))
+}
+
+/// Ignores a closed pipe (`rsc config show | head -1`).
+fn write(text: &str) -> anyhow::Result<ExitCode> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),

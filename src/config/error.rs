@@ -76,11 +76,7 @@ impl ConfigError {
 
 /// Escapes control characters, so that the text stays on one line.
 pub(crate) fn one_line(text: impl fmt::Display) -> String {
-    let mut line = String::new();
-    for character in text.to_string().chars() {
-        if character.is_control() { line.extend(character.escape_default()) } else { line.push(character) }
-    }
-    line
+    crate::escape::escaped(&text.to_string())
 }
 
 /// `["redis", "urls", "0"]` → `redis.urls[0]`.

@@ -16,6 +16,7 @@ mod handlers;
 mod health;
 mod middleware;
 mod openapi;
+mod pages;
 mod response;
 mod route_spec;
 mod routes;

@@ -1,5 +1,6 @@
 //! Successful responses.
 
+use actix_web::body::MessageBody;
 use actix_web::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use actix_web::{HttpResponse, HttpResponseBuilder};
 use rsc_actors::Coordinator;
@@ -29,7 +30,7 @@ pub(super) async fn background_json<T: Serialize, F: Future<Output = Result<T, A
     Ok(with_json(HttpResponse::Ok(), json.await??))
 }
 
-fn with_json(mut builder: HttpResponseBuilder, json: Vec<u8>) -> HttpResponse {
+pub(super) fn with_json(mut builder: HttpResponseBuilder, json: impl MessageBody + 'static) -> HttpResponse {
     builder
         .insert_header((CACHE_CONTROL, const { HeaderValue::from_static("no-store") }))
         .insert_header((CONTENT_TYPE, const { HeaderValue::from_static("application/json") }))

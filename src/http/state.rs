@@ -9,6 +9,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
 
 use super::error::ApiError;
+use super::pages::PageMemory;
 use crate::auth::Authenticator;
 use crate::services::audit::AuditLog;
 use crate::services::events::EventHub;
@@ -23,6 +24,7 @@ pub(crate) struct AppState {
     pub(crate) auth: Authenticator,
     pub(crate) audit: AuditLog,
     pub(crate) events: Arc<EventHub>,
+    pub(crate) pages: PageMemory,
     pub(crate) is_https: bool,
     pub(crate) group_metrics: GroupMetrics,
     pub(crate) metrics: PrometheusHandle,

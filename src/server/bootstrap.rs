@@ -87,6 +87,10 @@ pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> 
         command_timeout: redis.command_timeout,
         wait_replicas: redis.wait_replicas,
         audit_enabled: config.audit.sink == AuditSink::Redis,
+        max_metadata_bytes: RedisSettings::metadata_limit(
+            config.coordination.max_members_per_group.into(),
+            config.streams.max_shard_count.into(),
+        ),
     }
 }
 

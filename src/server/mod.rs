@@ -127,6 +127,7 @@ impl RunningServer {
             auth,
             audit: AuditLog::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
             events: Arc::clone(&events),
+            pages: Default::default(),
             is_https: certificate.is_some(),
             group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),

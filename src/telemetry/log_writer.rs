@@ -12,6 +12,8 @@ use parking_lot::{Condvar, Mutex};
 use tracing_appender::non_blocking::{ErrorCounter, NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::MakeWriter;
 
+use crate::escape::{escaped_lines, json_escaped};
+
 /// In lines; amounts to a few megabytes.
 const QUEUE_CAPACITY: usize = 32_768;
 /// How long [`flush`] waits without progress.
@@ -96,6 +98,20 @@ impl Write for LogWriter {
     }
 }
 
+/// Escapes the control characters that JSON allows in a log line. Each write must be a whole line.
+pub(crate) struct JsonLines(pub(crate) LogWriter);
+
+impl Write for JsonLines {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        self.0.write_all(json_escaped(&String::from_utf8_lossy(line)).as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
 /// The blocking sink used by the writer thread.
 struct StderrSink;
 
@@ -139,7 +155,7 @@ pub(crate) fn flush() -> bool {
 pub(crate) fn print_line(text: &str) {
     let timeout = if flush() { FLUSH_IDLE_TIMEOUT } else { STALLED_WRITE_TIMEOUT };
     let (sender, written) = mpsc::channel();
-    let text = format!("{text}\n");
+    let text = escaped_lines(text) + "\n";
     let thread_text = text.clone();
     // The thread is detached, so a blocked write does not prevent exit.
     let writing = std::thread::Builder::new().name("rsc-print".to_owned()).spawn(move || {

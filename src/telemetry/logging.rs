@@ -5,13 +5,16 @@ use std::io::IsTerminal;
 use anyhow::Context;
 use opentelemetry_sdk::trace::SdkTracer;
 use tracing::Level;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
 
 use crate::config::{LogFormat, TelemetryConfig};
-use crate::telemetry::log_writer::{self, LogWriter};
+use crate::escape::escaped;
+use crate::telemetry::log_writer::{self, JsonLines, LogWriter};
 use crate::telemetry::traces::{self, TraceExporter};
 
 /// The `tracing` target of audit entries.
@@ -57,13 +60,32 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
             .with_filter(Targets::new().with_target(traces::TARGET, Level::TRACE))
     });
     // Internal errors would be printed to standard error, which panics if it is closed.
-    let lines = fmt::layer().with_writer(LogWriter::start()?).log_internal_errors(false);
+    let lines = fmt::layer().log_internal_errors(false);
+    let writer = LogWriter::start()?;
     let lines = match telemetry.log_format {
-        LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed(),
-        LogFormat::Json => lines.json().flatten_event(true).with_filter(filter).boxed(),
+        LogFormat::Text => {
+            let lines = lines.fmt_fields(EscapedFields).with_writer(writer);
+            lines.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed()
+        }
+        LogFormat::Json => {
+            let lines = lines.json().flatten_event(true);
+            lines.with_writer(move || JsonLines(writer.clone())).with_filter(filter).boxed()
+        }
     };
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
     started.context("failed to initialize logging")
+}
+
+/// Formats the fields of a text log with control characters escaped, so that a value can neither
+/// forge a line nor control the terminal.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escaped(&text))
+    }
 }
 
 /// Warns about lines lost since the total was `reported`, and returns the new total.

@@ -78,7 +78,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RepairIndexArguments) -> any
                     "index": redis.keys.groups(),
                     "actions": steps,
                 });
-                stdio::print(&format!("{document:#}\n"))
+                stdio::print_document(&format!("{document:#}\n"))
             }
             Output::Text => stdio::print(&text(&steps, arguments.dry_run)),
         }

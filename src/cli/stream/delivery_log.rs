@@ -19,6 +19,7 @@ use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cli::args::UsageError;
+use crate::escape::json_escaped;
 
 const QUEUE_CAPACITY: usize = 256;
 /// `PIPE_BUF` on Linux. Writes of this size are atomic, and small enough to detect slow progress.
@@ -114,8 +115,9 @@ impl DeliveryLog {
         let Some(writes) = &self.writes else { return Ok(()) };
         let mut text = Vec::new();
         for line in lines {
-            serde_json::to_writer(&mut text, line)
+            let json = serde_json::to_string(line)
                 .map_err(|error| self.state.fail(LogError::Failed(Arc::new(error.into()))))?;
+            text.extend_from_slice(json_escaped(&json).as_bytes());
             text.push(b'\n');
         }
         let (written, outcome) = oneshot::channel();

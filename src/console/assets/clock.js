@@ -8,7 +8,7 @@ const SAMPLE_TTL_MS = 60_000;
 
 /** Records a store timestamp from a response that just arrived. */
 export function observeStoreTime(at) {
-  if (!Number.isFinite(at)) return;
+  if (Number.isNaN(new Date(at ?? NaN).getTime())) return;
   const now = Date.now();
   samples = samples.filter((item) => now - item.takenAt < SAMPLE_TTL_MS);
   samples.push({ takenAt: now, offset: at - now });

@@ -54,8 +54,14 @@ export function timeText(at) {
   return Math.abs(Date.now() - at) < 20 * 3600e3 ? clockTime.format(date) : dayAndTime.format(date);
 }
 
+/** Returns the milliseconds of a number or an ISO time, or null. A message ID can exceed any date. */
+function instant(value) {
+  if (typeof value !== "number") return millis(value);
+  return Number.isNaN(new Date(value).getTime()) ? null : value;
+}
+
 export function time(text) {
-  const at = typeof text === "number" ? text : millis(text);
+  const at = instant(text);
   if (at === null) return unknown();
   const exact = new Date(at).toISOString();
   return h("time", { datetime: exact, title: exact }, timeText(at));
@@ -63,7 +69,7 @@ export function time(text) {
 
 /** Renders a relative time that `tick` keeps current. */
 export function ago(text) {
-  const at = typeof text === "number" ? text : millis(text);
+  const at = instant(text);
   if (at === null) return unknown();
   const exact = new Date(at).toISOString();
   return h("time", { datetime: exact, title: exact, "data-ago": at }, `${duration(storeNow() - at)} ago`);
@@ -76,7 +82,7 @@ export function elapsed(at) {
 
 /** Renders a countdown that shows `after` once it has elapsed. */
 export function countdown(until, after = "now") {
-  const at = typeof until === "number" ? until : millis(until);
+  const at = instant(until);
   if (at === null) return unknown();
   const exact = new Date(at).toISOString();
   return h("time", { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" }, remaining(at, after));

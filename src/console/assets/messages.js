@@ -2,7 +2,7 @@
 
 import { h, button, replace, setText, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
-import { time } from "./format.js";
+import { plural, time } from "./format.js";
 import { compareIds } from "./model.js";
 
 const LIMIT = 20;
@@ -32,7 +32,10 @@ export function messageCells(message) {
   return [
     [h("span", { class: "name" }, message.id), message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null],
     time(Number(message.id.split("-")[0])),
-    h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
+    [
+      h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
+      "omittedBytes" in message ? h("p", { class: "muted" }, `Too large to show: ${plural(message.omittedBytes, "byte")} omitted.`) : null,
+    ],
   ];
 }
 

@@ -11,12 +11,12 @@ use crate::http::extract::names::StreamPath;
 use crate::http::extract::query::{MAX_LIMIT, Query};
 use crate::http::middleware::audit::MAX_TEXT_CHARS;
 use crate::http::middleware::scope::{KEY_COLLISION, streams_of};
-use crate::http::response::json_response;
 use crate::http::state::AppState;
 
 pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let (before, limit, streams) = (query.entry_id("before")?, query.limit()?, streams_of(&request));
+    let memory = state.pages.reserve().await?;
     let page = state.audit.read(before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
     let mut page = page.map_err(|error| {
         ApiError::new(ErrorCode::RedisUnavailable, format!("failed to read the audit log: {error}"))
@@ -24,7 +24,7 @@ pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<
     if streams.is_limited() {
         filter(&mut page, &streams, limit);
     }
-    Ok(json_response(HttpResponse::Ok(), &page))
+    memory.respond(&page)
 }
 
 /// Keeps the first `limit` entries that are known to concern an allowed stream.

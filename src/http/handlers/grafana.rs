@@ -244,6 +244,7 @@ pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Res
     let (lowest, highest) = (EntryId::MIN, EntryId::MAX);
     let page =
         MessagesQuery { shard_index, lowest, highest, order: RecordOrder::Desc, limit: query.limit()? };
+    let memory = state.pages.reserve().await?;
     let page = state.coordinator.messages(&key, &page).await?;
     let row = |message: rsc_protocol::monitoring::Message| FlatMessageRow {
         stream_prefix: key.stream_prefix().to_owned(),
@@ -253,7 +254,7 @@ pub(crate) async fn messages(request: HttpRequest, state: Data<AppState>) -> Res
         fields: serde_json::to_string(&message.fields).unwrap_or_default(),
     };
     let found: Vec<_> = page.messages.into_iter().map(row).collect();
-    Ok(json_response(HttpResponse::Ok(), &found))
+    memory.respond(&found)
 }
 
 /// Returns the groups that match the request's filters.

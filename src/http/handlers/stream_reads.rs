@@ -36,8 +36,9 @@ pub(crate) async fn messages(
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let range = messages_query(shard_index, &query)?;
+    let memory = state.pages.reserve().await?;
     let Some(key) = query.get("key") else {
-        return Ok(json_response(HttpResponse::Ok(), &state.coordinator.messages(&group, &range).await?));
+        return memory.respond(&state.coordinator.messages(&group, &range).await?);
     };
     // Search one page of the largest size, so that the work per request stays bounded.
     let mut page = state.coordinator.messages(&group, &MessagesQuery { limit: MAX_LIMIT, ..range }).await?;
@@ -49,7 +50,7 @@ pub(crate) async fn messages(
         page.messages.truncate(range.limit);
         page.next = page.messages.last().map(|last| format!("({}", last.id));
     }
-    Ok(json_response(HttpResponse::Ok(), &page))
+    memory.respond(&page)
 }
 
 /// `GET …/history`.
@@ -60,7 +61,8 @@ pub(crate) async fn history(
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let before = query.entry_id("before")?;
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.history(&group, before, query.limit()?).await?))
+    let memory = state.pages.reserve().await?;
+    memory.respond(&state.coordinator.history(&group, before, query.limit()?).await?)
 }
 
 fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiError> {

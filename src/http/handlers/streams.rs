@@ -72,8 +72,8 @@ pub(crate) async fn dead_letters(
     let key = query.get("deadLetterKey");
     check_dead_letter_key(&group, key, &streams_of(&http))?;
     let (key, after) = (key.map(str::to_owned), query.entry_id("after")?);
-    let list = state.coordinator.dead_letters(&group, key, after, query.limit()?).await?;
-    Ok(json_response(HttpResponse::Ok(), &list))
+    let memory = state.pages.reserve().await?;
+    memory.respond(&state.coordinator.dead_letters(&group, key, after, query.limit()?).await?)
 }
 
 /// `POST …/dead-letters/redrive` and `POST …/dead-letters/purge`.

@@ -32,6 +32,7 @@ fn state(insecure: bool) -> Data<AppState> {
         auth: Authenticator::new(&config.security, insecure).unwrap().0,
         audit: AuditLog::new(None),
         events: Arc::default(),
+        pages: Default::default(),
         is_https: false,
         group_metrics: GroupMetrics::new(&Default::default()),
         metrics: PrometheusBuilder::new().build_recorder().handle(),

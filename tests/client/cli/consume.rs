@@ -6,7 +6,7 @@ use rsc_testkit::{ChildGuard, wait_until};
 use rustix::process::Signal;
 
 use super::fixture::{Fixture, finish, spawn};
-use crate::support::{add_message, add_messages, pending_entries};
+use crate::support::{add_message, add_messages, pending_entries, setup_with};
 
 #[tokio::test]
 async fn consumes_until_signal_and_releases_shards() {
@@ -314,6 +314,40 @@ async fn dead_letter_error_names_key() {
     let _running = fixture.spawn_observed(fixture.command("consume", &[&dead[..], &failing].concat()));
     wait_until("the error is logged", async || {
         fixture.stderr().contains("key orders-dead is not a stream for dead letters (WRONGTYPE); move it")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn handles_the_highest_id_and_escapes_its_output() {
+    let fixture = Fixture::new(1).await;
+    let (id, key) = (format!("{0}-{0}", u64::MAX), "k\u{9b}2J\u{202e}");
+    fixture.redis.exec(&["XADD", "orders:0", &id, "rsc-key", key]);
+    let mut consumer = fixture.consume(&["--member-id", "m\u{202e}", "--block", "50ms"]);
+    wait_until("the message is handled", async || fixture.events("handled").len() == 1).await;
+    let reads = || fixture.redis.call_count("xreadgroup") + fixture.redis.call_count("xread");
+    let before = reads();
+    wait_until("the shard is read again", async || reads() > before + 3).await;
+    consumer.signal(Signal::TERM);
+    let (_, stderr) = finish(consumer).await;
+    assert_eq!(fixture.events("handled")[0]["key"], key);
+    let output = std::fs::read_to_string(fixture.path("log")).unwrap() + &stderr;
+    assert!(!output.contains(['\u{9b}', '\u{202e}']) && !stderr.contains("WARN"), "{output:?}");
+    assert!(!fixture.redis.info("errorstats").unwrap().contains_key("errorstat_ERR"), "{stderr}");
+}
+
+#[tokio::test]
+async fn warns_when_the_coordinator_keeps_requesting_retries() {
+    let (redis, daemon, ..) =
+        setup_with(1, |daemon| daemon.long_lease().set("coordination", "mutex-acquire-timeout", "50ms"))
+            .await;
+    redis.exec(&["SET", "redis-stream:coord:{orders:g}:mutex", "other"]);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_rsc"));
+    command.args(["consume", "orders", "g", "--coordinator", &daemon.url(), "--redis-url", &redis.url()]);
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _consumer = spawn(command.stderr(log.reopen().unwrap()));
+    wait_until("the consumer warns", async || {
+        std::fs::read_to_string(log.path()).unwrap().contains("coordinator keeps requesting retries")
     })
     .await;
 }

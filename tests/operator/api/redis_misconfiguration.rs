@@ -309,9 +309,7 @@ async fn health_tracks_revoked_permissions() {
                 "~orders:*",
             ],
             &["~*"],
-            vec![
-                "may not run EVALSHA, HSET, PEXPIRE, DEL on key redis-stream:coord:{orders:orders}:tombstone",
-            ],
+            vec!["may not run EVALSHA, HSET, DEL on key redis-stream:coord:{orders:orders}:tombstone"],
         ),
     ] {
         command(&redis, &[&["ACL", "SETUSER", "u"], revoked].concat()).await;

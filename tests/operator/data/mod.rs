@@ -2,6 +2,7 @@
 
 mod dead_letters;
 mod deletion;
+mod limits;
 mod mutex;
 mod pending;
 mod retention;

@@ -140,8 +140,8 @@ async fn restores_all_fields_and_starts_correction() {
     let index: BTreeSet<String> = fixture.redis.command(&["SMEMBERS", &keys.groups()]).await;
     assert_eq!(index, [keys.metadata(&fixture.a), keys.metadata(&fixture.b)].into());
     assert_eq!(fixture.hash(&keys.tombstone(&fixture.deleted_group)).await, tombstone);
-    let ttl: i64 = fixture.redis.command(&["PTTL", &keys.tombstone(&fixture.deleted_group)]).await;
-    assert!((1..=86_400_000).contains(&ttl), "{ttl}");
+    let expiring: Vec<String> = fixture.redis.command(&["SMEMBERS", &keys.tombstones()]).await;
+    assert_eq!(expiring, [keys.tombstone(&fixture.deleted_group)]);
     let restored: redis::Value =
         fixture.redis.command(&["XRANGE", &keys.history(&fixture.a), "-", "+"]).await;
     let (redis::Value::Array(history), redis::Value::Array(mut restored)) = (history, restored) else {

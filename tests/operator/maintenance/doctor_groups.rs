@@ -272,6 +272,8 @@ async fn reports_stuck_mutexes() {
     for mutex in [keys.mutex(&fixture.groups[1]), keys.stream_mutex("orders"), keys.mutex(&forgotten)] {
         fixture.run(&["SET", &mutex, "i:token", "PX", "5000"]).await;
         assert_eq!(fixture.doctor().await.problems(), ["persistence"], "a normal TTL is not a problem");
+        fixture.run(&["SET", &mutex, "i:token until 1"]).await;
+        assert_eq!(fixture.doctor().await.problems(), ["persistence"], "a deadline replaces the TTL");
         fixture.run(&["SET", &mutex, "i:token", "PX", "3600000"]).await;
         fixture.expect("mutex.ttl", "error", &mutex).await;
         fixture.run(&["SET", &mutex, "i:token"]).await;

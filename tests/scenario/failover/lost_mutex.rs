@@ -91,8 +91,12 @@ impl Fixture {
         [self.redis.dump(&metadata).await, self.redis.dump(&history).await]
     }
 
+    /// Returns the mutex's value, unless its deadline has passed.
     async fn mutex(&self) -> Option<String> {
-        self.redis.command(&["GET", &self.keys()[2]]).await
+        let value: Option<String> = self.redis.command(&["GET", &self.keys()[2]]).await;
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
+        let deadline = |value: &str| value.rsplit_once(" until ")?.1.parse::<u128>().ok();
+        value.filter(|value| deadline(value).is_none_or(|deadline| deadline >= now))
     }
 
     /// Asserts that the group stabilizes and that its history contains each join exactly once.

@@ -3,6 +3,9 @@
 //! Each poll asks for the last ID of every shard, including added and removed ones, and then reads
 //! each shard from its cursor up to that ID. A cursor passes only messages that were printed or
 //! filtered out, so a failed poll can be repeated.
+//!
+//! Merging needs the next message of every shard, so the shards share a fixed amount of memory.
+//! Messages that exceed a shard's share are dropped, and fetched again when it is their turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,7 +13,7 @@ use std::time::Duration;
 use clap::Args;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse};
+use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, RecordOrder};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp};
 use serde_json::json;
@@ -19,13 +22,17 @@ use super::controls::parse_millis;
 use crate::cli::admin::api::client::{Client, monitoring_path};
 use crate::cli::admin::args::CommonArguments;
 use crate::cli::admin::error::{CommandResult, Exit};
-use crate::cli::admin::output::format::escaped;
+use crate::cli::admin::output::format::{escaped, wire_name};
 use crate::cli::admin::output::screen::Screen;
 use crate::diagnostics::local_time;
 use crate::telemetry::log_writer;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const PAGE_SIZE: usize = 500;
+/// The memory for the unprinted messages of all shards.
+const BUFFER_BYTES: usize = 32 << 20;
+/// The memory that a field takes besides its name and value.
+const FIELD_OVERHEAD_BYTES: usize = 128;
 
 /// Print a stream's messages without joining a group or acknowledging them.
 ///
@@ -102,12 +109,58 @@ struct Tail<'a> {
     cursors: BTreeMap<u32, EntryId>,
 }
 
+/// The `from` and `to` to read, by shard.
+type Ranges = BTreeMap<u32, (String, String)>;
+
 /// The unprinted part of a shard.
 struct Reader {
     shard: u32,
+    order: RecordOrder,
     buffer: VecDeque<Message>,
     /// The `from` and `to` of the next page.
     rest: Option<(String, String)>,
+    /// The `limit` of the next page.
+    limit: usize,
+}
+
+impl Reader {
+    fn new(shard: u32, order: RecordOrder, range: (String, String), wanted: usize) -> Self {
+        Reader { shard, order, buffer: VecDeque::new(), rest: Some(range), limit: wanted.min(PAGE_SIZE) }
+    }
+
+    /// Continues `range` at the bound `next`.
+    fn resume_at(&mut self, next: String, (from, to): (String, String)) {
+        self.rest = Some(match self.order {
+            RecordOrder::Asc => (next, to),
+            RecordOrder::Desc => (from, next),
+        });
+    }
+
+    /// Buffers the first `required` messages of `page`, and further ones up to `max_bytes`.
+    fn store(&mut self, page: MessagesResponse, range: (String, String), required: usize, max_bytes: usize) {
+        let mut bytes = 0;
+        for (index, message) in page.messages.into_iter().enumerate() {
+            let sizes = message.fields.iter().map(|(name, value)| name.0.len() + value.0.len());
+            bytes += sizes.map(|size| size + FIELD_OVERHEAD_BYTES).sum::<usize>();
+            if index >= required && bytes > max_bytes {
+                self.limit = index.max(1);
+                return self.resume_at(message.id.to_string(), range);
+            }
+            self.buffer.push_back(message);
+        }
+        self.limit = (self.limit * 2).min(PAGE_SIZE);
+        if let Some(next) = page.next {
+            self.resume_at(next, range);
+        }
+    }
+}
+
+/// Reads several shards in the order of their message IDs.
+struct Merge {
+    order: RecordOrder,
+    /// Each reader under the ID of its next message, and its shard.
+    heads: BTreeMap<(EntryId, u32), Reader>,
+    bytes_per_shard: usize,
 }
 
 impl Tail<'_> {
@@ -126,58 +179,111 @@ impl Tail<'_> {
         self.group = Some(group);
         let ends: BTreeMap<u32, EntryId> =
             offsets.shards.iter().filter_map(|shard| Some((shard.shard_index, shard.last_id?))).collect();
-        let mut heads = BTreeMap::new();
+        let mut ranges = BTreeMap::new();
         for (&shard, end) in &ends {
             let from = match self.cursors.get(&shard) {
                 Some(cursor) if cursor >= end => continue,
                 Some(cursor) => format!("({cursor}"),
                 None => self.arguments.since.unwrap_or_default().to_string(),
             };
-            let reader = Reader { shard, buffer: VecDeque::new(), rest: Some((from, end.to_string())) };
-            heads.extend(self.refill(reader, last).await?);
+            ranges.insert(shard, (from, end.to_string()));
         }
-        let mut newest = Vec::new();
-        while last.is_none_or(|last| newest.len() < last)
-            && let Some((_, mut reader)) = if last.is_some() { heads.pop_last() } else { heads.pop_first() }
-            && let Some(message) = reader.buffer.pop_front()
-        {
-            match last {
-                Some(_) => newest.push((reader.shard, message)),
-                None => self.print(reader.shard, &message)?,
-            }
-            heads.extend(self.refill(reader, last).await?);
+        if let Some(count) = last {
+            ranges = self.newest_ranges(ranges, count).await?;
         }
-        newest.iter().rev().try_for_each(|(shard, message)| self.print(*shard, message))?;
+        let mut merge = self.merge(ranges, RecordOrder::Asc, PAGE_SIZE).await?;
+        while let Some((message, reader)) = self.pop(&mut merge).await? {
+            self.print(reader.shard, &message)?;
+            self.push(&mut merge, reader).await?;
+        }
         for (shard, end) in ends {
             self.cursors.entry(shard).and_modify(|cursor| *cursor = end.max(*cursor)).or_insert(end);
         }
         Ok(())
     }
 
-    /// Fetches pages until `reader` has a message, and returns it under that message's position.
+    /// Narrows `ranges` to their newest `count` messages, without keeping those in memory.
+    async fn newest_ranges(&self, ranges: Ranges, count: usize) -> CommandResult<Ranges> {
+        let mut newest = Ranges::new();
+        if count == 0 {
+            return Ok(newest);
+        }
+        let mut merge = self.merge(ranges, RecordOrder::Desc, count).await?;
+        for remaining in (0..count).rev() {
+            let Some((message, reader)) = self.pop(&mut merge).await? else { break };
+            let id = message.id.to_string();
+            let (from, _) = newest.entry(reader.shard).or_insert_with(|| (String::new(), id.clone()));
+            *from = id;
+            if remaining > 0 {
+                self.push(&mut merge, reader).await?;
+            }
+        }
+        Ok(newest)
+    }
+
+    /// Starts to read `ranges`, from which the caller expects to take `wanted` messages.
+    async fn merge(&self, ranges: Ranges, order: RecordOrder, wanted: usize) -> CommandResult<Merge> {
+        let bytes_per_shard = BUFFER_BYTES / ranges.len().max(1);
+        let mut merge = Merge { order, heads: BTreeMap::new(), bytes_per_shard };
+        for (shard, range) in ranges {
+            self.push(&mut merge, Reader::new(shard, order, range, wanted)).await?;
+        }
+        Ok(merge)
+    }
+
+    /// Adds `reader` to `merge`, unless it has no messages left.
+    async fn push(&self, merge: &mut Merge, mut reader: Reader) -> CommandResult {
+        let next = match reader.buffer.front() {
+            Some(message) => Some(message.id),
+            None => self.refill(&mut reader, 0, merge.bytes_per_shard).await?,
+        };
+        merge.heads.extend(next.map(|id| ((id, reader.shard), reader)));
+        Ok(())
+    }
+
+    /// Removes the next message and its reader from `merge`.
+    async fn pop(&self, merge: &mut Merge) -> CommandResult<Option<(Message, Reader)>> {
+        loop {
+            let head = match merge.order {
+                RecordOrder::Asc => merge.heads.pop_first(),
+                RecordOrder::Desc => merge.heads.pop_last(),
+            };
+            let Some((_, mut reader)) = head else { return Ok(None) };
+            if reader.buffer.is_empty() {
+                self.refill(&mut reader, 1, merge.bytes_per_shard).await?;
+            }
+            if let Some(message) = reader.buffer.pop_front() {
+                return Ok(Some((message, reader)));
+            }
+        }
+    }
+
+    /// Fetches pages until one has a message, and returns its ID. See [`Reader::store`].
     async fn refill(
         &self,
-        mut reader: Reader,
-        last: Option<usize>,
-    ) -> CommandResult<Option<((EntryId, u32), Reader)>> {
+        reader: &mut Reader,
+        required: usize,
+        max_bytes: usize,
+    ) -> CommandResult<Option<EntryId>> {
         let (shard, group) = (reader.shard.to_string(), self.group.as_deref().unwrap_or_default());
         let path = monitoring_path(&self.arguments.stream, group, &["shards", &shard, "messages"]);
-        while reader.buffer.is_empty()
-            && let Some((from, to)) = reader.rest.take().filter(|_| last != Some(0))
-        {
+        while let Some((from, to)) = reader.rest.take() {
             let mut query = vec![("from", from.clone()), ("to", to.clone())];
-            query.push(("order", if last.is_some() { "desc" } else { "asc" }.to_owned()));
-            query.push(("limit", last.unwrap_or(PAGE_SIZE).min(PAGE_SIZE).to_string()));
+            query.push(("order", wire_name(reader.order)));
+            query.push(("limit", reader.limit.to_string()));
             query.extend(self.arguments.key.clone().map(|key| ("key", key)));
             let page: MessagesResponse = match self.client.get(&path, &query).await {
                 // The shard was deleted after the offsets were read.
                 Err(error) if error.code == Some(ErrorCode::NotFound) => break,
                 response => response?.parse()?,
             };
-            reader.rest = page.next.map(|next| if last.is_some() { (from, next) } else { (next, to) });
-            reader.buffer = page.messages.into();
+            let first = page.messages.first().map(|message| message.id);
+            reader.store(page, (from, to), required, max_bytes);
+            if first.is_some() {
+                return Ok(first);
+            }
         }
-        Ok(reader.buffer.front().map(|message| (message.id, reader.shard)).map(|position| (position, reader)))
+        Ok(None)
     }
 
     fn print(&mut self, shard: u32, message: &Message) -> CommandResult {
@@ -185,7 +291,10 @@ impl Tail<'_> {
         let (id, key) = (message.id, shard_key(&self.arguments.stream, shard));
         let time = Timestamp::from_millis(i64::try_from(id.milliseconds).unwrap_or(i64::MAX));
         if self.screen.is_json() {
-            let line = json!({"time": time, "streamKey": key, "shardIndex": shard, "id": id, "fields": message.fields});
+            let mut line = json!({"time": time, "streamKey": key, "shardIndex": shard, "id": id, "fields": message.fields});
+            if let Some(bytes) = message.omitted_bytes {
+                line["omittedBytes"] = bytes.into();
+            }
             return self.screen.json(&line.to_string());
         }
         Screen::write(&format!("{time}  {}  {id}  {}", escaped(&key), format_fields(message)))
@@ -199,6 +308,7 @@ pub(super) fn format_fields(message: &Message) -> String {
         Ok(text) => escaped(&format!("{text:?}")),
         Err(_) => format!("\"{}\"", bytes.escape_ascii()),
     };
-    Vec::from_iter(message.fields.iter().map(|(name, value)| format!("{}={}", text(name), text(value))))
-        .join(" ")
+    let fields = message.fields.iter().map(|(name, value)| format!("{}={}", text(name), text(value)));
+    let omitted = message.omitted_bytes.map(|bytes| format!("({bytes} bytes omitted)"));
+    Vec::from_iter(fields.chain(omitted)).join(" ")
 }

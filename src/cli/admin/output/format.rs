@@ -1,9 +1,11 @@
-//! Escapes, wraps and formats values for display.
+//! Wraps and formats values for display.
 
 use rsc_core::ShardSet;
 use rsc_protocol::resharding::MigrationState;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
+
+pub(crate) use crate::escape::escaped;
 
 /// Placeholder for an unknown value, which must never be shown as 0.
 pub(crate) const UNKNOWN: &str = "unknown";
@@ -72,44 +74,6 @@ pub(crate) fn migration_state(state: MigrationState) -> &'static str {
     if state == MigrationState::Deprecated { "COMPLETED" } else { state.as_str() }
 }
 
-/// Escapes control, bidirectional and invisible characters as `\u{1b}`.
-///
-/// Names come from clients and could otherwise inject terminal escape sequences.
-pub(crate) fn escaped(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for character in text.chars() {
-        if character.is_control() || is_invisible(character) {
-            shown.extend(character.escape_default());
-        } else {
-            shown.push(character);
-        }
-    }
-    shown
-}
-
-/// Like [`escaped`], but uses JSON escapes. In valid JSON these characters occur only in strings.
-pub(super) fn json_escaped(document: &str) -> String {
-    let mut shown = String::with_capacity(document.len());
-    for character in document.chars() {
-        let is_layout = matches!(character, '\n' | '\t' | '\r');
-        if !is_layout && (character.is_control() || is_invisible(character)) {
-            let mut units = [0; 2];
-            for unit in character.encode_utf16(&mut units) {
-                shown.push_str(&format!("\\u{unit:04x}"));
-            }
-        } else {
-            shown.push(character);
-        }
-    }
-    shown
-}
-
-fn is_invisible(character: char) -> bool {
-    matches!(character,
-        '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
-        | '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
-}
-
 /// `0-3,7`; `-` for none.
 pub(crate) fn ranges(shards: &ShardSet) -> String {
     if shards.is_empty() { NONE.to_owned() } else { shards.to_string() }
@@ -162,17 +126,6 @@ pub(crate) fn mode(ordered: bool) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn escapes_control_and_invisible_characters() {
-        assert_eq!(escaped("m\u{1b}[31m\n\u{9b}2J\u{202e}x주문"), "m\\u{1b}[31m\\n\\u{9b}2J\\u{202e}x주문");
-        assert_eq!(json_escaped("{\"a\": \"\u{9b}\u{202e}é\"}\n"), "{\"a\": \"\\u009b\\u202eé\"}\n");
-        let same = |text: &str| {
-            let shown: serde_json::Value = serde_json::from_str(&json_escaped(text)).unwrap();
-            assert_eq!(shown, serde_json::from_str::<serde_json::Value>(text).unwrap());
-        };
-        same("[\"\u{7f}\u{e0041}\u{200b}\"]");
-    }
 
     #[test]
     fn formats_shard_ranges() {

@@ -4,9 +4,10 @@ use std::io::{self, IsTerminal, Write};
 
 use comfy_table::Table;
 
-use super::format::{json_escaped, wrapped};
+use super::format::wrapped;
 use crate::cli::admin::error::{CommandError, CommandResult, Exit};
 use crate::cli::args::Output;
+use crate::escape::{escaped_lines, json_escaped};
 
 /// Standard output.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +32,9 @@ impl Screen {
         self.output == Output::Json
     }
 
-    /// Prints `text`, wrapped to the terminal. The caller must escape untrusted content.
+    /// Prints `text`, wrapped to the terminal. The caller must escape untrusted line feeds and tabs.
     pub(crate) fn print(&self, text: &str) -> CommandResult {
+        let text = &escaped_lines(text);
         match self.width {
             Some(width) => Self::write(&wrap_except_commands(text, usize::from(width))),
             None => Self::write(text),

@@ -22,14 +22,15 @@ pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
         }
     }
     if report.is_clean_since(mark) {
-        report.ok("eviction", addresses(servers), "maxmemory-policy is noeviction");
+        report.ok("eviction", addresses(servers), "maxmemory-policy evicts no key without a TTL");
     }
 }
 
 fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
     let (limit, used) = (info.number("maxmemory").unwrap_or(0), info.number("used_memory").unwrap_or(0));
     let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
-    if policy != "noeviction" {
+    // The volatile-* policies evict only keys with a TTL, which neither metadata nor shards have.
+    if policy != "noeviction" && !policy.starts_with("volatile-") {
         let problem = format!("maxmemory-policy is {policy}");
         if limit > 0 {
             let message =
@@ -214,6 +215,7 @@ mod tests {
             levels(&report).into_iter().map(|(id, level)| (id.to_owned(), level)).collect::<Vec<_>>()
         };
         assert_eq!(check("maxmemory:1000\nused_memory:899\n", "noeviction"), []);
+        assert_eq!(check("maxmemory:1000\nused_memory:899\n", "volatile-lru"), []);
         let full = check("maxmemory:1000\nused_memory:900\n", "noeviction");
         assert_eq!(full, [("memory".to_owned(), Level::Warning)]);
         assert_eq!(check("maxmemory:0\nused_memory:900\n", "noeviction"), []);

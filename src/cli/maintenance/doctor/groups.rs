@@ -274,6 +274,9 @@ fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
              --force a backup; otherwise RENAME the key and run rsc repair index \
              --remove-missing",
         ),
+        LoadError::Oversized { .. } => {
+            ("record.unreadable", "force the group's deletion, and create it again")
+        }
         _ => ("record.unreadable", "rsc restore --force a backup, or force the group's deletion"),
     };
     report.error(id, key, format!("{error}: the group is GROUP_METADATA_CORRUPT"), hint);

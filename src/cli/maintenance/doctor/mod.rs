@@ -47,14 +47,13 @@ pub(crate) struct DoctorArguments {
 pub(crate) fn run(loaded: LoadedConfig, arguments: &DoctorArguments) -> anyhow::Result<ExitCode> {
     super::run(loaded, async |redis| {
         let report = run_checks(redis).await;
-        let text = match arguments.output {
-            Output::Text => report.text(),
+        match arguments.output {
+            Output::Text => stdio::print(&report.text())?,
             Output::Json => {
                 let document = report.json(mode_name(redis.config.redis.mode), redis.keys.prefix());
-                format!("{document:#}\n")
+                stdio::print_document(&format!("{document:#}\n"))?
             }
         };
-        stdio::print(&text)?;
         Ok(if report.has_errors() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     })
 }

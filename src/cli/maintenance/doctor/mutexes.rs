@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redis::Value;
 use rsc_protocol::shell_quote;
+use rsc_store::StoreError;
 
 use super::format::count;
 use super::groups::Inventory;
@@ -31,16 +33,16 @@ pub(super) async fn check(
         match budget.run(key_type(redis, key)).await {
             Err(error) => failed.entry(error.to_string()).or_default().push(key.clone()),
             Ok(kind) if kind == "none" => {}
-            Ok(kind) if kind == "string" => match budget.run(ttl_ms(redis, key)).await {
+            Ok(kind) if kind == "string" => match budget.run(mutex_ttl_ms(redis, key)).await {
                 Err(error) => failed.entry(error.to_string()).or_default().push(key.clone()),
-                Ok(-1) => report.error(
+                Ok(Some(-1)) => report.error(
                     "mutex.ttl",
                     key,
                     "has no TTL: it blocks writers until a coordinator tries to lock it and caps \
                      the TTL at coordination.mutex-ttl",
                     format!("DEL {}", shell_quote(key)),
                 ),
-                Ok(remaining) if remaining > max_ttl => report.error(
+                Ok(Some(remaining)) if remaining > max_ttl => report.error(
                     "mutex.ttl",
                     key,
                     format!(
@@ -72,4 +74,15 @@ pub(super) async fn check(
         let message = format!("{} checked, none is stuck", count(mutexes.len(), "mutex key"));
         report.ok("mutexes", redis.key_pattern(), message);
     }
+}
+
+/// Returns the `PTTL` of a mutex, or `None` if it needs no TTL because its value has a deadline.
+async fn mutex_ttl_ms(redis: &RedisContext, key: &str) -> Result<Option<i64>, StoreError> {
+    let ttl = ttl_ms(redis, key).await?;
+    let Value::BulkString(value) = redis.admin.send_by_key(key, redis::cmd("GET").arg(key)).await? else {
+        return Ok(None);
+    };
+    let value = String::from_utf8_lossy(&value);
+    let has_deadline = value.rsplit_once(" until ").is_some_and(|(_, time)| time.parse::<u64>().is_ok());
+    Ok((!has_deadline).then_some(ttl))
 }

@@ -25,6 +25,7 @@ pub(super) fn classify_current(redis: &RedisContext, backup: &Backup<'_>, fields
         Err(LoadError::Collision { stream_prefix, consumer_group }) => {
             Current::KeyCollision(format!("{stream_prefix}:{consumer_group}"))
         }
+        Err(LoadError::Oversized { .. }) => Current::Oversized,
         Err(error) => Current::Unreadable(error.to_string()),
     }
 }
@@ -43,6 +44,8 @@ fn is_same(one: &RawFields, other: &RawFields) -> bool {
 pub(super) enum Current {
     /// No metadata, with the group's tombstone if there is one.
     Missing(Option<Tombstone>),
+    /// Too large to load, so the fields that a restore would have to remove are unknown.
+    Oversized,
     /// Identical to the backup.
     Same,
     /// Valid metadata that differs from the backup.
@@ -93,6 +96,9 @@ fn decide(backup: &Loaded, current: &Current, force: bool) -> Decision {
         Current::KeyCollision(owner) => {
             Decision::Reject(format!("the key belongs to group {owner}, whose name maps to the same key"))
         }
+        Current::Oversized => Decision::Reject(
+            "the stored metadata is too large to load: force the deletion of the group first".to_owned(),
+        ),
         Current::Missing(None) => restore(MetadataVersion(0), "the metadata was missing"),
         Current::Missing(Some(tombstone)) if force => {
             restore(tombstone.metadata_version, "the group had been deleted")

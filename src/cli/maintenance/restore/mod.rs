@@ -101,7 +101,7 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
                 "backupCreatedAt": file.header.created_at,
                 "groups": results,
             });
-            stdio::print(&format!("{document:#}\n"))?;
+            stdio::print_document(&format!("{document:#}\n"))?;
         }
         if results.is_empty() {
             anyhow::bail!(
@@ -211,8 +211,7 @@ async fn write_tombstone(
     tombstone: &Tombstone,
 ) -> Result<(Outcome, &'static str), StoreError> {
     let (day, now) = (i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX), redis.store.ping().await?);
-    let left = day.saturating_sub(now.since(tombstone.deleted_at)).min(day);
-    if left <= 0 {
+    if now.since(tombstone.deleted_at) >= day {
         return Ok((Outcome::Skipped, "the group was deleted more than a day ago"));
     }
     if arguments.dry_run {
@@ -223,7 +222,7 @@ async fn write_tombstone(
     }
     let metadata = redis.keys.metadata(group);
     let mut call = redis::cmd("EVAL");
-    call.arg(RESTORE_TOMBSTONE).arg(2).arg(&metadata).arg(redis.keys.tombstone(group)).arg(left);
+    call.arg(RESTORE_TOMBSTONE).arg(2).arg(&metadata).arg(redis.keys.tombstone(group));
     let Ok(serde_json::Value::Object(fields)) = serde_json::to_value(tombstone) else {
         return Err(StoreError::Unexpected("the tombstone is not a JSON object".to_owned()));
     };
@@ -231,7 +230,10 @@ async fn write_tombstone(
         call.arg(name).arg(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     }
     Ok(match rsc_redis::text(redis.admin.send_by_key(&metadata, &call).await?)?.as_str() {
-        "restored" => (Outcome::Restored, "it was missing"),
+        "restored" => {
+            redis.store.track_tombstone(group).await?;
+            (Outcome::Restored, "it was missing")
+        }
         _ => (Outcome::Skipped, "metadata or a tombstone already exists"),
     })
 }

@@ -16,7 +16,9 @@ local function record_error(reply)
   end
 end
 
-if redis.call('TYPE', KEYS[2]).ok ~= 'string' or redis.call('GET', KEYS[2]) ~= ARGV[1] then
+-- The version check below makes the write safe even if the mutex's deadline has passed.
+local mutex = redis.call('TYPE', KEYS[2]).ok == 'string' and redis.call('GET', KEYS[2]) or ''
+if string.match(mutex, '^(.*) until %d+$') ~= ARGV[1] then
   return { 'mutex_lost' }
 end
 local kind = redis.call('TYPE', KEYS[1]).ok
