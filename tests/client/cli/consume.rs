@@ -333,7 +333,8 @@ async fn handles_the_highest_id_and_escapes_its_output() {
     assert_eq!(fixture.events("handled")[0]["key"], key);
     let output = std::fs::read_to_string(fixture.path("log")).unwrap() + &stderr;
     assert!(!output.contains(['\u{9b}', '\u{202e}']) && !stderr.contains("WARN"), "{output:?}");
-    assert!(!fixture.redis.info("errorstats").unwrap().contains_key("errorstat_ERR"), "{stderr}");
+    let pending_reads = &fixture.redis.info("commandstats").unwrap()["cmdstat_xpending"];
+    assert!(pending_reads.contains("failed_calls=0"), "{pending_reads}");
 }
 
 #[tokio::test]
