@@ -99,6 +99,7 @@ impl LoginLimiter {
             client,
             new_path,
             recognized_by,
+            is_undecided: Cell::new(false),
         }
     }
 }
@@ -113,6 +114,17 @@ pub(super) struct Attempt<'a> {
     /// The entry for `known_paths`, if it is not there yet.
     new_path: Option<u64>,
     recognized_by: [Option<RecognizedBy>; 2],
+    /// Whether verification has started and its outcome is not recorded yet.
+    is_undecided: Cell<bool>,
+}
+
+impl Drop for Attempt<'_> {
+    /// Counts an abandoned verification as a failure, so that disconnecting does not make it free.
+    fn drop(&mut self) {
+        if self.is_undecided.get() {
+            let _ = self.record_failure();
+        }
+    }
 }
 
 impl Attempt<'_> {
@@ -128,11 +140,22 @@ impl Attempt<'_> {
         if is_exempt { Ok(()) } else { self.limiter.by_address.check(address) }
     }
 
+    /// Like [`Self::check`], but the attempt then counts as failed unless it records a success.
+    ///
+    /// # Errors
+    /// Fails if all allowances are used up.
+    pub(super) fn start_verification(&self) -> Result<(), RateLimited> {
+        self.check()?;
+        self.is_undecided.set(true);
+        Ok(())
+    }
+
     /// Counts a wrong password against every allowance.
     ///
     /// # Errors
     /// Fails if concurrent attempts have used up all allowances since [`Self::check`].
     pub(super) fn record_failure(&self) -> Result<(), RateLimited> {
+        self.is_undecided.set(false);
         let Some(address) = self.address else { return Ok(()) };
         let mut is_exempt = self.own_connection().is_some_and(|it| !it.has_failed.replace(true));
         for key in self.allowances() {
@@ -148,6 +171,7 @@ impl Attempt<'_> {
 
     /// Recognizes the client from now on.
     pub(super) fn record_success(&self) {
+        self.is_undecided.set(false);
         if let Some(connection) = self.connection {
             connection.client.set(Some(self.client));
         }

@@ -259,8 +259,8 @@ impl Authenticator {
         let attempt = self.failed_logins.attempt(user, account.is_some(), source, has_token);
         // Check the limit before the cache. Otherwise a blocked address could keep guessing
         // passwords that were verified before.
-        let check_limit = || attempt.check().map_err(AuthError::RateLimited);
-        check_limit()?;
+        attempt.check().map_err(AuthError::RateLimited)?;
+        let check_limit = || attempt.start_verification().map_err(AuthError::RateLimited);
         let is_valid = match self.passwords.matches_cached(user, password) {
             Some(true) => true,
             Some(false) => {

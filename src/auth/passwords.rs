@@ -1,6 +1,7 @@
 //! Verifies plaintext and Argon2 passwords without revealing through timing whether a user exists.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -33,7 +34,7 @@ pub(crate) struct PasswordChecker {
     /// An HMAC of each user's verified password, because Basic authentication sends it with every
     /// request. Entries do not expire, so a full hashing queue cannot affect active users.
     verified: RwLock<HashMap<String, [u8; 32]>>,
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// Hashed for unknown and plaintext users, to equalize timing.
     decoy: Option<String>,
 }
@@ -61,7 +62,8 @@ impl PasswordChecker {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
         let decoy = configured.find(|password| is_hash(password)).map(str::to_owned);
         let verified = RwLock::default();
-        Ok(PasswordChecker { key, verified, permits: Semaphore::new(MAX_CONCURRENT_HASHES), decoy })
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES));
+        Ok(PasswordChecker { key, verified, permits, decoy })
     }
 
     /// Converts a configured password into the form that [`Self::verify`] takes.
@@ -109,8 +111,9 @@ impl PasswordChecker {
                 plaintext_matches.unwrap_or(false)
             }
             Some(hash) => {
-                let permit = tokio::time::timeout(QUEUE_TIMEOUT, self.permits.acquire()).await;
-                let Ok(Ok(_permit)) = permit else { return Err(Busy.into()) };
+                let permit =
+                    tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
+                let Ok(Ok(permit)) = permit else { return Err(Busy.into()) };
                 check_limit()?;
                 if self.matches_cached(user, candidate) == Some(true) {
                     // A concurrent request verified the same credentials during the wait.
@@ -118,10 +121,12 @@ impl PasswordChecker {
                 }
                 let (hash, guess) = (hash.clone(), candidate.to_owned());
                 let computed = tokio::task::spawn_blocking(move || {
-                    PasswordHash::new(&hash)
-                        .is_ok_and(|hash| Argon2::default().verify_password(guess.as_bytes(), &hash).is_ok())
+                    let is_valid = PasswordHash::new(&hash)
+                        .is_ok_and(|hash| Argon2::default().verify_password(guess.as_bytes(), &hash).is_ok());
+                    // The task owns the permit, because it keeps running if the caller disconnects.
+                    (is_valid, permit)
                 });
-                let is_valid = computed.await.unwrap_or(false);
+                let is_valid = computed.await.is_ok_and(|(is_valid, _permit)| is_valid);
                 plaintext_matches.unwrap_or(is_valid && password.is_some())
             }
         };
@@ -174,6 +179,23 @@ mod tests {
             assert_eq!(passwords.matches_cached("anna", "pass word"), Some(false));
             assert_eq!(passwords.matches_cached("missing", "pass wörd"), None);
         }
+    }
+
+    #[test]
+    fn abandoned_hash_keeps_its_permit() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
+        let _context = runtime.enter();
+        // Occupy the only blocking thread, so that the hash cannot finish.
+        let (_release, blocked) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || blocked.recv());
+        let passwords = PasswordChecker::new([hash("right").unwrap().as_str()].into_iter()).unwrap();
+        let abandoned = passwords.verify("missing", None, "wrong", || Ok::<(), Busy>(()));
+        assert_eq!(futures_util::FutureExt::now_or_never(abandoned), None);
+        assert_eq!(passwords.permits.available_permits(), MAX_CONCURRENT_HASHES - 1);
     }
 
     #[tokio::test]
