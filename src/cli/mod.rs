@@ -87,7 +87,7 @@ pub(crate) enum Command {
 /// Errors show the subcommand's plain usage line, because clap's default would list options set
 /// through the environment as if they were required.
 pub(crate) fn parse() -> Cli {
-    let matches = help::group_by_task(Cli::command()).try_get_matches();
+    let matches = help::group_by_task(hide_env_values(Cli::command())).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).and_then(check_tls_flags).unwrap_or_else(
         |mut error| {
             if error.get(ContextKind::Usage).is_some() {
@@ -96,6 +96,13 @@ pub(crate) fn parse() -> Cli {
             error.exit()
         },
     )
+}
+
+/// Keeps `--help` from printing the values of environment variables. Even a URL can hold a password.
+fn hide_env_values(command: clap::Command) -> clap::Command {
+    command
+        .mut_args(|arg| if arg.get_env().is_some() { arg.hide_env_values(true) } else { arg })
+        .mut_subcommands(hide_env_values)
 }
 
 fn check_tls_flags(cli: Cli) -> Result<Cli, clap::Error> {

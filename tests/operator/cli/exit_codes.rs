@@ -101,6 +101,18 @@ async fn generates_completions_for_all_shells() {
     assert!(status.success(), "invalid bash syntax");
 }
 
+#[tokio::test]
+async fn help_omits_values_from_environment() {
+    let cli = Cli::for_urls(&[UNREACHABLE])
+        .env("RSC_COORDINATOR", "http://me:hunter2@host")
+        .env("RSC_TOKEN", "hunter2")
+        .env("RSC_REDIS_USERNAME", "hunter2");
+    for command in [&["groups", "-h"][..], &["consume", "--help"], &["help", "repair", "shards"]] {
+        let help = cli.run(command).await.expect_success().stdout;
+        assert!(help.contains("RSC_COORDINATOR") && !help.contains("hunter2"), "{help}");
+    }
+}
+
 #[test]
 fn usage_omits_options_set_in_environment() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_rsc"));
