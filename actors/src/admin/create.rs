@@ -91,6 +91,7 @@ impl CreatePlan {
         let mut groups = Vec::with_capacity(names.len());
         for name in names {
             let group = GroupKey::new(prefix, name.as_str()).map_err(CoordinatorError::from_validation)?;
+            group.check_addressable().map_err(CoordinatorError::from_validation)?;
             if !seen.insert(name.clone()) {
                 return Err(CoordinatorError::invalid(format!("consumerGroups names {name} twice")));
             }
@@ -111,6 +112,7 @@ impl CreatePlan {
 
     /// Validates a request to create one group.
     pub(crate) fn group(services: &Services, group: &GroupKey, request: CreateGroupRequest) -> Result<Self> {
+        group.check_addressable().map_err(CoordinatorError::from_validation)?;
         check_request(&request.requested_by, request.reason.as_deref())?;
         let shard_count = check_shard_count(services, request.initial_shard_count)?;
         Ok(CreatePlan {

@@ -39,6 +39,16 @@ pub enum NameError {
         /// The JSON or path name of the field.
         field: &'static str,
     },
+    /// `.` or `..`, which HTTP clients remove from a URL path even if it is percent-encoded.
+    #[error("{field} must not be `.` or `..`: no URL can address it")]
+    DotSegment {
+        /// The JSON or path name of the field.
+        field: &'static str,
+    },
+}
+
+fn check_addressable(field: &'static str, name: &str) -> Result<(), NameError> {
+    if matches!(name, "." | "..") { Err(NameError::DotSegment { field }) } else { Ok(()) }
 }
 
 fn check(field: &'static str, name: &str, braces_allowed: bool) -> Result<(), NameError> {
@@ -73,12 +83,13 @@ pub fn check_consumer_group(name: &str) -> Result<(), NameError> {
     check("consumerGroup", name, false)
 }
 
-/// Checks a member id: not blank, no control characters, at most 512 bytes; braces are allowed.
+/// Checks a member id: not blank, `.` or `..`, no control characters, at most 512 bytes.
 ///
 /// # Errors
 /// Returns the first violated rule.
 pub fn check_member_id(name: &str) -> Result<(), NameError> {
-    check("memberId", name, true)
+    check("memberId", name, true)?;
+    check_addressable("memberId", name)
 }
 
 /// Checks the configured prefix of the coordinator's own keys: same rules as a stream prefix.
@@ -117,6 +128,17 @@ impl GroupKey {
         check_stream_prefix(&stream_prefix)?;
         check_consumer_group(&consumer_group)?;
         Ok(GroupKey { stream_prefix, consumer_group })
+    }
+
+    /// Checks that a URL can address the group, which is required to create it.
+    ///
+    /// [`Self::new`] does not check this, so that a stored group with such a name still loads.
+    ///
+    /// # Errors
+    /// Fails if either name is `.` or `..` (protocol: "Terminology").
+    pub fn check_addressable(&self) -> Result<(), NameError> {
+        check_addressable("streamPrefix", &self.stream_prefix)?;
+        check_addressable("consumerGroup", &self.consumer_group)
     }
 
     /// The stream prefix, e.g. `orders`.

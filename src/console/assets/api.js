@@ -76,6 +76,10 @@ export async function responseError(response, method) {
 }
 
 async function send(method, endpoint, body, { signal, ignoreUnauthorized = false } = {}) {
+  // The browser would remove the segment and send the request to another resource.
+  if (/(^|\/)\.\.?(\/|$)/.test(endpoint.split("?")[0])) {
+    throw new ApiError(400, { errorCode: "INVALID_REQUEST", message: "no URL can address the name . or .." }, null);
+  }
   const signals = [AbortSignal.timeout(TIMEOUT_MS)];
   if (signal) signals.push(signal);
   let response;

@@ -238,6 +238,7 @@ async fn rejects_invalid_settings() {
         (builder().handler_timeout(Duration::ZERO), "handler_timeout: must be at least 1 ms"),
         (builder().stream(".."), "stream: must not be `.` or `..`"),
         (builder().group("."), "group: must not be `.` or `..`"),
+        (builder().member_id(".."), "memberId must not be `.` or `..`"),
         (builder().stream(""), "streamPrefix is blank"),
         (builder().group("a{b}"), "consumerGroup"),
         (builder().member_id("a\nb"), "memberId"),

@@ -67,16 +67,23 @@ async fn names_round_trip_to_redis_keys() {
 }
 
 #[tokio::test]
-async fn accepts_dot_segments_as_names() {
+async fn rejects_names_that_no_url_can_address() {
     let daemon = Daemon::memory().start();
-    let mut raw = RawConnection::open(daemon.address()).await;
-    let body = json!({"requestedBy": "test", "initialShardCount": 1}).to_string();
+    daemon.api().create_stream("s", 1).await;
+    let create = |group: &str| json!({"requestedBy": "test", "consumerGroups": [group]});
     for (encoded, name) in [("..", ".."), (".", "."), ("%2E%2e", ".."), ("%2e", ".")] {
-        let path = format!("/coord/v1/streams/{encoded}/groups/g{}", encoded.len());
-        let created = raw.request("POST", &path, &body).await;
-        assert_eq!(created.status, 201, "{path}: {created:?}");
-        assert_eq!(created.json()["streamPrefix"], name, "{path}");
-        assert_eq!(raw.request("GET", &path, "").await.json()["streamPrefix"], name);
+        for (path, body) in [
+            (encoded.to_owned(), create("g")),
+            ("new".to_owned(), create(name)),
+            (format!("{encoded}/groups/g"), json!({"requestedBy": "test"})),
+            (format!("s/groups/{encoded}"), json!({"requestedBy": "test"})),
+            (format!("s/groups/s/members/{encoded}/heartbeat"), json!(join_request(name))),
+        ] {
+            let mut raw = RawConnection::open(daemon.address()).await;
+            let response = raw.request("POST", &format!("/coord/v1/streams/{path}"), &body.to_string()).await;
+            assert_eq!(response.status, 400, "{path} {body}");
+            assert!(response.json()["message"].as_str().unwrap().contains("no URL can address"), "{path}");
+        }
     }
 }
 
@@ -131,7 +138,7 @@ async fn rejects_unencoded_bytes_in_path() {
     for target in [&b"/coord/v1/streams/\xff\xfe"[..], "/coord/v1/streams/주문".as_bytes(), b"/a b", b"/a\0b"]
     {
         let mut raw = RawConnection::open(daemon.address()).await;
-        raw.send(&[b"GET ", target, b" HTTP/1.1\r\nhost: test\r\n\r\n"].concat()).await;
+        raw.send(&[b"GET ", target, b" HTTP/1.1\r\nhost: localhost\r\n\r\n"].concat()).await;
         assert_eq!(raw.read_response(false).await.status, 400, "{}", String::from_utf8_lossy(target));
     }
     daemon.api().get("/livez").await.success();
