@@ -85,6 +85,7 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench growth
 	target/release/rsc-bench idle
 	target/release/rsc-bench reads
+	target/release/rsc-bench isolation
 	scripts/python bench
 
 OLD_RSC ?= target/0.1.0/debug/rsc

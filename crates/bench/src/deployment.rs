@@ -19,6 +19,8 @@ pub(crate) struct Deployment {
     children: Vec<Child>,
     /// `None` for the HTTP-only baseline.
     redis: Option<RedisServer>,
+    /// A TOML table that is added to `security.users`, or an empty string.
+    extra_user: String,
     /// The ports that serve heartbeats.
     pub(crate) ports: Vec<u16>,
 }
@@ -37,13 +39,26 @@ pub(crate) enum Server<'a> {
 }
 
 impl Deployment {
-    pub(crate) fn start(server: Server<'_>) -> Result<Self> {
-        let mut deployment = Deployment {
+    fn new(redis: Option<RedisServer>, extra_user: String) -> Result<Self> {
+        Ok(Deployment {
             directory: TempDir::new()?,
             children: Vec::new(),
-            redis: (server != Server::HttpOnly).then(RedisServer::start),
+            redis,
+            extra_user,
             ports: Vec::new(),
-        };
+        })
+    }
+
+    /// Starts one coordinator with a second user, given as a TOML table.
+    pub(crate) fn start_with_user(rsc: &Path, user: String) -> Result<Self> {
+        let mut deployment = Deployment::new(Some(RedisServer::start()), user)?;
+        deployment.start_coordinator(rsc)?;
+        Ok(deployment)
+    }
+
+    pub(crate) fn start(server: Server<'_>) -> Result<Self> {
+        let redis = (server != Server::HttpOnly).then(RedisServer::start);
+        let mut deployment = Deployment::new(redis, String::new())?;
         let current_exe = std::env::current_exe()?;
         match server {
             Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count) => {
@@ -108,12 +123,13 @@ impl Deployment {
 urls = ["redis://127.0.0.1:{}"]
 [security]
 token-secret = "0123456789abcdef0123456789abcdef"
-users = [{{ username = "bench", password = "bench", roles = ["ADMIN"] }}]
+users = [{{ username = "bench", password = "bench", roles = ["ADMIN"] }}, {}]
 authenticate-member-api = true
 [security.rate-limit]
 mutations-per-minute = 0
 "#,
-            self.redis()?.port()
+            self.redis()?.port(),
+            self.extra_user
         );
         fs::write(&path, text)?;
         Ok(path)
@@ -159,7 +175,7 @@ mutations-per-minute = 0
         Ok(stats.get(name).with_context(|| format!("INFO has no field {name}"))?.parse()?)
     }
 
-    fn redis(&self) -> Result<&RedisServer> {
+    pub(crate) fn redis(&self) -> Result<&RedisServer> {
         self.redis.as_ref().context("this deployment has no Redis")
     }
 }

@@ -11,6 +11,7 @@ mod growth;
 mod http;
 mod http_only;
 mod idle;
+mod isolation;
 mod load;
 mod member;
 mod messages;
@@ -22,6 +23,7 @@ mod sizing;
 mod throughput;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 
@@ -61,6 +63,14 @@ enum Command {
         /// Number of groups.
         #[arg(long, default_value_t = 10_000)]
         groups: usize,
+    },
+    /// Check that abusive callers cost a healthy group no lease, and that memory stays low.
+    Isolation {
+        #[command(flatten)]
+        program: Program,
+        /// Duration of the abuse, 2 to 120 seconds.
+        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(2..=120))]
+        seconds: u64,
     },
     /// Compare the consumer and the producer with plain Redis loops.
     Messages {
@@ -147,6 +157,7 @@ fn main() -> anyhow::Result<()> {
         Command::Growth(program) => growth::run(&program),
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),
+        Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Count { work, times } => count::run(work, times),
         Command::HttpOnly(args) => http_only::serve(&args),
