@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn matches_specified_keys() {
-        let expected = "server.listen server.instance-id server.workers server.max-body server.shutdown-drain-delay \
+        let expected = "server.listen server.instance-id server.workers server.max-connections \
+             server.max-body server.shutdown-drain-delay \
              server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix store.partial-writes-from redis.mode redis.urls \
              redis.sentinel-master redis.username redis.password redis.database redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
              redis.tls.server-name redis.connect-timeout \

@@ -28,6 +28,8 @@ pub(crate) struct ServerConfig {
     pub(crate) instance_id: Option<String>,
     /// HTTP worker threads, 1 to 512. Defaults to half the cores.
     pub(crate) workers: Option<u16>,
+    /// Maximum open connections, 16 to 1000000. The open file limit can lower it.
+    pub(crate) max_connections: u32,
     /// Maximum request body size, 1KiB to 64MiB.
     #[serde(with = "byte_size")]
     pub(crate) max_body: ByteSize,
@@ -57,6 +59,7 @@ impl Default for ServerConfig {
             listen: SocketAddr::from(([127, 0, 0, 1], 8080)),
             instance_id: None,
             workers: None,
+            max_connections: 20_000,
             max_body: ByteSize::mib(1),
             shutdown_drain_delay: Duration::ZERO,
             shutdown_timeout: Duration::from_secs(25),

@@ -16,6 +16,7 @@ mod handlers;
 mod health;
 mod middleware;
 mod openapi;
+mod permits;
 mod response;
 mod route_spec;
 mod routes;
@@ -30,6 +31,7 @@ use actix_web::middleware::from_fn;
 use actix_web::web::Data;
 use actix_web::{App, Error};
 
+pub(crate) use permits::RequestPermits;
 pub(crate) use state::AppState;
 
 /// Builds the actix application for one worker thread.

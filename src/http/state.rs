@@ -9,6 +9,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
 
 use super::error::ApiError;
+use super::permits::RequestPermits;
 use crate::auth::Authenticator;
 use crate::services::audit::AuditLog;
 use crate::services::events::EventHub;
@@ -21,6 +22,7 @@ pub(crate) struct AppState {
     pub(crate) max_body: usize,
     pub(crate) started: Instant,
     pub(crate) auth: Authenticator,
+    pub(crate) permits: RequestPermits,
     pub(crate) audit: AuditLog,
     pub(crate) events: Arc<EventHub>,
     pub(crate) is_https: bool,

@@ -1,6 +1,8 @@
 //! Startup and graceful shutdown of `rsc serve` (protocol: "Shutdown").
 
 pub(crate) mod bootstrap;
+mod listener;
+mod metered_stream;
 pub(crate) mod tls;
 
 use std::net::SocketAddr;
@@ -8,37 +10,26 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix_web::dev::{Server, ServerHandle};
-use actix_web::http::KeepAlive;
+use actix_web::dev::ServerHandle;
+use actix_web::rt;
 use actix_web::web::Data;
-use actix_web::{HttpServer, rt};
 use anyhow::{Context, bail};
 use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
 use rsc_store::StoreError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use socket2::{Domain, Protocol, Socket, Type};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use crate::auth::{Authenticator, Connection, GeneratedCredentials};
+use self::listener::{Listener, listen};
+use crate::auth::{Authenticator, GeneratedCredentials};
 use crate::config::{Config, ServerConfig};
-use crate::http::{self, AppState};
+use crate::http::{AppState, RequestPermits};
 use crate::services::audit::AuditLog;
 use crate::services::events::EventHub;
 use crate::telemetry::group_metrics::GroupMetrics;
 use crate::telemetry::{log_writer, logging, metrics, panic};
 
-/// Spans many heartbeat intervals, so that members keep their connections.
-const KEEP_ALIVE: Duration = Duration::from_secs(75);
-/// How long a new connection may take to send the head of its first request.
-const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to drain a closing connection, so that a client still sending a rejected body can read
-/// the response.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection whose peer stops reading is closed after this time.
-const SEND_TIMEOUT: Duration = Duration::from_secs(15);
-const BACKLOG: i32 = 2_048;
 /// The part of the shutdown timeout that is reserved for stopping group actors.
 const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);
 
@@ -87,6 +78,7 @@ pub(crate) struct RunningServer {
     server: ServerHandle,
     serving: JoinHandle<std::io::Result<()>>,
     upkeep: JoinHandle<()>,
+    deadlines: JoinHandle<()>,
     event_poller: JoinHandle<()>,
     /// The certificate reload task, if TLS is configured.
     certificate: Option<JoinHandle<()>>,
@@ -125,19 +117,21 @@ impl RunningServer {
             max_body: usize::try_from(config.server.max_body.as_u64()).unwrap_or(usize::MAX),
             started: Instant::now(),
             auth,
+            permits: RequestPermits::default(),
             audit: AuditLog::new(stores.audit.map(|trail| (trail, config.audit.redis_max_entries))),
             events: Arc::clone(&events),
             is_https: certificate.is_some(),
             group_metrics: GroupMetrics::new(&config.telemetry),
             metrics: metrics.clone(),
         });
-        let (server, address) = listen(config, state, certificate.as_ref())?;
+        let Listener { server, address, connections } = listen(config, state, certificate.as_ref())?;
         let running = RunningServer {
             coordinator,
             address,
             server: server.handle(),
             serving: rt::spawn(server),
             upkeep: rt::spawn(run_upkeep(metrics)),
+            deadlines: rt::spawn(connections.enforce_deadlines()),
             event_poller,
             certificate: certificate.map(|certificate| rt::spawn(certificate.watch())),
         };
@@ -173,6 +167,7 @@ impl RunningServer {
             tracing::warn!(remaining, "shutdown timeout expired; aborting group actors");
         }
         self.upkeep.abort();
+        self.deadlines.abort();
         self.event_poller.abort();
         if let Some(certificate) = &self.certificate {
             certificate.abort();
@@ -182,52 +177,6 @@ impl RunningServer {
         tracing::info!(took_ms, complete, "stopped");
         complete
     }
-}
-
-fn listen(
-    config: &Config,
-    state: Data<AppState>,
-    certificate: Option<&Arc<tls::Certificate>>,
-) -> anyhow::Result<(Server, SocketAddr)> {
-    let requested = config.server.listen;
-    // Runs once on each worker thread.
-    let application = move || {
-        state.coordinator.register_request_thread();
-        http::application(state.clone())
-    };
-    let server = HttpServer::new(application)
-        .on_connect(|_, data| {
-            data.insert(Connection::default());
-        })
-        .workers(bootstrap::http_workers(config))
-        .keep_alive(KeepAlive::Timeout(KEEP_ALIVE))
-        .client_request_timeout(REQUEST_HEAD_TIMEOUT)
-        .client_disconnect_timeout(CLOSE_TIMEOUT)
-        .tcp_nodelay(true)
-        .shutdown_timeout(config.server.shutdown_timeout.as_secs().saturating_add(1))
-        .disable_signals();
-    let listener = socket(requested);
-    let server = match certificate {
-        None => listener.and_then(|listener| server.listen(listener)),
-        Some(certificate) => {
-            let config = certificate.server_config()?;
-            listener.and_then(|listener| server.listen_rustls_0_23(listener, config))
-        }
-    };
-    let server = server.with_context(|| format!("server.listen: cannot listen on {requested}"))?;
-    let bound = server.addrs().first().copied().unwrap_or(requested);
-    Ok((server.run(), bound))
-}
-
-/// Binds a listener whose connections inherit [`SEND_TIMEOUT`]. actix has no write timeout, so it
-/// would keep a stalled connection forever.
-fn socket(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_reuse_address(true)?;
-    socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
-    socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
-    Ok(socket.into())
 }
 
 struct StopSignals {

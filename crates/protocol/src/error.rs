@@ -71,7 +71,7 @@ error_codes! {
     /// `security.token-secret` everywhere. A server without configured users logs a generated
     /// password at startup.
     Unauthorized = ("UNAUTHORIZED", 401, Authenticate),
-    /// The user lacks the role or access to the stream, or a browser sent a cross-origin mutation.
+    /// The user lacks the role or access to the stream, or a foreign web page may be the sender.
     ///
     /// For a missing role, the message lists the user's roles and those that would be sufficient.
     Forbidden = ("FORBIDDEN", 403, Authenticate),
@@ -152,7 +152,7 @@ error_codes! {
     /// If this is frequent, two coordinators are competing for a busy group or another program is
     /// writing its key. Heartbeats get HTTP 200 with `RETRY` instead.
     StateVersionConflict = ("STATE_VERSION_CONFLICT", 409, Retry),
-    /// The body exceeds `server.max-body`.
+    /// The body exceeds `server.max-body`, or 16 KiB for a login.
     ///
     /// Raise the limit, or omit the optional `shardProgress` from heartbeats.
     PayloadTooLarge = ("PAYLOAD_TOO_LARGE", 413, FixRequest),
@@ -191,7 +191,7 @@ error_codes! {
     /// A crashed instance's mutex expires after `coordination.mutex-ttl`. If the error persists,
     /// run `rsc doctor`. Heartbeats get HTTP 200 with `RETRY` instead.
     MutexUnavailable = ("COORDINATOR_STATE_MUTEX_UNAVAILABLE", 503, Retry),
-    /// The group's queue is full, or there are too many monitoring reads or event subscribers.
+    /// The group's queue is full, or there are too many admin requests or event subscribers.
     ///
     /// The queue holds `coordination.mailbox-capacity` requests. A full queue usually means that
     /// Redis is slow; check `mailboxDepth` and `lastTurnMs` in `GET …/actor`.

@@ -13,11 +13,14 @@ use rsc_protocol::ErrorCode;
 use serde::de::DeserializeOwned;
 
 use super::json;
+use super::source::connection;
 use crate::http::error::ApiError;
 use crate::http::route_spec::{LOGIN, RouteSpec};
 use crate::http::state::AppState;
 
 const INVALID_LOGIN_BODY: &str = "the body must be an object with the string fields username and password";
+/// Anyone can send a login body, so it gets less than `server.max-body`.
+const MAX_LOGIN_BYTES: usize = 16 << 10;
 /// How long a client may take to send its body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -55,10 +58,13 @@ pub(crate) async fn buffer(request: &mut ServiceRequest) -> Result<Bytes, ApiErr
 
 async fn read(request: &HttpRequest, payload: Payload) -> Result<Bytes, ApiError> {
     let state = AppState::of(request)?;
-    check_headers(request, state.max_body)?;
+    let is_login = RouteSpec::name_of(request) == LOGIN;
+    let limit = if is_login { state.max_body.min(MAX_LOGIN_BYTES) } else { state.max_body };
+    check_headers(request, limit)?;
+    let _receiving = connection(request).map(|connection| connection.receive_body());
     tokio::select! {
         biased;
-        body = read_within(BODY_TIMEOUT, payload, state.max_body) => body,
+        body = read_within(BODY_TIMEOUT, payload, limit) => body,
         () = terminating(state) => Err(CoordinatorError::terminating().into()),
     }
 }
@@ -138,7 +144,7 @@ async fn collect(mut payload: Payload, limit: usize) -> Result<Bytes, ApiError> 
 fn too_large(limit: usize) -> ApiError {
     ApiError::new(
         ErrorCode::PayloadTooLarge,
-        format!("the body exceeds the limit of {limit} bytes (server.max-body)"),
+        format!("the body exceeds the limit of {limit} bytes (server.max-body, or 16 KiB for a login)"),
     )
 }
 

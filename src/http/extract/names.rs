@@ -8,13 +8,28 @@ use std::future::{Ready, ready};
 
 use actix_web::dev::Payload;
 use actix_web::{FromRequest, HttpRequest};
-use percent_encoding::percent_decode_str;
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_SHARD_INDEX;
 use rsc_protocol::names::{check_member_id, check_stream_prefix};
 
 use super::query::{invalid_parameter, parse_unsigned};
 use crate::http::error::ApiError;
+
+/// The ASCII characters that the URL standard encodes in a path segment.
+const ENCODED_IN_SEGMENT: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'%')
+    .add(b'/')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?')
+    .add(b'\\')
+    .add(b'`')
+    .add(b'{')
+    .add(b'}');
 
 /// The stream prefix in `…/streams/{p}`.
 pub(crate) struct StreamPath(pub(crate) String);
@@ -97,7 +112,7 @@ fn migration(raw: [&str; 3]) -> Result<MigrationPath, ApiError> {
     let GroupPath(group) = group(raw)?;
     let resharding_id = decode("reshardingId", raw[2])?;
     check_member_id(&resharding_id).map_err(|_| {
-        ApiError::invalid("reshardingId in the path is blank, too long, or has control characters")
+        ApiError::invalid("reshardingId in the path is blank, only dots, too long, or has control characters")
     })?;
     Ok(MigrationPath { group, resharding_id })
 }
@@ -118,6 +133,18 @@ fn raw_parameters(path: &str) -> [&str; 3] {
     let mut segments = path.split('/').skip(3).peekable();
     segments.next_if(|first| percent_decode_str(first).eq("monitoring".bytes()));
     std::array::from_fn(|_| segments.nth(1).unwrap_or_default())
+}
+
+/// Returns the one spelling of `path` that encodes only what it must.
+///
+/// All spellings reach the same route with the same names, so a caller could otherwise hide a
+/// request from anyone who searches a log. A segment that cannot be decoded is kept.
+pub(crate) fn canonical_path(path: &str) -> String {
+    let canonical = |segment: &str| match decode("path", segment) {
+        Ok(name) => utf8_percent_encode(&name, ENCODED_IN_SEGMENT).to_string(),
+        Err(_) => segment.to_owned(),
+    };
+    path.split('/').map(canonical).collect::<Vec<_>>().join("/")
 }
 
 /// Percent-decodes one segment. `field` names it in errors.
@@ -148,7 +175,7 @@ fn decode(field: &str, segment: &str) -> Result<String, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+    use percent_encoding::NON_ALPHANUMERIC;
 
     use super::*;
 

@@ -1,6 +1,7 @@
 //! Determines where a request comes from.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use actix_web::HttpRequest;
 use actix_web::http::header::X_FORWARDED_FOR;
@@ -8,6 +9,12 @@ use actix_web::http::header::X_FORWARDED_FOR;
 use crate::auth::{Authenticator, Source};
 use crate::config::Network;
 use crate::http::route_spec::RouteSpec;
+use crate::services::connections::OpenConnection;
+
+/// Returns the connection that carries `request`. In-process tests have none.
+pub(crate) fn connection(request: &HttpRequest) -> Option<&Arc<OpenConnection>> {
+    request.conn_data()
+}
 
 /// Describes a request for the failed-login limit.
 pub(crate) fn source<'a>(request: &'a HttpRequest, auth: &Authenticator) -> Source<'a> {
@@ -15,7 +22,7 @@ pub(crate) fn source<'a>(request: &'a HttpRequest, auth: &Authenticator) -> Sour
         address: client_address(request, &auth.trusted_proxies),
         connection: request.conn_data(),
         route: RouteSpec::name_of(request),
-        path: request.uri().path(),
+        path: request.match_info().as_str(),
         previous_token: None,
     }
 }

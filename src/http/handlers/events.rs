@@ -18,6 +18,7 @@ use tokio::sync::broadcast::error::RecvError;
 use crate::auth::{Caller, Streams};
 use crate::http::error::ApiError;
 use crate::http::extract::query::{Query, invalid_parameter};
+use crate::http::extract::source::connection;
 use crate::http::middleware::scope::streams_of;
 use crate::http::state::AppState;
 use crate::services::events::{Event, Replay, Subscription};
@@ -85,6 +86,9 @@ pub(crate) async fn events(request: HttpRequest, state: Data<AppState>) -> Resul
     let subscription = state.events.subscribe().ok_or_else(|| {
         ApiError::new(ErrorCode::CoordinatorOverloaded, "too many event subscribers; try another instance")
     })?;
+    if let Some(connection) = connection(&request) {
+        connection.protect();
+    }
     let caller = request.extensions().get::<Caller>().cloned().unwrap_or_else(Caller::anonymous);
     let feed = Feed::new(state, caller, filter, subscription, after);
     let mut response = head().streaming(feed.into_stream());

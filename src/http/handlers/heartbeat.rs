@@ -1,12 +1,13 @@
 //! `POST …/members/{m}/heartbeat` (protocol: "Heartbeats").
 
-use actix_web::HttpResponse;
 use actix_web::web::Data;
+use actix_web::{HttpRequest, HttpResponse};
 use rsc_protocol::HeartbeatRequest;
 
 use crate::http::error::ApiError;
 use crate::http::extract::body::JsonBody;
 use crate::http::extract::names::MemberPath;
+use crate::http::extract::source::connection;
 use crate::http::middleware::observe::LongPoll;
 use crate::http::response::json_response;
 use crate::http::state::AppState;
@@ -16,10 +17,14 @@ use crate::http::state::AppState;
 /// Schema violations are HTTP 400. Protocol errors, such as a fenced epoch, are HTTP 200 with a
 /// `status` in the body (protocol: "Heartbeat processing").
 pub(crate) async fn heartbeat(
+    http: HttpRequest,
     path: MemberPath,
     state: Data<AppState>,
     JsonBody(request): JsonBody<HeartbeatRequest>,
 ) -> Result<HttpResponse, ApiError> {
+    if let Some(connection) = connection(&http) {
+        connection.protect();
+    }
     let is_long_poll = request.wait_ms.is_some_and(|wait| wait > 0);
     let reply = state.coordinator.heartbeat(&path.group, &path.member_id, request).await?;
     let mut response = json_response(HttpResponse::Ok(), &reply);

@@ -1,11 +1,10 @@
 //! Authenticates, authorizes and rate-limits requests (protocol: "HTTP API").
 
-use std::net::{IpAddr, SocketAddr};
-
 use actix_web::dev::ServiceRequest;
-use actix_web::http::header::{AUTHORIZATION, HOST, HeaderName, ORIGIN};
+use actix_web::http::header::AUTHORIZATION;
 use rsc_protocol::ErrorCode;
 
+use super::browser;
 use super::scope::check_route;
 use crate::auth::{Authenticator, Caller, Permission, Source};
 use crate::http::error::ApiError;
@@ -39,10 +38,11 @@ pub(crate) async fn authorize(
         let audit_quota = if is_mutation { auth.record_denial(&caller, address) } else { Ok(()) };
         Denied { caller, error, should_audit: audit_quota.map_or_else(|limited| limited.is_first, |()| true) }
     };
-    if is_mutation && let Err(error) = check_origin(request, auth) {
+    let permission = access.permission(request.method()).filter(|_| is_enforced(access, auth));
+    if let Err(error) = browser::check(request, access, permission.is_some()) {
         return Err(deny(Caller::anonymous(), error));
     }
-    let caller = match access.permission(request.method()).filter(|_| is_enforced(access, auth)) {
+    let caller = match permission {
         None => Caller::anonymous(),
         Some(permission) => {
             let caller = match authenticate(request, auth, source).await {
@@ -82,34 +82,6 @@ pub(crate) struct Denied {
     pub(crate) error: ApiError,
     /// False for repeated denials, which would flood the audit log.
     pub(crate) should_audit: bool,
-}
-
-/// Rejects cross-site mutations from browsers (CSRF).
-///
-/// Without authentication the origin must also be a loopback address, to prevent DNS rebinding.
-fn check_origin(request: &ServiceRequest, auth: &Authenticator) -> Result<(), ApiError> {
-    let header =
-        |name: HeaderName| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    let Some(origin) = header(ORIGIN) else { return Ok(()) };
-    let authority = origin.split_once("://").map_or(origin, |(_, authority)| authority);
-    let is_same_origin = header(HOST).is_some_and(|host| host.eq_ignore_ascii_case(authority));
-    if is_same_origin && (auth.is_enabled() || is_loopback(authority)) {
-        return Ok(());
-    }
-    Err(ApiError::new(
-        ErrorCode::Forbidden,
-        "cross-origin request rejected: the Origin header does not match this server",
-    ))
-}
-
-fn is_loopback(authority: &str) -> bool {
-    if let Ok(address) = authority.parse::<SocketAddr>() {
-        return address.ip().to_canonical().is_loopback();
-    }
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    host.eq_ignore_ascii_case("localhost")
-        || host.parse::<IpAddr>().is_ok_and(|it| it.to_canonical().is_loopback())
 }
 
 async fn authenticate(

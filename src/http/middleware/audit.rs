@@ -13,12 +13,15 @@ use super::request_id::RequestId;
 use crate::auth::Caller;
 use crate::diagnostics::local_time;
 use crate::http::error::{ApiError, ErrorInfo};
+use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::client_address;
 use crate::http::state::AppState;
 use crate::services::audit::AuditLog;
 
 /// Client-supplied text is truncated to this length.
 pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
+/// Holds three names of the maximum length with every byte encoded, so no valid path is truncated.
+const MAX_PATH_CHARS: usize = 5_000;
 
 const DRY_RUN_ACTIONS: &[&str] = &[
     "scale_stream",
@@ -66,7 +69,7 @@ impl AuditGuard {
             request_id,
             action: action.to_owned(),
             method: request.method().to_string(),
-            path: truncate(request.uri().path()),
+            path: canonical_path(request.uri().path()).chars().take(MAX_PATH_CHARS).collect(),
             user: caller.user,
             roles: caller.roles.iter().map(|role| role.name().to_owned()).collect(),
             address: client_address(request.request(), &state.auth.trusted_proxies)

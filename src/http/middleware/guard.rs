@@ -4,6 +4,7 @@ use actix_web::body::BoxBody;
 use actix_web::dev::{ServiceRequest, ServiceResponse};
 use actix_web::middleware::Next;
 use actix_web::{Error, HttpMessage};
+use tokio::sync::OwnedSemaphorePermit;
 use tracing::Instrument;
 
 use super::access::{Denied, authorize};
@@ -12,7 +13,7 @@ use crate::auth::Caller;
 use crate::http::error::ApiError;
 use crate::http::extract::body;
 use crate::http::extract::query::Query;
-use crate::http::route_spec::RouteSpec;
+use crate::http::route_spec::{Access, RouteSpec};
 use crate::http::state::AppState;
 
 /// Authorizes a request and runs its handler. This is the only path to any handler.
@@ -39,7 +40,23 @@ pub(crate) async fn guard(request: ServiceRequest, next: Next<BoxBody>) -> Resul
     if caller.user.is_some() {
         request.extensions_mut().insert(caller);
     }
-    next.call(request).await
+    match route.access {
+        access @ (Access::Data | Access::Messages) => Box::pin(run_read(access, request, next)).await,
+        _ => next.call(request).await,
+    }
+}
+
+/// Runs an administrative read once it has a permit.
+async fn run_read(
+    access: Access,
+    request: ServiceRequest,
+    next: Next<BoxBody>,
+) -> Result<ServiceResponse, Error> {
+    let permit = AppState::of(request.request())?.permits.acquire(access, request.method()).await;
+    match permit {
+        Ok(permit) => run_to_completion(permit, async move { next.call(request).await }).await,
+        Err(error) => Ok(request.error_response(error)),
+    }
 }
 
 /// Runs or rejects a mutation, and audits the outcome.
@@ -63,21 +80,39 @@ async fn run_mutation(
     };
     let validate = async {
         Query::of(request.request())?;
-        audit.record_body(&body::buffer(&mut request).await?)
+        audit.record_body(&body::buffer(&mut request).await?)?;
+        AppState::of(request.request())?.permits.acquire(Access::Data, request.method()).await
     };
-    if let Err(error) = validate.await {
-        audit.finish_with_error(&error).await;
-        return Ok(request.error_response(error));
-    }
-    // Use a separate task, so that a client disconnect cancels neither the change nor its audit.
+    let permit = match validate.await {
+        Ok(permit) => permit,
+        Err(error) => {
+            audit.finish_with_error(&error).await;
+            return Ok(request.error_response(error));
+        }
+    };
     let mutation = async move {
         let response = next.call(request).await?;
         audit.finish_with_response(&response).await;
         Ok(response)
     };
-    match actix_rt::spawn(mutation.in_current_span()).await {
+    run_to_completion(permit, mutation).await
+}
+
+/// Runs a handler in a separate task that holds `permit`, so that a disconnect cannot cancel it.
+///
+/// Cancelling would separate a change from its audit entry. It would also free the permit while
+/// Redis is still running the handler's commands.
+async fn run_to_completion(
+    permit: OwnedSemaphorePermit,
+    handler: impl Future<Output = Result<ServiceResponse, Error>> + 'static,
+) -> Result<ServiceResponse, Error> {
+    let task = async move {
+        let _permit = permit;
+        handler.await
+    };
+    match actix_rt::spawn(task.in_current_span()).await {
         Ok(response) => response,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        Err(_) => Err(ApiError::internal("mutation cancelled by shutdown").into()),
+        Err(_) => Err(ApiError::internal("request cancelled by shutdown").into()),
     }
 }

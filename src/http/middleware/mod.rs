@@ -1,7 +1,9 @@
 //! Middleware that runs before and after the request handlers.
 
 pub(crate) mod access;
+mod active_request;
 pub(crate) mod audit;
+mod browser;
 pub(crate) mod guard;
 pub(crate) mod observe;
 pub(crate) mod request_id;

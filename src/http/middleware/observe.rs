@@ -16,10 +16,13 @@ use rsc_protocol::{ErrorBody, ErrorCode};
 use tracing::{Instrument, Level, Span};
 
 use super::request_id::{RequestId, X_REQUEST_ID, header_value, request_id};
-use super::security_headers;
+use super::{active_request, security_headers};
 use crate::http::error::{ApiError, ErrorInfo};
+use crate::http::extract::names::canonical_path;
+use crate::http::extract::source::connection;
 use crate::http::route_spec::{HEARTBEAT, RouteSpec, UNKNOWN};
 use crate::http::state::AppState;
+use crate::services::connections::OpenConnection;
 use crate::telemetry::{panic, traces};
 
 const MAX_LOGGED_PATH_CHARS: usize = 1024;
@@ -42,13 +45,18 @@ pub(crate) async fn observe(
         started: Instant::now(),
     };
     let _in_flight = InFlight::start();
+    let active = connection(request.request()).map(OpenConnection::start_request);
     request.extensions_mut().insert(RequestId(observer.request_id.clone()));
     // Call the service inside the guarded future, because it may panic before its first await.
     let call = async { next.call(request).await };
-    match AssertUnwindSafe(call.instrument(observer.span.clone())).catch_unwind().await {
-        Ok(response) => Ok(observer.finish(response?.map_into_boxed_body())),
-        Err(panic) => Err(observer.panicked(panic.as_ref()).into()),
-    }
+    let response = match AssertUnwindSafe(call.instrument(observer.span.clone())).catch_unwind().await {
+        Ok(response) => observer.finish(response?.map_into_boxed_body()),
+        Err(panic) => return Err(observer.panicked(panic.as_ref()).into()),
+    };
+    Ok(match active {
+        Some(active) => active_request::attach(response, active),
+        None => response,
+    })
 }
 
 /// Cached handles for the metrics that every heartbeat updates.
@@ -186,7 +194,7 @@ impl RequestObserver {
                     $level,
                     request_id = self.request_id,
                     method = self.method.as_str(),
-                    path = truncate(self.uri.path()),
+                    path = truncate(&canonical_path(self.uri.path())),
                     status = status.as_u16(),
                     duration_ms,
                     error_code,

@@ -30,6 +30,7 @@ fn state(insecure: bool) -> Data<AppState> {
         max_body: 1 << 14,
         started: Instant::now(),
         auth: Authenticator::new(&config.security, insecure).unwrap().0,
+        permits: Default::default(),
         audit: AuditLog::new(None),
         events: Arc::default(),
         is_https: false,

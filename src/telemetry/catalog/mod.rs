@@ -60,6 +60,10 @@ const SERVER: &[Metric] = define! {
     Histogram rsc_http_request_seconds(route)
         "Time until the response headers. Heartbeats with `waitMs` use the route `long_poll`.";
     Gauge rsc_http_requests_in_flight() "HTTP requests in progress.";
+    Gauge rsc_http_connections() "Open HTTP connections.";
+    Counter rsc_http_connections_closed_total(reason)
+        "Connections closed at a limit: `idle`, `request_timeout`, `response_timeout`, `memory`, \
+         `max_connections`.";
     Counter rsc_http_panics_total() "Panics in request handlers. Always a bug.";
     Gauge rsc_sse_clients() "Connected event subscribers.";
     Counter rsc_sse_clients_dropped_total() "Event subscribers disconnected for falling behind.";

@@ -6,6 +6,7 @@ use rsc_testkit::{
     Api, DEADLINE, Daemon, RawConnection, Response, group_path, join_request, monitoring_path,
 };
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
 
 /// Configures one user per role, plus `hashed`, whose password comes from `rsc hash-password`.
 fn users(more: &str) -> String {
@@ -430,32 +431,22 @@ async fn rejects_malformed_authorization() {
 }
 
 #[tokio::test]
-async fn rejects_cross_origin_mutations() {
-    for daemon in [Daemon::memory().start(), Daemon::memory().secure(&users("")).start()] {
-        let api = daemon.api();
-        let send = |name: &str, origin: Option<String>, host: Option<&str>| {
-            let mut request = api.request(Method::POST, &format!("/coord/v1/streams/{name}")).json(&create());
-            request = request.basic_auth("ops", Some("pw-ops"));
-            if let Some(origin) = origin {
-                request = request.header("origin", origin);
-            }
-            if let Some(host) = host {
-                request = request.header("host", host);
-            }
-            api.send(request)
-        };
-        let foreign = || Some("https://evil.example".to_owned());
-        assert_eq!(send("a", foreign(), None).await.status, StatusCode::FORBIDDEN);
-        assert_eq!(send("b", Some("null".to_owned()), None).await.status, StatusCode::FORBIDDEN);
-        let own = Some(format!("http://{}", daemon.address()));
-        assert_eq!(send("c", own, None).await.status, StatusCode::CREATED);
-        assert_eq!(send("d", None, None).await.status, StatusCode::CREATED);
+async fn counts_password_checks_of_reset_connections() {
+    let daemon = Daemon::memory().secure(&users("rate-limit.failed-logins-per-minute = 2")).start();
+    let api = daemon.api();
+    // The credentials are `missing:x`.
+    let request =
+        "GET /coord/v1/monitoring/groups HTTP/1.1\r\nhost: a\r\nauthorization: Basic bWlzc2luZzp4\r\n\r\n";
+    for _ in 0..200 {
+        let mut stream = tokio::net::TcpStream::connect(daemon.address()).await.unwrap();
+        stream.set_zero_linger().unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        // Long enough for the hash to start, and too short for it to finish.
+        tokio::time::sleep(std::time::Duration::from_millis(3)).await;
     }
-    // DNS rebinding: Origin matches Host, but is not a loopback address.
-    let daemon = Daemon::memory().start();
-    let request = daemon.api().request(Method::POST, "/coord/v1/streams/f").json(&create());
-    let request = request.header("origin", "http://evil.example").header("host", "evil.example");
-    assert_eq!(daemon.api().send(request).await.status, StatusCode::FORBIDDEN);
+    let next = as_user(&api, Method::GET, "/coord/v1/monitoring/groups", "missing", None).await;
+    next.expect_error(ErrorCode::RateLimitExceeded);
+    assert!(daemon.peak_memory_mib() < 250, "{} MiB", daemon.peak_memory_mib());
 }
 
 #[tokio::test]

@@ -213,7 +213,7 @@ async fn audits_mutation_after_client_disconnects() {
     let body = json!({"requestedBy": "anna"}).to_string();
     let mut connection = RawConnection::open(daemon.address()).await;
     let request = format!(
-        "POST /coord/v1/streams/orders HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+        "POST /coord/v1/streams/orders HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     );
     connection.send(request.as_bytes()).await;

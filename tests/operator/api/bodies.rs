@@ -19,7 +19,8 @@ fn body_of(bytes: usize) -> String {
 
 /// Returns a request that sends `body` with chunked encoding.
 fn chunked(body: &str) -> String {
-    let mut request = format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ntransfer-encoding: chunked\r\n\r\n");
+    let mut request =
+        format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n");
     for at in (0..body.len()).step_by(700) {
         let chunk = &body[at..body.len().min(at + 700)];
         request += &format!("{:x}\r\n{chunk}\r\n", chunk.len());
@@ -63,7 +64,9 @@ async fn client_can_read_413_after_oversized_upload() {
     let mut declared = RawConnection::open(daemon.address()).await;
     let length = chunk.len() * chunks;
     declared
-        .send(format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ncontent-length: {length}\r\n\r\n").as_bytes())
+        .send(
+            format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n").as_bytes(),
+        )
         .await;
     for _ in 0..chunks {
         declared.send(&chunk).await;
@@ -74,7 +77,10 @@ async fn client_can_read_413_after_oversized_upload() {
 
     let mut chunked = RawConnection::open(daemon.address()).await;
     chunked
-        .send(format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ntransfer-encoding: chunked\r\n\r\n").as_bytes())
+        .send(
+            format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n")
+                .as_bytes(),
+        )
         .await;
     for _ in 0..chunks {
         chunked.send(format!("{:x}\r\n", chunk.len()).as_bytes()).await;
@@ -91,14 +97,15 @@ async fn rejects_oversized_content_length_before_body() {
     let daemon = daemon();
     let mut raw = RawConnection::open(daemon.address()).await;
     raw.send(
-        format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ncontent-length: 999999999999\r\n\r\n").as_bytes(),
+        format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 999999999999\r\n\r\n").as_bytes(),
     )
     .await;
     expect_too_large(&raw.read_response(false).await);
 
     let mut raw = RawConnection::open(daemon.address()).await;
-    let head =
-        format!("POST {PATH} HTTP/1.1\r\nhost: test\r\nexpect: 100-continue\r\ncontent-length: 5000\r\n\r\n");
+    let head = format!(
+        "POST {PATH} HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-length: 5000\r\n\r\n"
+    );
     raw.send(head.as_bytes()).await;
     expect_too_large(&raw.read_response(false).await);
 }
@@ -111,7 +118,7 @@ async fn rejects_truncated_body() {
         "transfer-encoding: chunked\r\n\r\n20\r\n{\"requestedBy\"",
     ] {
         let mut raw = RawConnection::open(daemon.address()).await;
-        raw.send(format!("POST {PATH} HTTP/1.1\r\nhost: test\r\n{head}").as_bytes()).await;
+        raw.send(format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\n{head}").as_bytes()).await;
         raw.finish_sending().await;
         let response = raw.read_response(false).await;
         assert_eq!(
@@ -122,7 +129,7 @@ async fn rejects_truncated_body() {
     }
     let mut raw = RawConnection::open(daemon.address()).await;
     raw.send(
-        format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ntransfer-encoding: chunked\r\n\r\nnonsense\r\n")
+        format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\nnonsense\r\n")
             .as_bytes(),
     )
     .await;
@@ -137,7 +144,7 @@ async fn rejects_invalid_content_length() {
         ["content-length: 5\r\ncontent-length: 6\r\n", "content-length: -1\r\n", "content-length: x\r\n"]
     {
         let mut raw = RawConnection::open(daemon.address()).await;
-        raw.send(format!("POST {PATH} HTTP/1.1\r\nhost: test\r\n{headers}\r\n{{}}").as_bytes()).await;
+        raw.send(format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\n{headers}\r\n{{}}").as_bytes()).await;
         assert_eq!(raw.read_response(false).await.status, 400, "{headers}");
     }
     assert_eq!(daemon.api().get("/coord/v1/monitoring/groups").await.success()["groups"], json!([]));
@@ -150,7 +157,7 @@ async fn completes_mutation_after_client_disconnects() {
     let body = body_of(200);
     let mut raw = RawConnection::open(daemon.address()).await;
     raw.send(
-        format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+        format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len())
             .as_bytes(),
     )
     .await;
@@ -164,9 +171,10 @@ async fn serves_pipelined_requests_in_order() {
     let daemon = daemon();
     let mut raw = RawConnection::open(daemon.address()).await;
     let body = body_of(LIMIT);
-    let post = format!("POST {PATH} HTTP/1.1\r\nhost: test\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    let bad = "POST /coord/v1/streams/other HTTP/1.1\r\nhost: test\r\ncontent-length: 2\r\n\r\n{}";
-    let get = "GET /coord/v1/monitoring/groups HTTP/1.1\r\nhost: test\r\n\r\n";
+    let post =
+        format!("POST {PATH} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let bad = "POST /coord/v1/streams/other HTTP/1.1\r\nhost: localhost\r\ncontent-length: 2\r\n\r\n{}";
+    let get = "GET /coord/v1/monitoring/groups HTTP/1.1\r\nhost: localhost\r\n\r\n";
     raw.send([post.as_str(), bad, get].concat().as_bytes()).await;
     assert_eq!(raw.read_response(false).await.status, 201);
     assert_eq!(raw.read_response(false).await.status, 400);

@@ -237,7 +237,7 @@ async fn disconnects_stalled_subscriber() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let mut silent = RawConnection::open(daemon.address()).await;
-    silent.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: x\r\n\r\n").await;
+    silent.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\n\r\n").await;
     wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
     fill_histories(&redis, "*").await;
     wait_until("the client is disconnected", async || api.metric("rsc_sse_clients").await == 0.0).await;
@@ -251,7 +251,8 @@ async fn slow_subscriber_does_not_block_others() {
     let daemon = Daemon::redis(&redis).long_lease().start();
     let api = daemon.api();
     let mut slow = RawConnection::open(daemon.address()).await;
-    slow.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await;
+    slow.send(b"GET /coord/v1/monitoring/events HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
+        .await;
     wait_until("the client is subscribed", async || api.metric("rsc_sse_clients").await == 1.0).await;
     fill_histories(&redis, "*").await;
     let mut quick = Subscriber::open(&api, "?stream=orders", None).await;

@@ -170,7 +170,7 @@ async fn responds_to_partial_requests_during_shutdown() {
     // Send part of each body before the signal and the rest after it.
     let body = serde_json::to_string(&join_request("m1")).unwrap();
     let head = format!(
-        "POST {}/members/m1/heartbeat HTTP/1.1\r\nhost: test\r\ncontent-length: {}\r\n\r\n",
+        "POST {}/members/m1/heartbeat HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n",
         group_path(&group),
         body.len()
     );
@@ -270,7 +270,7 @@ async fn hung_redis_does_not_block_shutdown() {
 async fn stalled_upload_does_not_block_shutdown() {
     let mut daemon = Daemon::memory().start();
     let mut stalled = RawConnection::open(daemon.address()).await;
-    let head = "POST /coord/v1/streams/orders HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 50\r\n\r\n";
+    let head = "POST /coord/v1/streams/orders HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: 50\r\n\r\n";
     stalled.send(head.as_bytes()).await;
     stalled.send(b"{\"a").await;
     wait_until("the request is in flight", async || {

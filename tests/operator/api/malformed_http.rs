@@ -23,14 +23,14 @@ const MAX_GROWTH_KB: u64 = 12 << 10;
 
 /// Requests to mutate. None has a streaming response.
 const REQUESTS: [&str; 8] = [
-    "GET /livez HTTP/1.1\r\nhost: a\r\n\r\n",
-    "GET /coord/v1/monitoring/groups?limit=10 HTTP/1.1\r\nhost: a\r\naccept: */*\r\n\r\n",
-    "GET /openapi.json HTTP/1.1\r\nhost: a\r\nconnection: close\r\naccept-encoding: gzip, br\r\n\r\n",
-    "POST /coord/v1/streams/s HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\ncontent-length: 73\r\n\r\n\
+    "GET /livez HTTP/1.1\r\nhost: localhost\r\n\r\n",
+    "GET /coord/v1/monitoring/groups?limit=10 HTTP/1.1\r\nhost: localhost\r\naccept: */*\r\n\r\n",
+    "GET /openapi.json HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\naccept-encoding: gzip, br\r\n\r\n",
+    "POST /coord/v1/streams/s HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 73\r\n\r\n\
      {\"initialShardCount\":2,\"consumerGroups\":[\"g\"],\"requestedBy\":\"a\",\"reason\":\"b\"}",
-    "POST /coord/v1/streams/s/groups/g/members/m/heartbeat HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\n\
+    "POST /coord/v1/streams/s/groups/g/members/m/heartbeat HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
      transfer-encoding: chunked\r\n\r\n1b\r\n{\"protocolVersion\":1,\"x\":[]}\r\n0\r\n\r\n",
-    "POST /coord/v1/auth/login HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-type: application/json\r\n\
+    "POST /coord/v1/auth/login HTTP/1.1\r\nhost: localhost\r\nexpect: 100-continue\r\ncontent-type: application/json\r\n\
      content-length: 2\r\n\r\n{}",
     "GET /metrics HTTP/1.0\r\nauthorization: Bearer a.b.c\r\ncookie: a=b; c=\"d\"\r\n\r\n",
     "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",

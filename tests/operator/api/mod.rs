@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod audit;
 pub(crate) mod bodies;
+mod connections;
 pub(crate) mod console;
 pub(crate) mod errors;
 pub(crate) mod events;
@@ -24,3 +25,4 @@ pub(crate) mod stream_patterns;
 pub(crate) mod stream_reads;
 pub(crate) mod tls;
 pub(crate) mod traces;
+mod web_pages;

@@ -103,6 +103,26 @@ async fn no_route_reveals_or_changes_other_streams() {
 }
 
 #[tokio::test]
+async fn percent_encoding_hides_nothing_from_authorization_or_audit() {
+    let fixture = Fixture::new(&[("secret", "g")]).await;
+    let body = Some(json!({"requestedBy": "test"}));
+    let hidden = "/%63oord/v1/%6donitoring/%73treams/%73ecret/groups/g";
+    fixture.send("shop", Method::GET, hidden, None).await.expect_error(ErrorCode::Forbidden);
+    // The second name is the longest that a group can have.
+    for (sent, recorded) in
+        [("%67%2fh".to_owned(), "g%2Fh".to_owned()), ("%c3%a9".repeat(256), "%C3%A9".repeat(256))]
+    {
+        let path = format!("/coord/%761/%73treams/%6Frders/groups/{sent}");
+        fixture.send("root", Method::POST, &path, body.clone()).await.success();
+        let audit = fixture.monitor("shop", "audit?limit=1").await.success();
+        assert_eq!(
+            audit["entries"][0]["entry"]["path"],
+            format!("/coord/v1/streams/orders/groups/{recorded}")
+        );
+    }
+}
+
+#[tokio::test]
 async fn pages_audit_log_of_own_streams() {
     let fixture = Fixture::new(&[("orders1", "g"), ("secret", "g"), ("orders2", "g"), ("secret", "h")]).await;
     let first = fixture.monitor("shop", "audit?limit=1").await.success();

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rsc_testkit::{Daemon, wait_until};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -70,6 +71,22 @@ async fn serves_and_reloads_certificate() {
     })
     .await;
     assert!(get_livez(&daemon, &second).await.is_ok());
+}
+
+#[tokio::test]
+async fn stalled_handshakes_do_not_delay_new_ones() {
+    let directory = tempfile::tempdir().unwrap();
+    let certificate = write(directory.path());
+    let daemon = daemon(directory.path());
+    let mut stalled = Vec::new();
+    for _ in 0..800 {
+        let mut socket = TcpStream::connect(daemon.address()).await.unwrap();
+        // The start of a handshake record.
+        socket.write_all(b"\x16\x03\x01").await.unwrap();
+        stalled.push(socket);
+    }
+    let served = tokio::time::timeout(Duration::from_secs(3), get_livez(&daemon, &certificate)).await;
+    assert!(served.unwrap().unwrap().starts_with("HTTP/1.1 200 "));
 }
 
 #[test]

@@ -20,7 +20,7 @@ pub async fn heartbeat_and_disconnect(address: &str, group: &GroupKey, request: 
     let path = format!("{}/members/{}/heartbeat", group_path(group), encode(&request.member_id));
     let body = serde_json::to_string(request).unwrap();
     let head = format!(
-        "POST {path} HTTP/1.1\r\nhost: test\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n",
+        "POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
     RawConnection::open(address).await.send(format!("{head}{body}").as_bytes()).await;
@@ -73,7 +73,7 @@ impl RawConnection {
 
     /// Sends a request with minimal headers and reads the response.
     pub async fn request(&mut self, method: &str, target: &str, body: &str) -> RawResponse {
-        let mut request = format!("{method} {target} HTTP/1.1\r\nhost: test\r\n");
+        let mut request = format!("{method} {target} HTTP/1.1\r\nhost: localhost\r\n");
         if !body.is_empty() {
             request += &format!("content-type: application/json\r\ncontent-length: {}\r\n", body.len());
         }

@@ -175,6 +175,13 @@ impl Daemon {
         self.child.id()
     }
 
+    /// Returns the highest resident memory so far.
+    pub fn peak_memory_mib(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1024
+    }
+
     /// Returns a field of the `listening` log line, or `None` if it has not been logged yet.
     pub fn ready_field(&mut self, field: &str) -> Option<String> {
         let log = self.log();

@@ -1,0 +1,173 @@
+//! Accepts connections and runs HTTP/1.1 on them (protocol: "Connection limits").
+//!
+//! actix's `HttpServer` is not used: it limits only the first request head of a connection, and it
+//! stops accepting while too many connections or TLS handshakes are stalled.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_http::{HttpService, KeepAlive};
+use actix_server::{GracefulShutdownSignal, Server};
+use actix_service::{Service, ServiceFactory, fn_factory, fn_service, map_config};
+use actix_web::dev::AppConfig;
+use actix_web::web::Data;
+use anyhow::Context;
+use rustix::process::{Resource, getrlimit};
+use socket2::{Domain, Protocol, Socket, Type};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+
+use super::metered_stream::{MeteredStream, Transport};
+use super::{bootstrap, tls};
+use crate::auth::Connection;
+use crate::config::Config;
+use crate::http::{self, AppState};
+use crate::services::connections::ConnectionTable;
+
+/// How long to drain a closing connection, so that a client still sending a rejected body can read
+/// the response.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The kernel closes a connection whose peer accepts no data for this long.
+const SEND_TIMEOUT: Duration = Duration::from_secs(15);
+/// Limits the unsent data per socket. The kernel would take megabytes, charged to our container.
+const MAX_UNSENT_BYTES: u32 = 64 << 10;
+const BACKLOG: i32 = 2_048;
+/// File descriptors that are kept for Redis connections and files, up to a quarter of the limit.
+const RESERVED_DESCRIPTORS: u64 = 512;
+/// Connections accepted beyond the limit, each of which makes the table close older ones.
+const ACCEPT_HEADROOM: usize = 16;
+
+/// The server, which runs once it is spawned.
+pub(super) struct Listener {
+    pub(super) server: Server,
+    /// The bound address, with the actual port.
+    pub(super) address: SocketAddr,
+    pub(super) connections: Arc<ConnectionTable>,
+}
+
+/// Binds `server.listen`.
+pub(super) fn listen(
+    config: &Config,
+    state: Data<AppState>,
+    certificate: Option<&Arc<tls::Certificate>>,
+) -> anyhow::Result<Listener> {
+    let requested = config.server.listen;
+    let failed = || format!("server.listen: cannot listen on {requested}");
+    let socket = bind(requested).with_context(failed)?;
+    let address = socket.local_addr().with_context(failed)?;
+    let workers = bootstrap::http_workers(config);
+    let max_connections = max_connections(config);
+    let connections = ConnectionTable::new(max_connections);
+    let builder = Server::build()
+        .workers(workers)
+        .max_concurrent_connections((max_connections + ACCEPT_HEADROOM).div_ceil(workers) + 1)
+        .shutdown_timeout(config.server.shutdown_timeout.as_secs().saturating_add(1))
+        .disable_signals();
+    let tls_config = certificate.map(tls::Certificate::server_config).transpose()?;
+    let worker = Worker {
+        state,
+        connections: Arc::clone(&connections),
+        tls: tls_config.map(|config| TlsAcceptor::from(Arc::new(config))),
+        shutdown: builder.graceful_shutdown_signal(),
+    };
+    let factory = move || {
+        let worker = worker.clone();
+        fn_factory(move || worker.clone().start())
+    };
+    let server = builder.listen("http", socket, factory).with_context(failed)?.run();
+    Ok(Listener { server, address, connections })
+}
+
+/// Returns `server.max-connections`, lowered to fit the open file limit.
+fn max_connections(config: &Config) -> usize {
+    let configured = u64::from(config.server.max_connections);
+    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let available = descriptors - RESERVED_DESCRIPTORS.min(descriptors / 4);
+    if available < configured {
+        tracing::info!(max_connections = available, "the open file limit is below server.max-connections");
+    }
+    usize::try_from(configured.min(available)).unwrap_or(usize::MAX)
+}
+
+/// Binds a listener. Its connections inherit the socket options.
+fn bind(address: SocketAddr) -> std::io::Result<std::net::TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_reuse_address(true)?;
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_user_timeout(Some(SEND_TIMEOUT))?;
+    socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    Ok(socket.into())
+}
+
+/// What each HTTP worker thread needs to serve connections.
+#[derive(Clone)]
+struct Worker {
+    state: Data<AppState>,
+    connections: Arc<ConnectionTable>,
+    tls: Option<TlsAcceptor>,
+    shutdown: GracefulShutdownSignal,
+}
+
+impl Worker {
+    /// Builds the service for accepted sockets. Runs once on each worker thread.
+    async fn start(self) -> Result<impl Service<TcpStream, Response = (), Error = ()>, ()> {
+        self.state.coordinator.register_request_thread();
+        let shutdown = self.shutdown.clone();
+        let application = map_config(http::application(self.state.clone()), |()| AppConfig::default());
+        let factory = HttpService::build()
+            // The connection table enforces these two time limits.
+            .keep_alive(KeepAlive::Os)
+            .client_request_timeout(Duration::ZERO)
+            .client_disconnect_timeout(CLOSE_TIMEOUT)
+            .graceful_shutdown_signal(move || {
+                let shutdown = shutdown.clone();
+                async move { shutdown.notified().await }
+            })
+            .on_connect_ext(|stream: &MeteredStream, data| {
+                data.insert(Connection::default());
+                data.insert(Arc::clone(&stream.connection));
+            })
+            .h1(application);
+        let shared = Rc::new((self, factory.new_service(()).await?));
+        let service = fn_service(move |socket: TcpStream| {
+            let shared = Rc::clone(&shared);
+            async move {
+                let (worker, http) = &*shared;
+                worker.serve(socket, http).await;
+                Ok::<(), ()>(())
+            }
+        });
+        ServiceFactory::<TcpStream>::new_service(&service, ()).await
+    }
+
+    /// Serves a connection until it ends or the table closes it.
+    async fn serve(&self, socket: TcpStream, http: &impl Service<(MeteredStream, Option<SocketAddr>)>) {
+        let registration = self.connections.admit(self.tls.is_some());
+        let connection = &registration.connection;
+        let serving = async {
+            let peer = socket.peer_addr().ok();
+            // Boxed because every connection would otherwise reserve space for a handshake.
+            let Some(transport) = Box::pin(self.handshake(socket)).await else { return };
+            // An error is the client's fault, and actix has already responded to it.
+            let _ended = http.call((MeteredStream::new(transport, Arc::clone(connection)), peer)).await;
+        };
+        tokio::select! {
+            biased;
+            () = connection.closed() => {}
+            () = serving => {}
+        }
+    }
+
+    /// Negotiates TLS if it is configured. Returns `None` if that fails or the server stops.
+    async fn handshake(&self, socket: TcpStream) -> Option<Box<dyn Transport>> {
+        let Some(tls) = &self.tls else { return Some(Box::new(socket)) };
+        tokio::select! {
+            stream = tls.accept(socket) => Some(Box::new(stream.ok()?)),
+            () = self.shutdown.notified() => None,
+        }
+    }
+}
