@@ -28,7 +28,7 @@ pub(crate) struct ServerConfig {
     pub(crate) instance_id: Option<String>,
     /// HTTP worker threads, 1 to 512. Defaults to half the cores.
     pub(crate) workers: Option<u16>,
-    /// Maximum open connections, 16 to 1000000. The open file limit can lower it.
+    /// Maximum open connections, 1 to 1000000. The open file limit can lower it.
     pub(crate) max_connections: u32,
     /// Maximum request body size, 1KiB to 64MiB.
     #[serde(with = "byte_size")]

@@ -146,14 +146,15 @@ impl Worker {
 
     /// Serves a connection until it ends or the table closes it.
     async fn serve(&self, socket: TcpStream, http: &impl Service<(MeteredStream, Option<SocketAddr>)>) {
+        // A socket that was reset has no address. Its requests would escape the rate limits.
+        let Ok(peer) = socket.peer_addr() else { return };
         let registration = self.connections.admit(self.tls.is_some());
         let connection = &registration.connection;
         let serving = async {
-            let peer = socket.peer_addr().ok();
             // Boxed because every connection would otherwise reserve space for a handshake.
             let Some(transport) = Box::pin(self.handshake(socket)).await else { return };
             // An error is the client's fault, and actix has already responded to it.
-            let _ended = http.call((MeteredStream::new(transport, Arc::clone(connection)), peer)).await;
+            let _ended = http.call((MeteredStream::new(transport, Arc::clone(connection)), Some(peer))).await;
         };
         tokio::select! {
             biased;

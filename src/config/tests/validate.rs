@@ -124,7 +124,7 @@ fn rejects_out_of_range_durations() {
 fn rejects_out_of_range_numbers() {
     for (key, min, max) in [
         ("server.workers", 1, 512),
-        ("server.max-connections", 16, 1_000_000),
+        ("server.max-connections", 1, 1_000_000),
         ("coordination.max-members-per-group", 1, 100_000),
         ("coordination.mailbox-capacity", 1, 1_000_000),
         ("streams.default-shard-count", 1, 10_000),

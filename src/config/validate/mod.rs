@@ -61,7 +61,7 @@ impl Validator<'_> {
             }
         }
         self.within("server.workers", server.workers.map_or(1, u64::from), 1, 512)?;
-        self.within("server.max-connections", server.max_connections, 16, 1_000_000)?;
+        self.within("server.max-connections", server.max_connections, 1, 1_000_000)?;
         let (size, min, max) = (server.max_body, bytesize::KIB, 64 * bytesize::MIB);
         if !(min..=max).contains(&size.as_u64()) {
             let bytes = size.as_u64();
