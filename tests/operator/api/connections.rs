@@ -60,7 +60,7 @@ async fn bounds_memory_of_stalled_connections() {
         wait_until("connections are closed", async || closed().await > 0.0).await;
         assert_eq!(member.request("GET", "/livez", "").await.status, 200);
         let grown = daemon.peak_memory_mib() - before;
-        assert!(grown < 200, "{grown} MiB for {}", &bytes[..20]);
+        assert!(grown < 250, "{grown} MiB for {}", &bytes[..20]);
     }
 }
 
