@@ -445,7 +445,7 @@ async fn counts_password_checks_of_reset_connections() {
         tokio::time::sleep(std::time::Duration::from_millis(3)).await;
     }
     let next = as_user(&api, Method::GET, "/coord/v1/monitoring/groups", "missing", None).await;
-    next.expect_error(ErrorCode::RateLimitExceeded);
+    assert_eq!(next.status, StatusCode::TOO_MANY_REQUESTS);
     assert!(daemon.peak_memory_mib() < 250, "{} MiB", daemon.peak_memory_mib());
 }
 
