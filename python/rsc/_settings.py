@@ -49,7 +49,7 @@ class Credentials:
 
 
 class RedisSettings:
-    """Redis settings for Cluster, Sentinel or custom TLS.
+    """Redis settings for Cluster, Sentinel, a password file or custom TLS.
 
     Args:
         urls: One server, some cluster nodes or all sentinels. Use `rediss://` for TLS. The
@@ -57,11 +57,13 @@ class RedisSettings:
         mode: The kind of deployment.
         sentinel_master: The master's name, in sentinel mode.
         username, password, database: Override the URL.
+        password_file: A file with the password, read again for every new connection.
         ca_file: PEM file of trusted CAs. Default: the system roots.
         certificate_file, key_file: PEM files for mutual TLS.
         server_name: The name to verify in certificates. Default: each server's host.
+        tls_insecure: Accepts any server certificate, which lets an attacker pose as the server.
         node_mappings: Maps each announced `host:port` to a reachable one.
-        connect_timeout: Time limit for one connection attempt. Default: 1 s.
+        connect_timeout: Time limit for each step of connecting. Default: 1 s.
     """
 
     def __init__(
@@ -72,11 +74,13 @@ class RedisSettings:
         sentinel_master: str | None = None,
         username: str | None = None,
         password: str | None = None,
+        password_file: Path | None = None,
         database: int | None = None,
         ca_file: Path | None = None,
         certificate_file: Path | None = None,
         key_file: Path | None = None,
         server_name: str | None = None,
+        tls_insecure: bool = False,
         node_mappings: Mapping[str, str] | None = None,
         connect_timeout: Duration | None = None,
     ) -> None:
@@ -91,11 +95,13 @@ class RedisSettings:
             "sentinel_master": check.optional_text("sentinel_master", sentinel_master),
             "username": check.optional_text("username", username),
             "password": check.optional_text("password", password),
+            "password_file": check.optional_path("password_file", password_file),
             "database": check.optional_count("database", database, low=0),
             "ca_file": check.optional_path("ca_file", ca_file),
             "certificate_file": check.optional_path("certificate_file", certificate_file),
             "key_file": check.optional_path("key_file", key_file),
             "server_name": check.optional_text("server_name", server_name),
+            "tls_insecure": check.instance("tls_insecure", tls_insecure, bool),
             "node_mappings": dict(
                 check.texts("node_mappings", pair) for pair in (node_mappings or {}).items()
             ),

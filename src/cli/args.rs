@@ -57,6 +57,12 @@ pub(crate) struct StoreArguments {
     /// Kind of Redis deployment: standalone, cluster or sentinel
     #[arg(long, value_name = "MODE")]
     redis_mode: Option<String>,
+    /// File with the Redis password; it is read again for every new connection
+    #[arg(long, value_name = "FILE")]
+    redis_password_file: Option<String>,
+    /// Accept any certificate from a rediss:// server, which lets an attacker pose as it
+    #[arg(long)]
+    redis_tls_insecure: bool,
 }
 
 fn flag(name: &'static str, key: &'static str, value: &Option<String>) -> Option<Flag> {
@@ -85,6 +91,12 @@ impl StoreArguments {
             flag("--store", "store.type", &self.store),
             urls,
             flag("--redis-mode", "redis.mode", &self.redis_mode),
+            flag("--redis-password-file", "redis.password-file", &self.redis_password_file),
+            self.redis_tls_insecure.then(|| Flag {
+                name: "--redis-tls-insecure",
+                key: "redis.tls.insecure",
+                value: true.into(),
+            }),
         ];
         Sources {
             file: self.config.clone(),

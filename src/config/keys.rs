@@ -108,8 +108,8 @@ mod tests {
     fn matches_specified_keys() {
         let expected = "server.listen server.instance-id server.workers server.max-body server.shutdown-drain-delay \
              server.shutdown-timeout server.tls.certificate-file server.tls.key-file store.type store.key-prefix store.partial-writes-from redis.mode redis.urls \
-             redis.sentinel-master redis.username redis.password redis.database redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
-             redis.tls.server-name redis.connect-timeout \
+             redis.sentinel-master redis.username redis.password redis.password-file redis.database redis.tls.ca-file redis.tls.certificate-file redis.tls.key-file \
+             redis.tls.server-name redis.tls.insecure redis.connect-timeout \
              redis.command-timeout redis.node-mappings redis.wait-replicas coordination.heartbeat-interval \
              coordination.member-lease-ttl coordination.rebalance-timeout coordination.tick-interval \
              coordination.min-group-lease-ttl coordination.max-group-lease-ttl coordination.max-group-rebalance-timeout \

@@ -121,7 +121,7 @@ pub(crate) struct RedisConfig {
     /// `redis://[user:password@]host[:port][/database]`, or `rediss://` for TLS.
     ///
     /// Lists the standalone server, the cluster's seed nodes, or the sentinels. Credentials in a
-    /// sentinel URL apply only to that sentinel.
+    /// sentinel URL apply only to that sentinel, and a database applies to the master.
     pub(crate) urls: Vec<RedisUrl>,
     /// Master name, for mode `sentinel` only.
     pub(crate) sentinel_master: Option<String>,
@@ -129,6 +129,8 @@ pub(crate) struct RedisConfig {
     pub(crate) username: Option<String>,
     /// Password. Default: the one in the URL, else none.
     pub(crate) password: Option<Secret>,
+    /// File with the password, read again for every new connection.
+    pub(crate) password_file: Option<PathBuf>,
     /// Database number. Default: the one in the URL, else 0.
     pub(crate) database: Option<u32>,
     pub(crate) tls: RedisTlsConfig,
@@ -153,6 +155,7 @@ impl Default for RedisConfig {
             sentinel_master: None,
             username: None,
             password: None,
+            password_file: None,
             database: None,
             tls: RedisTlsConfig::default(),
             connect_timeout: Duration::from_secs(2),
@@ -166,7 +169,7 @@ impl Default for RedisConfig {
 impl RedisConfig {
     /// Returns the ACL username for data nodes, or `None` for Redis's `default` user.
     pub(crate) fn user(&self) -> Option<&str> {
-        let url_user = || self.urls.first().and_then(RedisUrl::username);
+        let url_user = || self.urls.first().and_then(|url| url.username());
         // Credentials in a sentinel URL apply only to that sentinel.
         let url_user = if self.mode == RedisMode::Sentinel { None } else { url_user() };
         self.username.as_deref().or(url_user)
@@ -185,6 +188,8 @@ pub(crate) struct RedisTlsConfig {
     pub(crate) key_file: Option<PathBuf>,
     /// Expected name in server certificates. Defaults to the host being connected to.
     pub(crate) server_name: Option<String>,
+    /// Accepts any server certificate, with a warning.
+    pub(crate) insecure: bool,
 }
 
 /// Kind of Redis deployment.

@@ -2,12 +2,11 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
 
 use ipnet::IpNet;
-use redis::IntoConnectionInfo;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use url::Url;
 
 use super::users::Role;
 
@@ -36,103 +35,34 @@ impl Serialize for Secret {
     }
 }
 
-const REDIS_URL_HINT: &str = "expected redis://[user:password@]host[:port][/database], or rediss:// for TLS";
-
-#[derive(Debug, PartialEq, thiserror::Error)]
-enum UrlError {
-    #[error("is not a URL")]
-    Syntax,
-    #[error("does not begin with redis://")]
-    Scheme,
-    #[error("has an unsupported query or fragment")]
-    Query,
-    #[error("has a path that is not a database number")]
-    Database,
-    #[error("has no usable host, or credentials that are not UTF-8")]
-    Authority,
-}
-
-/// A validated Redis URL. Its password is masked in output, and parse errors never echo the input.
-#[derive(Clone)]
-pub(crate) struct RedisUrl {
-    url: Url,
-    connection: redis::ConnectionInfo,
-}
+/// A validated Redis URL. Its password is masked in output, and parse errors never echo it.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RedisUrl(rsc_redis::RedisUrl);
 
 impl RedisUrl {
     /// `redis://127.0.0.1:6379`.
     #[expect(clippy::expect_used, reason = "a constant; every test that loads the defaults parses it")]
     pub(crate) fn local() -> Self {
-        RedisUrl::parse("redis://127.0.0.1:6379").expect("the default URL is a Redis URL")
+        RedisUrl("redis://127.0.0.1:6379".parse().expect("the default URL is a Redis URL"))
     }
 
-    fn parse(text: &str) -> Result<Self, UrlError> {
-        let url = Url::parse(text).map_err(|_| UrlError::Syntax)?;
-        if !matches!(url.scheme(), "redis" | "rediss") {
-            return Err(UrlError::Scheme);
-        }
-        if url.query().is_some() || url.fragment().is_some() {
-            return Err(UrlError::Query);
-        }
-        let path = url.path().trim_matches('/');
-        if !path.is_empty() && path.parse::<u32>().is_err() {
-            return Err(UrlError::Database);
-        }
-        // The `redis` crate is built without TLS, so it cannot parse `rediss://`.
-        let plain = text.replacen("rediss://", "redis://", 1);
-        match plain.as_str().into_connection_info() {
-            Ok(connection) => Ok(RedisUrl { url, connection }),
-            // Drop the source error: it may echo the password.
-            Err(_) => Err(UrlError::Authority),
-        }
-    }
-
-    /// Returns the URL with its plaintext password. Never log it.
-    pub(crate) fn expose(&self) -> &str {
-        self.url.as_str()
-    }
-
-    /// `host:port`.
+    /// `host:port`, or the path of a Unix socket.
     pub(crate) fn address(&self) -> String {
-        self.connection.addr().to_string()
+        self.endpoint().to_string()
     }
+}
 
-    pub(crate) fn is_tls(&self) -> bool {
-        self.url.scheme() == "rediss"
-    }
+impl Deref for RedisUrl {
+    type Target = rsc_redis::RedisUrl;
 
-    pub(crate) fn username(&self) -> Option<&str> {
-        self.connection.redis_settings().username()
-    }
-
-    pub(crate) fn password(&self) -> Option<&str> {
-        self.connection.redis_settings().password()
-    }
-
-    pub(crate) fn database(&self) -> Option<u32> {
-        self.url.path().trim_matches('/').parse().ok()
+    fn deref(&self) -> &Self::Target {
+        &self.0
     }
 }
 
 impl fmt::Display for RedisUrl {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut masked = self.url.clone();
-        if masked.password().is_some() && masked.set_password(Some(MASK)).is_err() {
-            return formatter.write_str("redis://***");
-        }
-        fmt::Display::fmt(&masked, formatter)
-    }
-}
-
-impl fmt::Debug for RedisUrl {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, formatter)
-    }
-}
-
-impl PartialEq for RedisUrl {
-    fn eq(&self, other: &Self) -> bool {
-        self.url == other.url
+        fmt::Display::fmt(&self.0, formatter)
     }
 }
 
@@ -144,8 +74,7 @@ impl Serialize for RedisUrl {
 
 impl<'de> Deserialize<'de> for RedisUrl {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        RedisUrl::parse(&String::deserialize(deserializer)?)
-            .map_err(|error| D::Error::custom(format_args!("{error}; {REDIS_URL_HINT}")))
+        String::deserialize(deserializer)?.parse().map(RedisUrl).map_err(D::Error::custom)
     }
 }
 
@@ -248,34 +177,6 @@ pub(crate) mod byte_size {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn masks_url_password() {
-        let url = RedisUrl::parse("redis://app:s%40crt@redis.local:6380/3").unwrap();
-        assert_eq!(url.to_string(), "redis://app:***@redis.local:6380/3");
-        assert_eq!(format!("{url:?}"), url.to_string());
-        assert_eq!((url.username(), url.password(), url.database()), (Some("app"), Some("s@crt"), Some(3)));
-        let anonymous = RedisUrl::parse("redis://:secret@h").unwrap();
-        assert_eq!(anonymous.to_string(), "redis://:***@h");
-        assert_eq!(RedisUrl::local().database(), None);
-    }
-
-    #[test]
-    fn rejects_invalid_urls() {
-        for (text, expected) in [
-            ("hunter2@nowhere", UrlError::Syntax),
-            ("http://:hunter2@h", UrlError::Scheme),
-            ("redis://:hunter2@h?protocol=resp3", UrlError::Query),
-            ("redis://:hunter2@h#insecure", UrlError::Query),
-            ("redis://:hunter2@h/minus", UrlError::Database),
-            ("redis://:hunter2@h/-1", UrlError::Database),
-            ("redis:///1", UrlError::Authority),
-            ("redis://hunter2%ff@h", UrlError::Authority),
-            ("redis://hunter2:pass word@h:x", UrlError::Syntax),
-        ] {
-            assert_eq!(RedisUrl::parse(text), Err(expected), "{text}");
-        }
-    }
 
     #[test]
     fn masks_secret() {

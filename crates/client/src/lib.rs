@@ -31,6 +31,6 @@ pub use http::install_crypto_provider;
 pub use http::{TransportError, UrlError};
 pub use rsc_protocol::FencingToken;
 pub use rsc_redis::{
-    ConnectionSettings, RedisClientError, RedisMode, ServerError, SettingNameStyle, SettingsError, TlsError,
-    TlsSettings,
+    ConnectionSettings, RedisClientError, RedisMode, RedisUrl, ServerError, SettingNameStyle, SettingsError,
+    TlsError, TlsSettings,
 };

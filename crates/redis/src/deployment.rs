@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use redis::RedisConnectionInfo;
-
 use crate::client::RedisClient;
 use crate::config::address::{Address, Endpoint};
+use crate::config::login::Login;
 use crate::config::settings::{ConnectionSettings, RedisMode, ResolvedSettings};
 use crate::config::tls::Tls;
 use crate::connection::dial::{Dialer, ServerKind};
@@ -41,13 +40,15 @@ impl Deployment {
     /// Fails if the settings are invalid or the I/O thread cannot be started.
     pub fn new(settings: &ConnectionSettings) -> Result<Self, SettingsError> {
         let ResolvedSettings { servers: configured, login, tls, mappings } = settings.resolve()?;
+        if settings.skips_verification() {
+            tracing::warn!("redis certificate verification is disabled; the server is not authenticated");
+        }
         let io_runtime = IoRuntime::start()?;
         let runtime = io_runtime.handle().clone();
         let suppress_warnings = Arc::<AtomicBool>::default();
-        let dialer = |login: RedisConnectionInfo, kind: ServerKind, tls: Option<Tls>| {
+        let dialer = |login: Login, kind: ServerKind, tls: Option<Tls>| {
             Arc::new(Dialer {
-                // Skip `CLIENT SETINFO` (Redis 7.2), which would need another ACL permission.
-                login: login.set_skip_set_lib_name(),
+                login,
                 client_name: client_name(&settings.client_name),
                 tls,
                 connect_timeout: settings.connect_timeout,
@@ -56,6 +57,7 @@ impl Deployment {
                 scripts: settings.scripts.clone(),
                 suppress_warnings: Arc::clone(&suppress_warnings),
                 name_style: settings.name_style,
+                last_failure: parking_lot::Mutex::default(),
                 probe_cache: parking_lot::Mutex::default(),
             })
         };

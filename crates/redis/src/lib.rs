@@ -19,14 +19,15 @@ pub use client::{CommandProbe, RedisClient};
 pub use config::address::{Address, Endpoint, NodeMappings};
 pub use config::settings::{ConnectionSettings, RedisMode};
 pub use config::tls::{TlsSettings, Trust, client_config};
+pub use config::url::RedisUrl;
 pub use connection::dial::{Dialer, ServerKind};
 pub use connection::pool::{ConnectionRole, Node};
 pub use connection::reconnect::{Connection, Deadlines, MasterResolver, Reply, Target};
 pub use connection::runtime::{IoRuntime, use_thread_local_connections};
 pub use deployment::Deployment;
 pub use error::{
-    Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, RedisClientError, ServerError, Setting,
-    SettingNameStyle, SettingsError, TlsError, WrongTypeError,
+    Cause, CommandError, ErrorDetail, Hint, InvalidValue, KeyHint, PasswordFileError, RedisClientError,
+    ServerError, Setting, SettingNameStyle, SettingsError, TlsError, UrlError, WrongTypeError,
 };
 pub use topology::cluster::Cluster;
 pub use topology::sentinel::Sentinels;

@@ -21,6 +21,7 @@ use rsc_store::{RedisAdmin, RedisStore};
 use crate::cli::args::UsageError;
 use crate::config::{Config, LoadedConfig, StoreType};
 use crate::server::bootstrap;
+use crate::telemetry::log_writer::print_line;
 
 /// The instance name in mutex tokens and `CLIENT LIST`.
 const INSTANCE: &str = "operator";
@@ -66,6 +67,12 @@ impl RedisContext {
         let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
         let settings = bootstrap::redis_settings(&config, keys.clone(), INSTANCE);
         let (store, admin) = (RedisStore::new(&settings)?, RedisAdmin::new(&settings)?);
+        // These commands have no log, so the client's own warning is not shown.
+        if settings.connection.skips_verification() {
+            print_line(
+                "warning: redis certificate verification is disabled; the server is not authenticated",
+            );
+        }
         let timing = bootstrap::coordinator_settings(&config, INSTANCE).timing;
         Ok(RedisContext { config, keys, timing, store, admin })
     }

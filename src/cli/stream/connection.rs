@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use clap::Args;
-use rsc_client::{ConnectionSettings, Credentials, RedisMode, SettingNameStyle, TlsSettings};
+use rsc_client::{ConnectionSettings, Credentials, RedisMode, RedisUrl, SettingNameStyle, TlsSettings};
 
 use crate::cli::args::UsageError;
 
@@ -58,6 +58,12 @@ pub(crate) struct ConnectionArguments {
     /// Redis password; overrides the one in the URL
     #[arg(long, value_name = "PASSWORD", env = "RSC_REDIS_PASSWORD", hide_env_values = true)]
     redis_password: Option<String>,
+    /// File with the Redis password; it is read again for every new connection
+    #[arg(long, value_name = "FILE", env = "RSC_REDIS_PASSWORD_FILE", hide_env_values = true)]
+    redis_password_file: Option<PathBuf>,
+    /// Accept any certificate from a rediss:// server, which lets an attacker pose as it
+    #[arg(long)]
+    redis_tls_insecure: bool,
     /// PEM file of CAs trusted for rediss:// [default: system roots]
     #[arg(long, value_name = "FILE")]
     redis_ca_file: Option<PathBuf>,
@@ -77,7 +83,10 @@ pub(crate) struct ConnectionArguments {
 pub(crate) enum TlsFlagError {
     #[error("--coordinator-ca-file requires an https:// URL in --coordinator")]
     Coordinator,
-    #[error("--redis-ca-file, --redis-certificate-file and --redis-key-file require a rediss:// URL")]
+    #[error(
+        "--redis-ca-file, --redis-certificate-file, --redis-key-file and --redis-tls-insecure require a \
+         rediss:// URL"
+    )]
     Redis,
 }
 
@@ -108,9 +117,10 @@ impl ConnectionArguments {
     /// Rejects TLS flags without a TLS URL, because the user evidently expects encryption.
     pub(crate) fn check(&self) -> Result<(), TlsFlagError> {
         let redis_tls_files = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
-        if redis_tls_files.iter().any(|file| file.is_some())
-            && !self.redis_urls.iter().any(|url| url.starts_with("rediss://"))
-        {
+        let expects_tls = self.redis_tls_insecure || redis_tls_files.iter().any(|file| file.is_some());
+        // An invalid URL gets a more precise error when the client starts.
+        let is_plaintext = |url: &String| url.parse::<RedisUrl>().is_ok_and(|url| !url.is_tls());
+        if expects_tls && self.redis_urls.iter().all(is_plaintext) {
             return Err(TlsFlagError::Redis);
         }
         self.coordinator.check()
@@ -146,10 +156,12 @@ impl ConnectionArguments {
             client_name: client_name.to_owned(),
             username: self.redis_username.clone(),
             password: self.redis_password.clone(),
+            password_file: self.redis_password_file.clone(),
             tls: TlsSettings {
                 ca_file: self.redis_ca_file.clone(),
                 certificate_file: self.redis_certificate_file.clone(),
                 key_file: self.redis_key_file.clone(),
+                insecure: self.redis_tls_insecure,
                 ..TlsSettings::default()
             },
             name_style: SettingNameStyle::CliFlags,

@@ -142,9 +142,12 @@ fn parses_comma_separated_and_toml_lists() {
         assert!(load_error(&[("RSC_REDIS__URLS", text)]).contains("2 URLs"), "{text}");
     }
     let bad = load_error(&[("RSC_REDIS__URLS", "redis://a,hunter2@b")]);
-    assert!(bad.starts_with("redis.urls[1] (environment variable RSC_REDIS__URLS): is not a URL;"), "{bad}");
+    assert!(
+        bad.starts_with("redis.urls[1] (environment variable RSC_REDIS__URLS): not a redis URL;"),
+        "{bad}"
+    );
     assert!(!bad.contains("hunter2"), "{bad}");
-    assert!(load_error(&[("RSC_REDIS__URLS", "")]).contains("is not a URL"));
+    assert!(load_error(&[("RSC_REDIS__URLS", "")]).contains("not a redis URL"));
     assert!(load_error(&[("RSC_REDIS__URLS", "[]")]).contains("0 URLs"));
 }
 

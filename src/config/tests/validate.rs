@@ -334,7 +334,7 @@ fn rejects_invalid_redis_settings() {
     let sentinel = [("RSC_REDIS__MODE", "sentinel"), ("RSC_REDIS__SENTINEL_MASTER", "m")];
     let cluster = [("RSC_REDIS__MODE", "cluster")];
     type Variables<'a> = &'a [(&'a str, &'a str)];
-    let cases: [(Variables<'_>, Variables<'_>, &str); 14] = [
+    let cases: [(Variables<'_>, Variables<'_>, &str); 16] = [
         (&[("RSC_REDIS__MODE", "sentinel")], &[], "redis.sentinel-master"),
         (&cluster, &[("RSC_REDIS__SENTINEL_MASTER", "m")], "redis.sentinel-master"),
         (&cluster, &[("RSC_REDIS__DATABASE", "1")], "redis.database"),
@@ -343,7 +343,13 @@ fn rejects_invalid_redis_settings() {
         (&cluster, &[("RSC_REDIS__URLS", "redis://a,rediss://b")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__URLS", "redis://:hunter2@a,redis://b")], "redis.urls"),
         (&cluster, &[("RSC_REDIS__NODE_MAPPINGS", "{ \"a\" = \"b:1\" }")], "redis.node-mappings"),
-        (&sentinel, &[("RSC_REDIS__URLS", "redis://a/0")], "redis.urls"),
+        (&sentinel, &[("RSC_REDIS__URLS", "redis://a/1"), ("RSC_REDIS__DATABASE", "2")], "redis.database"),
+        (
+            &[("RSC_REDIS__URLS", "redis://:hunter2@a")],
+            &[("RSC_REDIS__PASSWORD_FILE", "x")],
+            "redis.password-file",
+        ),
+        (&[], &[("RSC_REDIS__TLS__INSECURE", "true")], "redis.tls.insecure"),
         (&sentinel, &[("RSC_REDIS__USERNAME", "u")], "redis.username"),
         (&[], &[("RSC_REDIS__NODE_MAPPINGS", "{ \"a:1\" = \"b:1\" }")], "redis.node-mappings"),
         (&[], &[("RSC_REDIS__TLS__CA_FILE", "x")], "redis.tls.ca-file"),

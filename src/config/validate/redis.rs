@@ -84,7 +84,7 @@ fn mode(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
             "is only for redis.mode sentinel; remove the key, or set the mode",
         ),
         (RedisMode::Cluster, None) => {
-            let named = redis.database.or_else(|| redis.urls.iter().find_map(RedisUrl::database));
+            let named = redis.database.or_else(|| redis.urls.iter().find_map(|url| url.database()));
             match named {
                 Some(database) if database != 0 => {
                     let key = if redis.database.is_some() { "redis.database" } else { "redis.urls" };
@@ -93,14 +93,7 @@ fn mode(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
                 _ => Ok(()),
             }
         }
-        (RedisMode::Sentinel, Some(_)) => {
-            if redis.urls.iter().any(|url| url.database().is_some()) {
-                return validator
-                    .reject("redis.urls", "a sentinel has no databases; write redis.database instead");
-            }
-            Ok(())
-        }
-        (RedisMode::Standalone, None) => Ok(()),
+        (RedisMode::Sentinel, Some(_)) | (RedisMode::Standalone, None) => Ok(()),
     }
 }
 
@@ -116,6 +109,7 @@ fn tls(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
         ("redis.tls.certificate-file", tls.certificate_file.is_some()),
         ("redis.tls.key-file", tls.key_file.is_some()),
         ("redis.tls.server-name", tls.server_name.is_some()),
+        ("redis.tls.insecure", tls.insecure),
     ] {
         if is_set && with_tls == 0 {
             return validator
@@ -140,30 +134,30 @@ fn login(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
     }
     // Credentials in a sentinel URL apply only to that sentinel.
     let is_shared = redis.mode != RedisMode::Sentinel;
-    if is_shared {
-        conflicting_credentials(validator, redis)?;
-    }
+    conflicts(validator, redis, is_shared)?;
+    let has_password = redis.password.is_some() || redis.password_file.is_some();
     let missing_password = "has a username but no password; set redis.password or remove the username";
-    let own_user = redis.username.is_some() && redis.password.is_none();
+    let own_user = redis.username.is_some() && !has_password;
     let url_password = is_shared && redis.urls.first().is_some_and(|url| url.password().is_some());
     if own_user && !url_password {
         return validator.reject("redis.username", missing_password);
     }
     let lacks_password = |url: &RedisUrl| url.username().is_some() && url.password().is_none();
-    if redis.urls.iter().any(lacks_password) && !(is_shared && redis.password.is_some()) {
+    if redis.urls.iter().any(lacks_password) && !(is_shared && has_password) {
         return validator.reject("redis.urls", missing_password);
     }
     Ok(())
 }
 
 /// Rejects a username, password or database that is set more than once with different values.
-fn conflicting_credentials(validator: &Validator<'_>, redis: &RedisConfig) -> ValidationResult {
+fn conflicts(validator: &Validator<'_>, redis: &RedisConfig, is_shared: bool) -> ValidationResult {
     let urls = (validator.origin)("redis.urls");
     for url in &redis.urls {
         let password = redis.password.as_ref().map(|password| password.expose());
         let conflicts = [
-            ("redis.username", differ(redis.username.as_deref(), url.username())),
-            ("redis.password", differ(password, url.password())),
+            ("redis.username", is_shared && differ(redis.username.as_deref(), url.username())),
+            ("redis.password", is_shared && differ(password, url.password())),
+            ("redis.password-file", is_shared && redis.password_file.is_some() && url.password().is_some()),
             ("redis.database", differ(redis.database, url.database())),
         ];
         for (key, differs) in conflicts {
@@ -174,7 +168,7 @@ fn conflicting_credentials(validator: &Validator<'_>, redis: &RedisConfig) -> Va
         }
     }
     let login = |url: &RedisUrl| (url.username().map(str::to_owned), url.password().map(str::to_owned));
-    if redis.urls.windows(2).any(|pair| login(&pair[0]) != login(&pair[1])) {
+    if is_shared && redis.urls.windows(2).any(|pair| login(&pair[0]) != login(&pair[1])) {
         return validator.reject(
             "redis.urls",
             "the URLs name different users or passwords; write redis.username and redis.password once",

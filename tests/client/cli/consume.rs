@@ -189,7 +189,7 @@ async fn exits_2_on_invalid_arguments() {
         (&["--coordinator-ca-file", "/nowhere/ca.pem"], "https://"),
         (&["--member-id", ""], "--member-id: must not be empty"),
         (&["--coordinator", "http://x:1/coord/v1"], "must not include /coord/v1; use http://x:1\n"),
-        (&["--redis-url", "redis://"], "--redis-url: not a redis URL (Missing hostname); expected"),
+        (&["--redis-url", "redis://"], "--redis-url: not a redis URL (missing or invalid host); expected"),
         (
             &["--dead-letter-stream", "orders:0"],
             "--dead-letter-stream: must not be empty or name one of the stream's shards",

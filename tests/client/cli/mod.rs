@@ -6,3 +6,4 @@ mod connection;
 mod consume;
 mod fixture;
 mod produce;
+mod redis_login;

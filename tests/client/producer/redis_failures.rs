@@ -57,6 +57,28 @@ async fn publish(producer: &Producer) -> Result<String, PublishError> {
 }
 
 #[tokio::test]
+async fn first_publish_after_idle_period_survives_dropped_connection() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let mut producers = Vec::new();
+    for drop_connection in [Proxy::mute_open_connections, Proxy::disconnect_on_next_reply] {
+        let proxy = Proxy::start(fixture.redis.port());
+        let builder = fixture.builder_at(&proxy.redis_url()).command_timeout(Duration::from_secs(2));
+        let producer = builder.publish_timeout(DEADLINE).start().await.unwrap();
+        publish(&producer).await.unwrap();
+        drop_connection(&proxy);
+        producers.push((producer, proxy));
+    }
+
+    // The idle time after which a connection is checked before use.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+
+    for (producer, _) in &producers {
+        publish(producer).await.unwrap();
+    }
+    assert_eq!(fixture.length().await, 4);
+}
+
+#[tokio::test]
 async fn survives_redis_restart() {
     let fixture = Fixture::new(RedisServer::start_durable(), "1h").await;
     let producer = fixture.builder().start().await.unwrap();

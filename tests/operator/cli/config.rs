@@ -184,7 +184,7 @@ fn reports_origin_of_invalid_value() {
             "ring",
             "redis.mode (flag --redis-mode): unknown value \"ring\"; expected one of `standalone`",
         ),
-        ("--redis-url", "http://h", "redis.urls[0] (flag --redis-url): does not begin with redis://"),
+        ("--redis-url", "http://h", "redis.urls[0] (flag --redis-url): not a redis URL"),
     ] {
         let found = config_error(&[flag, text], &[]);
         assert!(found.starts_with(message), "{found}");

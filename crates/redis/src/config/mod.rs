@@ -1,5 +1,7 @@
 //! Settings, addresses and TLS configuration.
 
 pub(crate) mod address;
+pub(crate) mod login;
 pub(crate) mod settings;
 pub(crate) mod tls;
+pub(crate) mod url;

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
-
-use super::address::{Address, Endpoint, NodeMappings};
+use super::address::{Endpoint, NodeMappings};
+use super::login::{Login, Password, read_password};
 use super::tls::{Tls, TlsSettings};
+use super::url::RedisUrl;
 use crate::error::{InvalidValue, Setting, SettingNameStyle, SettingsError};
 
 /// The kind of Redis deployment.
@@ -30,14 +31,18 @@ pub struct ConnectionSettings {
     /// Kind of deployment.
     pub mode: RedisMode,
     /// `redis://[user:password@]host[:port][/database]`, `rediss://` for TLS, or `unix:///path`.
+    /// See [`RedisUrl`] for the other forms.
     ///
     /// Standalone mode takes exactly one. Credentials in a sentinel's URL apply to that sentinel
-    /// only.
+    /// only, and a database applies to the master.
     pub urls: Vec<String>,
     /// The ACL user. Overrides the URL.
     pub username: Option<String>,
     /// The password. Overrides the URL.
     pub password: Option<String>,
+    /// A file with the password, which is read again for every new connection. A final line break
+    /// is ignored. Overrides the URL, and cannot be combined with `password`.
+    pub password_file: Option<PathBuf>,
     /// The database number. Overrides the URL. Must be 0 in a cluster.
     pub database: Option<i64>,
     /// TLS settings for `rediss://` URLs.
@@ -46,7 +51,7 @@ pub struct ConnectionSettings {
     pub node_mappings: BTreeMap<String, String>,
     /// The name shown by `CLIENT LIST`.
     pub client_name: String,
-    /// Time limit for one connection attempt. At least 1 ms.
+    /// Time limit for each step of connecting, such as the TLS handshake. At least 1 ms.
     pub connect_timeout: Duration,
     /// Number of shared [default](crate::ConnectionRole::Default) connections per server. At least
     /// 1.
@@ -66,6 +71,7 @@ impl ConnectionSettings {
             urls: vec![url.into()],
             username: None,
             password: None,
+            password_file: None,
             database: None,
             tls: TlsSettings::default(),
             node_mappings: BTreeMap::new(),
@@ -77,7 +83,14 @@ impl ConnectionSettings {
         }
     }
 
-    /// Validates the settings and the TLS files without connecting.
+    /// Returns whether [`TlsSettings::insecure`] or the URLs turn off certificate verification.
+    #[must_use]
+    pub fn skips_verification(&self) -> bool {
+        let mut urls = self.urls.iter().filter_map(|url| url.parse::<RedisUrl>().ok());
+        urls.any(|url| url.is_tls() && (self.tls.insecure || url.is_insecure()))
+    }
+
+    /// Validates the settings and the files without connecting.
     ///
     /// # Errors
     /// Returns the first invalid setting.
@@ -88,22 +101,10 @@ impl ConnectionSettings {
     /// Validates the settings, parses the URLs and loads the TLS files.
     pub(crate) fn resolve(&self) -> Result<ResolvedSettings, SettingsError> {
         let invalid_urls = |problem| self.invalid(Setting::Urls, problem);
-        let addresses: Vec<(bool, ConnectionInfo)> =
-            self.urls.iter().map(|url| parse_url(url)).collect::<Result<_, _>>().map_err(invalid_urls)?;
-        let Some((is_tls, first)) = addresses.first() else { return Err(invalid_urls(InvalidValue::NoUrl)) };
-        if self.mode == RedisMode::Standalone && addresses.len() > 1 {
-            return Err(invalid_urls(InvalidValue::MultipleUrls(addresses.len())));
-        }
-        if addresses.iter().any(|(other, _)| other != is_tls) {
-            return Err(invalid_urls(InvalidValue::MixedTls));
-        }
-        let tls = is_tls.then(|| Tls::new(&self.tls, self.name_style)).transpose()?;
-        // A sentinel's credentials do not apply to the data servers.
-        let from_url = match self.mode {
-            RedisMode::Sentinel { .. } => RedisConnectionInfo::default(),
-            RedisMode::Standalone | RedisMode::Cluster => first.redis_settings().clone(),
-        };
-        let login = self.login(from_url)?;
+        let urls = self.parse_urls().map_err(invalid_urls)?;
+        let tls = TlsSettings { insecure: self.skips_verification(), ..self.tls.clone() };
+        let tls = urls.iter().any(RedisUrl::is_tls).then(|| Tls::new(&tls, self.name_style)).transpose()?;
+        let login = self.login(&urls)?;
         if self.connect_timeout.as_millis() == 0 {
             return Err(self.invalid(Setting::ConnectTimeout, InvalidValue::TooShort));
         }
@@ -112,12 +113,31 @@ impl ConnectionSettings {
         }
         let mappings = NodeMappings::parse(&self.node_mappings)
             .map_err(|address| self.invalid(Setting::NodeMappings, InvalidValue::Address(address)))?;
-        let servers = addresses
-            .into_iter()
-            .map(|(_, info)| Ok((endpoint(&info)?, info.redis_settings().clone())))
-            .collect::<Result<_, InvalidValue>>()
-            .map_err(invalid_urls)?;
+        let servers = urls.iter().map(|url| (url.endpoint().clone(), sentinel_login(url))).collect();
         Ok(ResolvedSettings { servers, login, tls, mappings })
+    }
+
+    fn parse_urls(&self) -> Result<Vec<RedisUrl>, InvalidValue> {
+        let urls = self.urls.iter().map(|url| url.parse()).collect::<Result<Vec<RedisUrl>, _>>()?;
+        let first = urls.first().ok_or(InvalidValue::NoUrl)?;
+        if self.mode == RedisMode::Standalone && urls.len() > 1 {
+            return Err(InvalidValue::MultipleUrls(urls.len()));
+        }
+        if urls.iter().any(|url| url.is_tls() != first.is_tls()) {
+            return Err(InvalidValue::MixedTls);
+        }
+        if urls.iter().any(|url| url.is_insecure() != first.is_insecure()) {
+            return Err(InvalidValue::UrlsDiffer("certificate verification"));
+        }
+        let lacks_password = |url: &RedisUrl| url.username().is_some() && url.password().is_none();
+        if self.is_sentinel() && urls.iter().any(lacks_password) {
+            return Err(InvalidValue::SentinelPassword);
+        }
+        Ok(urls)
+    }
+
+    fn is_sentinel(&self) -> bool {
+        matches!(self.mode, RedisMode::Sentinel { .. })
     }
 
     /// Creates the error for an invalid setting, in this configuration's name style.
@@ -126,61 +146,79 @@ impl ConnectionSettings {
         SettingsError::Invalid { setting, problem, name_style: self.name_style }
     }
 
-    fn login(&self, from_url: RedisConnectionInfo) -> Result<RedisConnectionInfo, SettingsError> {
-        let mut login = from_url;
-        if let Some(username) = &self.username {
-            login = login.set_username(username);
+    /// Returns the login for the data servers.
+    fn login(&self, urls: &[RedisUrl]) -> Result<Login, SettingsError> {
+        let url_database = self.common_part("database", urls.iter().filter_map(RedisUrl::database))?;
+        let database = self.database.or(url_database.map(i64::from)).unwrap_or(0);
+        if database < 0 {
+            return Err(self.invalid(Setting::Database, InvalidValue::NegativeDatabase(database)));
         }
-        if let Some(password) = &self.password {
-            login = login.set_password(password);
+        if self.mode == RedisMode::Cluster && database != 0 {
+            return Err(self.invalid(Setting::Database, InvalidValue::ClusterDatabase(database)));
         }
-        if let Some(database) = self.database {
-            login = login.set_db(database);
-        }
-        if login.db() < 0 {
-            return Err(self.invalid(Setting::Database, InvalidValue::NegativeDatabase(login.db())));
-        }
-        if self.mode == RedisMode::Cluster && login.db() != 0 {
-            return Err(self.invalid(Setting::Database, InvalidValue::ClusterDatabase(login.db())));
-        }
-        if login.username().is_some() && login.password().is_none() {
+        // A sentinel's credentials do not apply to the data servers.
+        let urls = if self.is_sentinel() { &[] } else { urls };
+        let url_username = self.common_part("username", urls.iter().filter_map(RedisUrl::username))?;
+        let url_password = self.common_part("password", urls.iter().filter_map(RedisUrl::password))?;
+        let username = self.username.as_deref().or(url_username).map(str::to_owned);
+        let password = self.password(url_password)?;
+        if username.is_some() && password.is_none() {
             return Err(SettingsError::Requires {
                 setting: Setting::Username,
                 required: Setting::Password,
                 name_style: self.name_style,
             });
         }
-        Ok(login)
+        Ok(Login { username, password, database })
+    }
+
+    fn password(&self, from_url: Option<&str>) -> Result<Option<Password>, SettingsError> {
+        let Some(path) = &self.password_file else {
+            let password = self.password.as_deref().or(from_url);
+            return Ok(password.map(|password| Password::Fixed(password.to_owned())));
+        };
+        if self.password.is_some() {
+            return Err(SettingsError::Excludes {
+                setting: Setting::PasswordFile,
+                other: Setting::Password,
+                name_style: self.name_style,
+            });
+        }
+        read_password(path).map_err(|error| self.invalid(Setting::PasswordFile, error.into()))?;
+        Ok(Some(Password::File(path.clone())))
+    }
+
+    /// Returns the value on which all URLs that have this part agree.
+    fn common_part<T: PartialEq>(
+        &self,
+        part: &'static str,
+        mut values: impl Iterator<Item = T>,
+    ) -> Result<Option<T>, SettingsError> {
+        let first = values.next();
+        if values.any(|value| Some(value) != first) {
+            return Err(self.invalid(Setting::Urls, InvalidValue::UrlsDiffer(part)));
+        }
+        Ok(first)
     }
 }
 
 /// Validated and parsed [`ConnectionSettings`].
 #[derive(Debug)]
 pub(crate) struct ResolvedSettings {
-    /// The endpoint and credentials of each URL.
-    pub servers: Vec<(Endpoint, RedisConnectionInfo)>,
-    /// The credentials for the data servers.
-    pub login: RedisConnectionInfo,
+    /// The endpoint of each URL, and its login if it is a sentinel.
+    pub servers: Vec<(Endpoint, Login)>,
+    /// The login for the data servers.
+    pub login: Login,
     pub tls: Option<Tls>,
     pub mappings: NodeMappings,
 }
 
-/// Parses a URL. The flag is `true` for a TLS scheme.
-fn parse_url(url: &str) -> Result<(bool, ConnectionInfo), InvalidValue> {
-    let plain = ["rediss://", "valkeys://"].iter().find_map(|scheme| url.strip_prefix(scheme));
-    let (is_tls, url) = match plain {
-        Some(rest) => (true, format!("redis://{rest}")),
-        None => (false, url.to_owned()),
-    };
-    let info = url.as_str().into_connection_info().map_err(InvalidValue::Url)?;
-    Ok((is_tls, info))
-}
-
-fn endpoint(info: &ConnectionInfo) -> Result<Endpoint, InvalidValue> {
-    match info.addr() {
-        ConnectionAddr::Tcp(host, port) => Ok(Endpoint::Tcp(Address::new(host, *port))),
-        ConnectionAddr::Unix(path) => Ok(Endpoint::Unix(path.clone())),
-        other => Err(InvalidValue::UnsupportedAddress(other.to_string())),
+/// Returns the login for the sentinel at `url`. A sentinel has no databases.
+fn sentinel_login(url: &RedisUrl) -> Login {
+    Login {
+        username: url.username().map(str::to_owned),
+        password: url.password().map(|password| Password::Fixed(password.to_owned())),
+        database: 0,
     }
 }
 
@@ -207,19 +245,47 @@ mod tests {
     fn fields_override_url_credentials() {
         let mut settings = ConnectionSettings::new("redis://anna:from-url@127.0.0.1:7000/3");
         let resolved = settings.resolve().unwrap();
-        let info = &resolved.login;
+        let login = |username: &str, password: &str, database| Login {
+            username: Some(username.to_owned()),
+            password: Some(Password::Fixed(password.to_owned())),
+            database,
+        };
         assert_eq!(resolved.servers[0].0.to_string(), "127.0.0.1:7000");
-        assert_eq!(info.username(), Some("anna"));
-        assert_eq!(info.password(), Some("from-url"));
-        assert_eq!(info.db(), 3);
+        assert_eq!(resolved.login, login("anna", "from-url", 3));
 
         settings.username = Some("bert".into());
         settings.password = Some("from-field".into());
         settings.database = Some(5);
-        let info = settings.resolve().unwrap().login;
-        assert_eq!(info.username(), Some("bert"));
-        assert_eq!(info.password(), Some("from-field"));
-        assert_eq!(info.db(), 5);
+        assert_eq!(settings.resolve().unwrap().login, login("bert", "from-field", 5));
+    }
+
+    #[test]
+    fn ignores_no_part_of_a_later_url() {
+        let sentinel = || RedisMode::Sentinel { master: "main".into() };
+        for (mode, urls, expected) in [
+            (RedisMode::Cluster, ["redis://a", "redis://b?db=1"], "only has database 0"),
+            (RedisMode::Cluster, ["redis://:one@a", "redis://:two@b"], "differ in their password"),
+            (RedisMode::Cluster, ["rediss://a", "rediss://b#insecure"], "certificate verification"),
+            (sentinel(), ["redis://a/1", "redis://b/2"], "differ in their database"),
+            (sentinel(), ["redis://a", "redis://anna@b"], "username but no password"),
+        ] {
+            let urls = urls.map(str::to_owned).into();
+            let error = ConnectionSettings { mode, urls, ..ConnectionSettings::new("") }.check().unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn rejects_unusable_password_file() {
+        let large = std::env::current_exe().unwrap();
+        for path in ["/nowhere".into(), "/dev/zero".into(), large] {
+            let mut settings = ConnectionSettings::new("redis://a");
+            settings.name_style = SettingNameStyle::ConfigKeys;
+            settings.password_file = Some(path);
+            assert!(settings.check().unwrap_err().to_string().starts_with("redis.password-file: /"));
+            settings.password = Some("secret".into());
+            assert!(matches!(settings.check(), Err(SettingsError::Excludes { .. })));
+        }
     }
 
     #[test]

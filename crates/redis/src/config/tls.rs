@@ -6,12 +6,15 @@ use std::{fmt, io};
 
 use redis::RedisError;
 use rustls_pki_types::pem::{self, PemObject};
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::WantsClientCert;
-use tokio_rustls::rustls::{self, ClientConfig, ConfigBuilder, RootCertStore};
+use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use tokio_rustls::rustls::{
+    self, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme,
+};
 
 use crate::config::address::Address;
 use crate::error::{
@@ -32,6 +35,9 @@ pub struct TlsSettings {
     pub key_file: Option<PathBuf>,
     /// The name to verify in server certificates. Defaults to each server's host.
     pub server_name: Option<String>,
+    /// Accepts any server certificate, and logs a warning. Traffic is still encrypted, but whoever
+    /// can intercept it can pose as the server and learn the password.
+    pub insecure: bool,
 }
 
 /// Wraps sockets in TLS.
@@ -53,9 +59,10 @@ impl Tls {
     pub(crate) fn new(settings: &TlsSettings, name_style: SettingNameStyle) -> Result<Self, SettingsError> {
         let invalid = |setting, problem| SettingsError::Invalid { setting, problem, name_style };
         let requires = |setting, required| SettingsError::Requires { setting, required, name_style };
-        let trust = settings.ca_file.as_deref().map_or(Trust::System, Trust::File);
+        let default_trust = if settings.insecure { Trust::None } else { Trust::System };
+        let trust = settings.ca_file.as_deref().map_or(default_trust, Trust::File);
         let builder = config_builder(trust).map_err(|error| invalid(Setting::CaFile, error.into()))?;
-        let config = match (&settings.certificate_file, &settings.key_file) {
+        let mut config = match (&settings.certificate_file, &settings.key_file) {
             (None, None) => builder.with_no_client_auth(),
             (Some(chain_file), Some(key_file)) => {
                 let invalid_chain = |error: TlsError| invalid(Setting::CertificateFile, error.into());
@@ -69,6 +76,10 @@ impl Tls {
             (Some(_), None) => return Err(requires(Setting::CertificateFile, Setting::KeyFile)),
             (None, Some(_)) => return Err(requires(Setting::KeyFile, Setting::CertificateFile)),
         };
+        if settings.insecure {
+            let schemes = config.crypto_provider().signature_verification_algorithms.supported_schemes();
+            config.dangerous().set_certificate_verifier(Arc::new(AnyCertificate { schemes }));
+        }
         let server_name = settings.server_name.clone().map(ServerName::try_from).transpose();
         let server_name = server_name.map_err(|_| invalid(Setting::ServerName, InvalidValue::ServerName))?;
         Ok(Tls { connector: TlsConnector::from(Arc::new(config)), server_name, name_style })
@@ -103,6 +114,50 @@ impl Tls {
         let alert = alert.chars().take_while(char::is_ascii_alphanumeric).collect();
         let detail = ErrorDetail::at(server, Cause::TlsAlert(alert));
         Some(detail.hint(CHECK_CLIENT_CERTIFICATE, self.name_style).misconfigured())
+    }
+}
+
+/// Implements [`TlsSettings::insecure`].
+///
+/// Handshake signatures are not checked either. A signature by an unverified key proves nothing,
+/// and checking it would reject the X.509 version 1 certificates that some servers generate.
+#[derive(Debug)]
+struct AnyCertificate {
+    schemes: Vec<SignatureScheme>,
+}
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _certificate: &CertificateDer<'_>,
+        _intermediates: &[CertificateDer<'_>],
+        _name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _message: &[u8],
+        _certificate: &CertificateDer<'_>,
+        _signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.schemes.clone()
     }
 }
 

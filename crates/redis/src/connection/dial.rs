@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, ErrorKind, RedisConnectionInfo, RedisError, RedisResult, Value};
+use redis::{AsyncConnectionConfig, ErrorKind, RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::client::TlsStream;
 
 use crate::config::address::{Address, Endpoint};
+use crate::config::login::{Login, Password};
 use crate::config::tls::Tls;
 use crate::connection::probe;
 use crate::connection::probe::{CachedProbe, ProbeResult};
+use crate::connection::socket::{self, LastRead, Monitored};
 use crate::error::{Cause, ErrorDetail, Hint, RedisClientError, ServerError, Setting, SettingNameStyle};
 use crate::values::text;
 
@@ -45,12 +47,12 @@ pub enum ServerKind {
 #[derive(Debug)]
 pub struct Dialer {
     /// User, password and database.
-    pub login: RedisConnectionInfo,
+    pub(crate) login: Login,
     /// The name shown by `CLIENT LIST`.
     pub client_name: String,
     /// `None` for plaintext connections.
     pub tls: Option<Tls>,
-    /// Time limit for one connection attempt.
+    /// Time limit for each step of a connection attempt.
     pub connect_timeout: Duration,
     /// The runtime that drives shared connections.
     pub runtime: Handle,
@@ -62,6 +64,8 @@ pub struct Dialer {
     pub suppress_warnings: Arc<AtomicBool>,
     /// How errors spell setting names.
     pub name_style: SettingNameStyle,
+    /// When one of the connections last broke or timed out. The others may have the same fault.
+    pub(crate) last_failure: Mutex<Option<Instant>>,
     /// Recent probe results. A successful connection clears the entry for its address.
     pub(crate) probe_cache: Mutex<HashMap<Address, CachedProbe>>,
 }
@@ -70,6 +74,7 @@ pub struct Dialer {
 pub(crate) struct Established {
     pub(crate) connection: MultiplexedConnection,
     pub(crate) driver: Driver,
+    pub(crate) last_read: LastRead,
 }
 
 /// The task that performs a connection's socket I/O. Aborted on drop.
@@ -89,7 +94,7 @@ impl Drop for Driver {
 }
 
 impl Dialer {
-    /// Opens a connection. The caller must apply a timeout.
+    /// Opens a connection.
     pub(crate) async fn dial(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
         let opened = self.open(endpoint).await;
         let Endpoint::Tcp(address) = endpoint else { return opened };
@@ -148,27 +153,46 @@ impl Dialer {
     }
 
     async fn open(&self, endpoint: &Endpoint) -> Result<Established, RedisClientError> {
-        let opened = match (endpoint, &self.tls) {
-            (Endpoint::Tcp(address), None) => match self.socket(address).await {
-                Ok(socket) => self.log_in(socket).await,
-                Err(error) => Err(error),
-            },
+        let mut established = match (endpoint, &self.tls) {
+            (Endpoint::Tcp(address), None) => self.log_in(self.socket(address).await?, endpoint).await?,
             (Endpoint::Tcp(address), Some(tls)) => {
-                let socket =
-                    self.socket(address).await.map_err(|error| self.connect_error(error, endpoint))?;
-                self.log_in(self.handshake(tls, address, socket, endpoint).await?).await
+                let handshake = self.handshake(tls, address, self.socket(address).await?, endpoint);
+                self.log_in(self.within_timeout(endpoint, handshake).await??, endpoint).await?
             }
-            (Endpoint::Unix(path), _) => match UnixStream::connect(path).await {
-                Ok(socket) => self.log_in(socket).await,
-                Err(error) => Err(error.into()),
-            },
+            (Endpoint::Unix(path), _) => {
+                self.log_in(self.step(endpoint, UnixStream::connect(path)).await?, endpoint).await?
+            }
         };
-        let (mut connection, driver) = opened.map_err(|error| self.connect_error(error, endpoint))?;
-        self.initialize(&mut connection, endpoint).await?;
+        let connection = &mut established.connection;
+        self.within_timeout(endpoint, self.initialize(connection, endpoint)).await??;
         // Not earlier: Redis disconnects an unauthenticated client that sends a long script, which
         // can discard its `NOAUTH` reply.
-        self.preload_scripts(&mut connection).await.map_err(|error| self.connect_error(error, endpoint))?;
-        Ok(Established { connection, driver })
+        self.step(endpoint, self.preload_scripts(connection)).await?;
+        Ok(established)
+    }
+
+    /// Applies the connect timeout to one step. A limit on their sum would exclude distant servers.
+    async fn within_timeout<T>(
+        &self,
+        endpoint: &Endpoint,
+        step: impl Future<Output = T>,
+    ) -> Result<T, RedisClientError> {
+        timeout(self.connect_timeout, step).await.map_err(|_| self.timed_out(endpoint, Cause::ConnectTimeout))
+    }
+
+    /// Like [`Self::within_timeout`], and classifies the step's error.
+    async fn step<T, E: Into<RedisError>>(
+        &self,
+        endpoint: &Endpoint,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, RedisClientError> {
+        self.within_timeout(endpoint, step).await?.map_err(|error| self.connect_error(error.into(), endpoint))
+    }
+
+    /// A TLS handshake with a plaintext server also ends in a timeout.
+    pub(crate) fn timed_out(&self, server: impl std::fmt::Display, cause: Cause) -> RedisClientError {
+        let hint = self.tls.is_some().then_some(Hint::PORT_MAY_LACK_TLS);
+        ErrorDetail::at(server, cause).hint(hint, self.name_style).unavailable()
     }
 
     /// Ignores error replies, because a script that is not loaded is sent on first use.
@@ -213,24 +237,29 @@ impl Dialer {
         handshake.await
     }
 
-    async fn socket(&self, address: &Address) -> RedisResult<TcpStream> {
-        let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
-        socket.set_nodelay(true)?;
-        Ok(socket)
+    async fn socket(&self, address: &Address) -> Result<TcpStream, RedisClientError> {
+        let endpoint = Endpoint::Tcp(address.clone());
+        let resolved = socket::resolve(address).await;
+        let addresses = resolved.map_err(|error| self.connect_error(error.into(), &endpoint))?;
+        self.step(&endpoint, socket::connect(&addresses, self.connect_timeout)).await
     }
 
-    async fn log_in<S>(&self, socket: S) -> RedisResult<(MultiplexedConnection, Driver)>
+    async fn log_in<S>(&self, socket: S, endpoint: &Endpoint) -> Result<Established, RedisClientError>
     where
         S: Unpin + AsyncRead + AsyncWrite + Send + 'static,
     {
-        // This timeout covers connection setup only. Requests have their own deadlines.
+        // The file may be unreadable only while it is being replaced.
+        let login = self.within_timeout(endpoint, self.login.current()).await?;
+        let login = login.map_err(|error| ErrorDetail::new(Cause::PasswordFile(error)).unavailable())?;
+        // Each step of connecting and each request has its own time limit.
         let config = AsyncConnectionConfig::new()
-            .set_response_timeout(Some(self.connect_timeout))
+            .set_response_timeout(None)
             .set_connection_timeout(None)
             .set_pipeline_buffer_size(MAX_QUEUED_REQUESTS);
+        let (socket, last_read) = Monitored::new(socket);
         let (connection, driver) =
-            MultiplexedConnection::new_with_config(&self.login, socket, config).await?;
-        Ok((connection, Driver(tokio::spawn(driver))))
+            self.step(endpoint, MultiplexedConnection::new_with_config(&login, socket, config)).await?;
+        Ok(Established { connection, driver: Driver(tokio::spawn(driver)), last_read })
     }
 
     /// Names the connection and checks the server's mode.
@@ -369,6 +398,9 @@ impl Dialer {
         let hint = match &reply {
             _ if self.kind == ServerKind::Sentinel => Hint::SentinelCredentials,
             Some(reply) if reply.message.contains("DB index") => Hint::Check(&[Setting::Database]),
+            _ if matches!(self.login.password, Some(Password::File(_))) => {
+                Hint::Check(&[Setting::Username, Setting::PasswordFile])
+            }
             _ => Hint::CREDENTIALS,
         };
         self.misconfigured(endpoint, Cause::Login(reply), hint)

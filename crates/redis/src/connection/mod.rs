@@ -5,3 +5,4 @@ pub(crate) mod pool;
 pub(crate) mod probe;
 pub(crate) mod reconnect;
 pub(crate) mod runtime;
+pub(crate) mod socket;

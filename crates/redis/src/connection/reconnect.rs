@@ -5,6 +5,9 @@
 //! - does not distinguish a failed connect (not sent) from a failed request (outcome unknown),
 //! - caches non-I/O connect errors, such as a wrong password, forever, and
 //! - keeps an unresponsive connection until TCP times out after about 15 minutes.
+//!
+//! A NAT or load balancer can drop a connection without notice. A write that is then sent on it has
+//! an unknown outcome and cannot be resent, so a doubtful connection is checked first (ADR 0044).
 
 use std::fmt;
 use std::io;
@@ -23,6 +26,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::dial::{Dialer, Driver, Established};
+use super::socket::LastRead;
 use crate::config::address::{Address, Endpoint};
 use crate::error::{Cause, CommandError, ErrorDetail, Hint, RedisClientError, ServerError, SettingNameStyle};
 
@@ -32,21 +36,32 @@ const MIN_SEND_BUDGET: Duration = Duration::from_millis(2);
 /// Extra wait after a deadline. If the I/O thread was paused, the reply may already have arrived.
 const REPLY_GRACE: Duration = Duration::from_millis(5);
 
-/// Disables the redis-rs response timeout in favour of [`await_reply`].
-const DISABLED_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+/// A connection that has received nothing for this long is checked before it is used.
+const CHECK_AFTER_IDLE: Duration = Duration::from_secs(5);
+
+/// The check gets a quarter of the connect timeout, up to this. A false alarm costs a reconnect.
+const MAX_CHECK_TIME: Duration = Duration::from_millis(500);
 
 /// How long a connect error is cached. Jittered by 50% so that clients do not reconnect together.
 const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Awaits `request` until `deadline` plus [`REPLY_GRACE`].
-async fn await_reply<T>(deadline: Instant, request: impl Future<Output = RedisResult<T>>) -> RedisResult<T> {
+/// Awaits `request` until [`REPLY_GRACE`] after `deadline`, which may move while it waits.
+async fn await_reply<T>(
+    deadline: impl Fn() -> Instant,
+    request: impl Future<Output = RedisResult<T>>,
+) -> RedisResult<T> {
     let mut request = pin!(request);
-    if let Ok(reply) = timeout_at(deadline, &mut request).await {
-        return reply;
+    loop {
+        if let Ok(reply) = timeout_at(deadline(), &mut request).await {
+            return reply;
+        }
+        if let Ok(reply) = timeout(REPLY_GRACE, &mut request).await {
+            return reply;
+        }
+        if deadline() <= Instant::now() {
+            return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+        }
     }
-    timeout(REPLY_GRACE, request)
-        .await
-        .unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
 /// The reply to one command of a pipeline.
@@ -64,6 +79,7 @@ pub(crate) fn pad_replies(replies: Vec<Reply>, count: usize) -> Vec<Result<Value
 pub struct Deadlines<'a> {
     deadline: Instant,
     send_budget: Option<&'a (dyn Fn() -> Duration + Send + Sync)>,
+    max_silence: Option<Duration>,
 }
 
 impl<'a> Deadlines<'a> {
@@ -76,7 +92,21 @@ impl<'a> Deadlines<'a> {
         send_budget: &'a (dyn Fn() -> Duration + Send + Sync),
         deadline: Instant,
     ) -> Self {
-        Deadlines { deadline, send_budget: Some(send_budget) }
+        Deadlines { deadline, send_budget: Some(send_budget), max_silence: None }
+    }
+
+    /// Also gives up on the reply once the connection has received nothing for `max_silence`.
+    ///
+    /// This detects a dropped connection early, but leaves a large reply time to arrive.
+    #[must_use]
+    pub fn with_max_silence(self, max_silence: Option<Duration>) -> Self {
+        Deadlines { max_silence, ..self }
+    }
+
+    /// Returns the time at which to give up on a request, unless more data arrives.
+    fn reply_deadline(&self, sent_at: Instant, last_read: &LastRead) -> Instant {
+        let silent_until = self.max_silence.and_then(|limit| last_read.get().max(sent_at).checked_add(limit));
+        silent_until.map_or(self.deadline, |until| until.min(self.deadline))
     }
 
     /// Returns the deadline for the reply.
@@ -95,7 +125,7 @@ impl<'a> Deadlines<'a> {
 
 impl From<Instant> for Deadlines<'_> {
     fn from(deadline: Instant) -> Self {
-        Deadlines { deadline, send_budget: None }
+        Deadlines { deadline, send_budget: None, max_silence: None }
     }
 }
 
@@ -107,7 +137,7 @@ impl fmt::Debug for Deadlines<'_> {
 
 /// Finds the current master. `Display` identifies the master in errors.
 pub trait MasterResolver: fmt::Debug + fmt::Display + Send + Sync {
-    /// Returns the master's address.
+    /// Returns the master's address, or fails within a limited time.
     fn resolve(&self) -> BoxFuture<'_, Result<Address, RedisClientError>>;
 }
 
@@ -155,7 +185,7 @@ enum State {
         error: RedisClientError,
         until: Instant,
     },
-    /// All callers share one attempt, which continues if they time out.
+    /// All callers share one attempt to check or open the connection, which continues if they time out.
     Connecting(Attempt),
     Connected(Active),
 }
@@ -167,6 +197,7 @@ struct Active {
     connection: MultiplexedConnection,
     /// Shared with in-flight requests, so a discarded connection closes after the last of them.
     driver: Arc<Driver>,
+    last_read: LastRead,
     endpoint: Endpoint,
     generation: u64,
 }
@@ -222,7 +253,7 @@ impl Connection {
     /// Sends one command and awaits its reply until `deadline`.
     pub async fn command(self: &Arc<Self>, command: &Cmd, deadline: Instant) -> Result<Value, CommandError> {
         let (active, mut connection) = self.ready(deadline.into()).await?;
-        let reply = await_reply(deadline, command.query_async::<Value>(&mut connection)).await;
+        let reply = await_reply(|| deadline, command.query_async::<Value>(&mut connection)).await;
         self.classify(&active, reply)
     }
 
@@ -239,7 +270,8 @@ impl Connection {
             pipeline.add_command(command.clone());
         }
         let request = pipeline.ignore_errors().query_async::<Vec<RedisResult<Value>>>(&mut connection);
-        let reply = await_reply(deadlines.deadline, request).await;
+        let sent_at = Instant::now();
+        let reply = await_reply(|| deadlines.reply_deadline(sent_at, &active.last_read), request).await;
         let replies = self.classify(&active, reply)?;
         Ok(replies
             .into_iter()
@@ -256,7 +288,9 @@ impl Connection {
         let active = match timeout_at(send_deadline, self.active()).await {
             Ok(active) => active.map_err(CommandError::NotSent)?,
             Err(_) => {
-                return Err(CommandError::NotSent(self.timed_out(Cause::CommandTimeout)));
+                return Err(CommandError::NotSent(
+                    self.dialer.timed_out(&self.target, Cause::CommandTimeout),
+                ));
             }
         };
         deadlines.send_deadline().ok_or_else(too_late)?;
@@ -264,8 +298,7 @@ impl Connection {
         if remaining < MIN_SEND_BUDGET {
             return Err(CommandError::NotSent(self.unavailable(Cause::CommandTimeout)));
         }
-        let mut connection = active.connection.clone();
-        connection.set_response_timeout(DISABLED_TIMEOUT);
+        let connection = active.connection.clone();
         Ok((active, connection))
     }
 
@@ -277,29 +310,34 @@ impl Connection {
         if ServerError::is_reply(&error) {
             return Err(CommandError::Rejected(self.server_error(active, &error)));
         }
+        *self.dialer.last_failure.lock() = Some(Instant::now());
         self.disconnect(active);
         Err(CommandError::Unknown(self.unavailable(Cause::Request(error))))
     }
 
     fn server_error(&self, active: &Active, error: &RedisError) -> ServerError {
         let error = ServerError::from_redis(error, self.name_style());
-        // The master was demoted. Reconnecting may reach the new one.
-        if error.is_read_only() {
+        // Reconnecting may reach the new master, or log in with a renewed password.
+        if error.is_read_only() || error.is_logged_out() {
             self.disconnect(active);
         }
         error
     }
 
-    /// Returns the open connection, connecting first if necessary.
+    /// Returns the open connection, checking or opening it first if necessary.
     async fn active(self: &Arc<Self>) -> Result<Active, RedisClientError> {
         let attempt = {
             let mut inner = self.inner.lock();
             match &inner.state {
-                State::Connected(active) if !active.driver.is_finished() => return Ok(active.clone()),
+                State::Connected(active) if self.is_trusted(active) => return Ok(active.clone()),
                 State::Connecting(attempt) => attempt.clone(),
                 State::Failed { error, until } if Instant::now() < *until => return Err(error.clone()),
                 State::Connected(_) | State::Unconnected | State::Failed { .. } => {
-                    let task = self.runtime.spawn(Arc::clone(self).connect_once());
+                    let doubtful = match std::mem::take(&mut inner.state) {
+                        State::Connected(active) => Some(active),
+                        _ => None,
+                    };
+                    let task = self.runtime.spawn(Arc::clone(self).check_or_connect(doubtful));
                     let connection = Arc::downgrade(self);
                     let attempt =
                         task.map(move |joined| joined.unwrap_or_else(|_| runtime_stopped(&connection)));
@@ -312,23 +350,47 @@ impl Connection {
         attempt.await
     }
 
-    async fn connect_once(self: Arc<Self>) -> Result<Active, RedisClientError> {
-        let mut resolved = None;
-        let result = match timeout(self.dialer.connect_timeout, self.dial(&mut resolved)).await {
-            Ok(result) => result,
-            Err(_) => Err(self.timed_out(Cause::ConnectTimeout)),
-        };
-        let result = result.map_err(|error| match (error, resolved) {
-            (RedisClientError::Unavailable(detail), Some(master)) => {
-                detail.hint(Hint::MapAddress(master.to_string()), self.name_style()).unavailable()
+    /// Returns whether the connection has received data recently, and since any other one failed.
+    fn is_trusted(&self, active: &Active) -> bool {
+        let last_read = active.last_read.get();
+        !active.driver.is_finished()
+            && last_read.elapsed() < CHECK_AFTER_IDLE
+            && self.dialer.last_failure.lock().is_none_or(|failed_at| failed_at < last_read)
+    }
+
+    /// Keeps the `doubtful` connection if it still works, and otherwise opens a new one.
+    async fn check_or_connect(self: Arc<Self>, doubtful: Option<Active>) -> Result<Active, RedisClientError> {
+        if let Some(active) = doubtful
+            && self.responds(&active).await
+        {
+            self.inner.lock().state = State::Connected(active.clone());
+            return Ok(active);
+        }
+        self.connect_once().await
+    }
+
+    /// Sends `HELLO`, which unlike `PING` needs no ACL permission. Where it is disabled, the error
+    /// reply serves equally well.
+    async fn responds(&self, active: &Active) -> bool {
+        let deadline = Instant::now() + MAX_CHECK_TIME.min(self.dialer.connect_timeout / 4);
+        let mut connection = active.connection.clone();
+        let hello = redis::cmd("HELLO");
+        match await_reply(|| deadline, hello.query_async::<Value>(&mut connection)).await {
+            Ok(_) => true,
+            Err(error) => {
+                ServerError::is_reply(&error)
+                    && !ServerError::from_redis(&error, self.name_style()).is_logged_out()
             }
-            (error, _) => error,
-        });
+        }
+    }
+
+    async fn connect_once(&self) -> Result<Active, RedisClientError> {
+        let result = self.dial().await;
         let outcome = if result.is_ok() { "connected" } else { "failed" };
         metrics::counter!("rsc_redis_connect_total", "outcome" => outcome).increment(1);
         let mut inner = self.inner.lock();
         match result {
-            Ok((Established { connection, driver }, endpoint)) => {
+            Ok((Established { connection, driver, last_read }, endpoint)) => {
                 if inner.generation > 0 || inner.failure_logged {
                     tracing::info!(address = %endpoint, "reconnected to redis");
                 } else {
@@ -337,7 +399,7 @@ impl Connection {
                 inner.failure_logged = false;
                 inner.generation += 1;
                 let driver = Arc::new(driver);
-                let active = Active { connection, driver, endpoint, generation: inner.generation };
+                let active = Active { connection, driver, last_read, endpoint, generation: inner.generation };
                 inner.state = State::Connected(active.clone());
                 Ok(active)
             }
@@ -354,16 +416,18 @@ impl Connection {
         }
     }
 
-    /// Stores the resolved master in `resolved`, so that it is known even if the attempt times out.
-    async fn dial(
-        &self,
-        resolved: &mut Option<Address>,
-    ) -> Result<(Established, Endpoint), RedisClientError> {
+    async fn dial(&self) -> Result<(Established, Endpoint), RedisClientError> {
         let endpoint = match &self.target {
             Target::Server(endpoint) => endpoint.clone(),
-            Target::Master(resolver) => Endpoint::Tcp(resolved.insert(resolver.resolve().await?).clone()),
+            Target::Master(resolver) => Endpoint::Tcp(resolver.resolve().await?),
         };
-        Ok((self.dialer.dial(&endpoint).await?, endpoint))
+        match self.dialer.dial(&endpoint).await {
+            Ok(established) => Ok((established, endpoint)),
+            Err(RedisClientError::Unavailable(detail)) if matches!(self.target, Target::Master(_)) => {
+                Err(detail.hint(Hint::MapAddress(endpoint.to_string()), self.name_style()).unavailable())
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Makes the next request reconnect. In-flight requests are unaffected.
@@ -373,12 +437,6 @@ impl Connection {
             tracing::debug!(address = %active.endpoint, "discarding redis connection");
             inner.state = State::Unconnected;
         }
-    }
-
-    /// A TLS handshake with a plaintext server also ends in a timeout.
-    fn timed_out(&self, cause: Cause) -> RedisClientError {
-        let hint = self.dialer.tls.is_some().then_some(Hint::PORT_MAY_LACK_TLS);
-        ErrorDetail::at(&self.target, cause).hint(hint, self.name_style()).unavailable()
     }
 
     fn unavailable(&self, cause: Cause) -> RedisClientError {

@@ -25,6 +25,7 @@ pub enum Setting {
     Urls,
     Username,
     Password,
+    PasswordFile,
     Database,
     CaFile,
     CertificateFile,
@@ -48,6 +49,9 @@ impl Setting {
             Self::Urls => ("redis.urls", "--redis-url", "ConnectionSettings::urls"),
             Self::Username => ("redis.username", "--redis-username", "ConnectionSettings::username"),
             Self::Password => ("redis.password", "--redis-password", "ConnectionSettings::password"),
+            Self::PasswordFile => {
+                ("redis.password-file", "--redis-password-file", "ConnectionSettings::password_file")
+            }
             Self::Database => {
                 ("redis.database", "the database in --redis-url", "ConnectionSettings::database")
             }

@@ -15,7 +15,7 @@ use thiserror::Error;
 
 pub use self::hint::{Hint, Setting, SettingNameStyle};
 pub use self::server::{KeyHint, ServerError, WrongTypeError};
-pub use self::settings::{InvalidValue, SettingsError, TlsError};
+pub use self::settings::{InvalidValue, PasswordFileError, SettingsError, TlsError, UrlError};
 
 /// A failed Redis operation.
 #[derive(Clone, Debug, Error)]
@@ -172,6 +172,8 @@ pub enum Cause {
     ShuttingDown,
     #[error("login failed: {}", .0.as_ref().map_or("wrong user or password", |error| &error.message))]
     Login(Option<ServerError>),
+    #[error("cannot read the password: {0}")]
+    PasswordFile(PasswordFileError),
     #[error("the server replied: {}", .0.message)]
     Reply(ServerError),
     #[error("the peer does not speak the Redis protocol{}", describe_banner(banner.as_deref()))]

@@ -97,6 +97,11 @@ impl ServerError {
         self.code == "READONLY"
     }
 
+    /// Returns whether the connection is not logged in, for example because its token has expired.
+    pub(crate) fn is_logged_out(&self) -> bool {
+        matches!(self.code.as_str(), "NOAUTH" | "WRONGPASS")
+    }
+
     pub(crate) fn is_max_clients(&self) -> bool {
         self.message.contains("max number of clients")
     }

@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use redis::RedisError;
 use thiserror::Error;
 use tokio_rustls::rustls;
 
@@ -18,6 +17,8 @@ pub enum SettingsError {
     Invalid { setting: Setting, problem: InvalidValue, name_style: SettingNameStyle },
     #[error("{}: requires {}", setting.name(*name_style), required.name(*name_style))]
     Requires { setting: Setting, required: Setting, name_style: SettingNameStyle },
+    #[error("{}: cannot be combined with {}", setting.name(*name_style), other.name(*name_style))]
+    Excludes { setting: Setting, other: Setting, name_style: SettingNameStyle },
     #[error("cannot start the redis I/O thread: {0}")]
     Thread(Arc<io::Error>),
 }
@@ -27,8 +28,12 @@ pub enum SettingsError {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidValue {
-    #[error("not a redis URL ({}); expected redis://[user:password@]host[:port][/database]", without_kind(.0))]
-    Url(RedisError),
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    #[error("the URLs differ in their {0}")]
+    UrlsDiffer(&'static str),
+    #[error("a sentinel's URL has a username but no password")]
+    SentinelPassword,
     #[error("the address {0} is not supported in this mode")]
     UnsupportedAddress(String),
     #[error("at least one URL is required")]
@@ -51,11 +56,56 @@ pub enum InvalidValue {
     Zero,
     #[error(transparent)]
     Tls(#[from] TlsError),
+    #[error(transparent)]
+    PasswordFile(#[from] PasswordFileError),
 }
 
-/// redis-rs appends the debug name of the error kind and has no accessor for the bare description.
-fn without_kind(error: &RedisError) -> String {
-    error.to_string().replace(&format!(" - {:?}", error.kind()), "")
+const URL_FORMAT: &str = "expected redis://[user:password@]host[:port][/database], or rediss:// for TLS";
+
+/// The problem with a Redis URL.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum UrlError {
+    #[error("not a redis URL; {}", URL_FORMAT)]
+    Syntax,
+    #[error("not a redis URL (unknown scheme); {}", URL_FORMAT)]
+    Scheme,
+    #[error("not a redis URL (missing or invalid host); {}", URL_FORMAT)]
+    Host,
+    #[error("the port must not be 0")]
+    Port,
+    #[error("not the URL of a Unix socket; expected unix:///path")]
+    SocketPath,
+    #[error("the database in the URL is not a number of 0 or more")]
+    Database,
+    #[error("a percent-encoded part of the URL is not UTF-8")]
+    Encoding,
+    #[error("the URL sets the {0} twice, with different values")]
+    Conflict(&'static str),
+    #[error("the URL parameter {0} is not supported; use db, username, password, protocol or ssl_cert_reqs")]
+    Parameter(String),
+    #[error("only protocol=2 is supported")]
+    Protocol,
+    #[error("ssl_cert_reqs must be none, optional or required")]
+    CertificateRequirement,
+    #[error("the only supported fragment is #insecure; write a # in a password as %23")]
+    Fragment,
+    #[error("#insecure and ssl_cert_reqs require rediss://")]
+    VerificationWithoutTls,
+}
+
+/// A failure to get a password from a file.
+#[derive(Clone, Debug, Error)]
+#[non_exhaustive]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum PasswordFileError {
+    #[error("{}: {error}", path.display())]
+    Read { path: PathBuf, error: Arc<io::Error> },
+    #[error("{}: not a regular file", path.display())]
+    NotAFile { path: PathBuf },
+    #[error("{}: empty, or larger than 64 KiB", path.display())]
+    Length { path: PathBuf },
 }
 
 /// A failure to load TLS certificates or keys.

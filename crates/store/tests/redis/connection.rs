@@ -158,6 +158,46 @@ async fn replaces_unresponsive_connection() {
 }
 
 #[tokio::test]
+async fn one_timeout_exposes_the_other_dropped_connections() {
+    let server = RedisServer::start();
+    let proxy = Proxy::start(server.port());
+    let mut settings = settings(proxy.redis_url());
+    settings.command_timeout = Duration::from_millis(1_500);
+    settings.connection.connections = 3;
+    let store = RedisStore::new(&settings).unwrap();
+    let groups: Vec<GroupKey> = (0..12).map(|number| group(&format!("orders-{number}"))).collect();
+    for group in &groups {
+        store.read(group).await.unwrap();
+    }
+    assert_eq!(proxy.accepted_connections(), 3);
+
+    proxy.mute_open_connections();
+
+    store.read(&groups[0]).await.unwrap_err();
+    for group in &groups {
+        store.read(group).await.unwrap();
+    }
+}
+
+/// Each reply takes most of the connect timeout, and logging in needs several.
+#[tokio::test]
+async fn connect_timeout_applies_to_each_step() {
+    #[derive(Clone)]
+    struct Latency;
+    impl rsc_testkit::Hook for Latency {
+        fn on_reply(&mut self, _bytes: &mut Vec<u8>) -> std::ops::ControlFlow<()> {
+            std::thread::sleep(Duration::from_millis(600));
+            std::ops::ControlFlow::Continue(())
+        }
+    }
+    let server = RedisServer::start();
+    let proxy = Proxy::with_hook(Some(server.port()), Latency);
+    let settings = rsc_redis::ConnectionSettings::new(format!("{}/1", proxy.redis_url()));
+    let deployment = rsc_redis::Deployment::new(&settings).unwrap();
+    deployment.client.connect(tokio::time::Instant::now() + rsc_testkit::DEADLINE).await.unwrap();
+}
+
+#[tokio::test]
 async fn concurrent_callers_share_one_connect_attempt() {
     // The listener never replies, so every attempt takes the full connect timeout.
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();

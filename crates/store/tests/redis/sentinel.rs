@@ -23,6 +23,16 @@ fn stored_revision(redis: &RedisSentinel, server: usize) -> u64 {
 }
 
 #[tokio::test]
+async fn selects_database_of_sentinel_url_on_the_master() {
+    let redis = RedisSentinel::start();
+    let mut settings = sentinel_settings(&redis);
+    settings.connection.urls.iter_mut().for_each(|url| url.push_str("/3"));
+    create_group(&RedisStore::new(&settings).unwrap(), &group("orders")).await;
+    let keyspace = redis.server(redis.master()).info("keyspace").unwrap();
+    assert_eq!(keyspace.keys().collect::<Vec<_>>(), ["db3"]);
+}
+
+#[tokio::test]
 async fn unreachable_master_suggests_node_mappings() {
     let redis = RedisSentinel::start();
     redis.servers().for_each(|server| redis.kill(server));

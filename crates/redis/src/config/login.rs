@@ -1,0 +1,80 @@
+//! The user, password and database of a connection.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use redis::RedisConnectionInfo;
+
+use crate::error::PasswordFileError;
+
+/// Far more than the longest tokens of cloud providers, which have a few kilobytes.
+const MAX_PASSWORD_BYTES: u64 = 64 * 1024;
+
+/// The source of a password.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) enum Password {
+    Fixed(String),
+    /// Read for every connection, so that a token can be renewed.
+    File(PathBuf),
+}
+
+impl fmt::Debug for Password {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Password::Fixed(_) => formatter.write_str("***"),
+            Password::File(path) => fmt::Debug::fmt(path, formatter),
+        }
+    }
+}
+
+/// What a new connection sends before its first command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Login {
+    pub(crate) username: Option<String>,
+    pub(crate) password: Option<Password>,
+    pub(crate) database: i64,
+}
+
+impl Login {
+    /// Returns the settings for redis-rs, with the current content of the password file.
+    pub(crate) async fn current(&self) -> Result<RedisConnectionInfo, PasswordFileError> {
+        // Skip `CLIENT SETINFO` (Redis 7.2), which would need another ACL permission.
+        let mut info = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(self.database);
+        if let Some(username) = &self.username {
+            info = info.set_username(username);
+        }
+        Ok(match &self.password {
+            None => info,
+            Some(Password::Fixed(password)) => info.set_password(password),
+            Some(Password::File(path)) => {
+                let owned = path.clone();
+                let read = tokio::task::spawn_blocking(move || read_password(&owned)).await;
+                info.set_password(read.map_err(|error| read_error(path, error.into()))??)
+            }
+        })
+    }
+}
+
+/// Returns the content of a password file without its final line break.
+pub(crate) fn read_password(path: &Path) -> Result<String, PasswordFileError> {
+    let failed = |error| read_error(path, error);
+    // A pipe can be read only once, and opening it can block forever.
+    if !fs::metadata(path).map_err(failed)?.is_file() {
+        return Err(PasswordFileError::NotAFile { path: path.to_owned() });
+    }
+    let mut content = String::new();
+    let mut file = File::open(path).map_err(failed)?.take(MAX_PASSWORD_BYTES + 1);
+    let length = file.read_to_string(&mut content).map_err(failed)?;
+    let password = content.trim_end_matches(['\r', '\n']);
+    if password.is_empty() || length as u64 > MAX_PASSWORD_BYTES {
+        return Err(PasswordFileError::Length { path: path.to_owned() });
+    }
+    Ok(password.to_owned())
+}
+
+fn read_error(path: &Path, error: io::Error) -> PasswordFileError {
+    PasswordFileError::Read { path: path.to_owned(), error: Arc::new(error) }
+}

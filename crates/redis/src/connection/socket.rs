@@ -1,0 +1,159 @@
+//! TCP sockets: connecting to a host with several addresses, keep-alive, and signs of life.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::config::address::Address;
+
+/// Resolvers retry a lost query after 5 s, so a lookup may take longer than the connect timeout.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// The head start of each address over the next one (RFC 8305, section 5).
+const HEAD_START: Duration = Duration::from_millis(250);
+/// Shorter than the idle timeout of common NAT gateways and load balancers.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+const KEEPALIVE_PROBES: u32 = 3;
+
+/// Looks up the host's current addresses.
+pub(crate) async fn resolve(address: &Address) -> io::Result<Vec<SocketAddr>> {
+    let lookup = timeout(LOOKUP_TIMEOUT, lookup_host((address.host.as_str(), address.port))).await;
+    let found = lookup.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the DNS lookup timed out"))?;
+    Ok(found?.collect())
+}
+
+/// Connects to the first address that accepts. The caller must apply `time_limit`.
+///
+/// The attempts overlap, so that an address that drops packets does not use up the time limit.
+pub(crate) async fn connect(addresses: &[SocketAddr], time_limit: Duration) -> io::Result<TcpStream> {
+    let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
+    let head_start = HEAD_START.min(time_limit / 2 / count);
+    let mut untried = addresses.iter().copied();
+    let mut attempts = FuturesUnordered::new();
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host has no address");
+    loop {
+        attempts.extend(untried.next().map(TcpStream::connect));
+        tokio::select! {
+            finished = attempts.next() => match finished {
+                Some(Ok(socket)) => return configure(socket),
+                Some(Err(error)) => last_error = error,
+                None => return Err(last_error),
+            },
+            () = sleep(head_start), if untried.len() > 0 => {}
+        }
+    }
+}
+
+fn configure(socket: TcpStream) -> io::Result<TcpStream> {
+    socket.set_nodelay(true)?;
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_PROBES);
+    // Some sandboxes lack these options, and the connection works without them.
+    if let Err(error) = SockRef::from(&socket).set_tcp_keepalive(&keepalive) {
+        tracing::debug!(%error, "cannot enable TCP keep-alive");
+    }
+    Ok(socket)
+}
+
+/// The time at which a socket last received data. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct LastRead(Arc<Mutex<Instant>>);
+
+impl LastRead {
+    pub(crate) fn get(&self) -> Instant {
+        *self.0.lock()
+    }
+}
+
+/// A stream that records when it receives data, which tells a slow reply from a missing one.
+pub(crate) struct Monitored<S> {
+    stream: S,
+    last_read: LastRead,
+}
+
+impl<S> Monitored<S> {
+    pub(crate) fn new(stream: S) -> (Self, LastRead) {
+        let last_read = LastRead(Arc::new(Mutex::new(Instant::now())));
+        (Monitored { stream, last_read: last_read.clone() }, last_read)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Monitored<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let filled = buffer.filled().len();
+        let polled = Pin::new(&mut self.stream).poll_read(context, buffer);
+        if buffer.filled().len() > filled {
+            *self.last_read.0.lock() = Instant::now();
+        }
+        polled
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Monitored<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    fn bound() -> TcpSocket {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        socket
+    }
+
+    #[tokio::test]
+    async fn skips_unusable_addresses_and_enables_keepalive() {
+        // A listener drops new connections silently once its backlog is full.
+        let full = bound().listen(1).unwrap();
+        let silent = full.local_addr().unwrap();
+        let mut backlog = Vec::new();
+        while let Ok(queued) = timeout(Duration::from_millis(100), TcpStream::connect(silent)).await {
+            backlog.push(queued.unwrap());
+        }
+        let refusing = bound();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let working = listener.local_addr().unwrap();
+        let addresses = [silent, refusing.local_addr().unwrap(), silent, working];
+        let time_limit = Duration::from_secs(2);
+
+        let socket = timeout(time_limit, connect(&addresses, time_limit)).await.unwrap().unwrap();
+
+        assert_eq!(socket.peer_addr().unwrap(), working);
+        assert!(SockRef::from(&socket).keepalive().unwrap());
+        assert_eq!(SockRef::from(&socket).tcp_keepalive_time().unwrap(), KEEPALIVE_IDLE);
+    }
+}
