@@ -10,7 +10,7 @@ use rsc_client::consumer::{self, AckMode, ConsumerBuilder, FailureMode, Order, R
 use crate::batch::Received;
 use crate::callbacks::{Call, Calls};
 use crate::error::Failure;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::{Lifecycle, StopSignal};
 use crate::operation::Operation;
 use crate::process::{Local, Process};
 use crate::running_keys::Owner;
@@ -106,7 +106,14 @@ impl Consumer {
         let (calls, handler) = (Calls::new(process), (settings.owner(), settings.handler_timeout));
         let forwarded = calls.clone();
         // The builder draws the member ID. On this thread, forked siblings would draw the same one.
-        let start = async move { settings.builder(&forwarded).subscribe().await };
+        let start = move |stop: StopSignal| async move {
+            // Subscribing can wait for Redis indefinitely.
+            tokio::select! {
+                biased;
+                receiver = settings.builder(&forwarded).subscribe() => receiver.map(Some),
+                () = stop.wait() => Ok(None),
+            }
+        };
         let lifecycle = Lifecycle::spawn(process, start, |receiver, stop| async move {
             let consumer = receiver.consumer();
             tokio::select! {

@@ -33,18 +33,22 @@ impl StopSignal {
 
 impl<T: Clone + Send + Sync + 'static> Lifecycle<T> {
     /// Awaits `start`, and then `run`, which must stop the client when it gets the signal.
-    pub(crate) fn spawn<R>(
+    ///
+    /// `start` may also obey the signal, by returning `None`.
+    pub(crate) fn spawn<S, R>(
         process: &Process,
-        start: impl Future<Output = Result<T, StartError>> + Send + 'static,
+        start: impl FnOnce(StopSignal) -> S + Send + 'static,
         run: impl FnOnce(T, StopSignal) -> R + Send + 'static,
     ) -> Self
     where
+        S: Future<Output = Result<Option<T>, StartError>> + Send,
         R: Future<Output = Result<StopReport, Failure>> + Send,
     {
         let ((publisher, phase), (stop, signal)) = (watch::channel(Phase::Starting), watch::channel(false));
         process.runtime.spawn(async move {
-            let last = match start.await {
-                Ok(client) => {
+            let last = match start(StopSignal(signal.clone())).await {
+                Ok(None) => Phase::Stopped(Ok(StopReport::default())),
+                Ok(Some(client)) => {
                     publisher.send_replace(Phase::Running(client.clone()));
                     Phase::Stopped(run(client, StopSignal(signal)).await)
                 }

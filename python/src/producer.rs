@@ -71,6 +71,7 @@ impl Producer {
     fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
         let process = Process::get(py)?;
         let start = async move { settings.builder().start().await };
+        let start = move |_| async move { start.await.map(Some) };
         let lifecycle = Lifecycle::spawn(process, start, |producer, stop| async move {
             stop.wait().await;
             producer.close().await;

@@ -4,6 +4,7 @@ import contextlib
 import json
 import ssl
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
 from typing import Any
 
@@ -95,6 +96,16 @@ def test_authentication_and_tls(servers: Servers) -> None:
     for credentials in login, basic, rsc.Credentials.token(token), rsc.Credentials.token_file(file):
         connect_and_exchange(**options(credentials))
 
+    (password_file := servers.directory / "password").write_text("hunter2\n")
+    unverified = rsc.RedisSettings(
+        f"valkeys://app@localhost:{port}?db=0",
+        password_file=password_file,
+        certificate_file=certificate,
+        key_file=key,
+        tls_insecure=True,
+    )
+    connect_and_exchange(**options(basic) | {"redis": unverified})
+
     wrong = options(rsc.Credentials.login("ops", "wrong"))
     with pytest.raises(rsc.AuthenticationError):
         rsc.Producer("orders", **options(None)).start()
@@ -104,6 +115,22 @@ def test_authentication_and_tls(servers: Servers) -> None:
         next(consumer)
     with pytest.raises(rsc.StartError, match="check username and password"):
         rsc.Consumer("orders", "g", **options(basic, "wrong")).run(print)
+
+
+def test_stops_while_waiting_for_redis(caplog: pytest.LogCaptureFixture) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    consumer = rsc.Consumer(
+        "orders",
+        "g",
+        coordinator=f"http://{address}",
+        redis=f"redis://{address}",
+        ack_mode="xackdel",
+    )
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(consumer.run, print, handle_signals=False)
+        wait_until(lambda: running.done() or "waiting for Redis" in caplog.text)
+        consumer.close()
+        assert not running.result().drained
 
 
 def test_sentinel_failover(servers: Servers) -> None:

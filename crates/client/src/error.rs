@@ -59,14 +59,6 @@ pub enum StartError {
         /// The first Redis version with the command.
         since: &'static str,
     },
-    /// The settings require a command whose availability could not be checked.
-    #[error("failed to check whether the server supports {command}: {cause}")]
-    SupportUnknown {
-        /// The command name.
-        command: &'static str,
-        /// The error from the check.
-        cause: RedisClientError,
-    },
     /// The background thread could not be started.
     #[error("failed to start the background thread: {0}")]
     Thread(io::Error),

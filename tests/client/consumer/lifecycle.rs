@@ -267,9 +267,6 @@ async fn rejects_invalid_settings() {
     let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());
     let error = start_error(builder().redis(url("wrong"))).await;
     assert!(error.contains("login failed") && !error.contains("wrong-"), "{error}");
-    let unreachable = format!("redis://127.0.0.1:{}", rsc_testkit::free_port());
-    let error = start_error(builder().redis(unreachable).ack_mode(AckMode::XackDel)).await;
-    assert!(error.starts_with("failed to check whether the server supports XACKDEL: "), "{error}");
     // `AckMode::Auto` works without `COMMAND`.
     let consumer =
         builder().redis(url("pw")).ack_mode(AckMode::Auto).start(recording_handler(&log)).await.unwrap();

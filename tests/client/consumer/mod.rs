@@ -1,5 +1,6 @@
 //! Tests of the library consumer.
 
+mod connections;
 mod lease;
 mod lifecycle;
 mod long_poll;

@@ -27,6 +27,8 @@ use crate::transport::redis::{Capabilities, Redis};
 
 const MAX_CONCURRENCY: u32 = 1_000;
 const MAX_BATCH: usize = 10_000;
+/// The delay between attempts to ask Redis for a required command.
+const DETECTION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Configures and starts a [`Consumer`]. Created by [`Consumer::builder`].
 #[must_use = "a builder does nothing until `start` is called"]
@@ -118,7 +120,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the full Redis connection settings, for Cluster, Sentinel or custom TLS.
+    /// Sets the full Redis connection settings, for Cluster, Sentinel, a password file or custom TLS.
     pub fn redis_settings(mut self, settings: ConnectionSettings) -> Self {
         self.redis = Some(settings);
         self
@@ -327,7 +329,8 @@ impl ConsumerBuilder {
 
     /// Sets the timeout of a Redis command. Default: 2 s.
     ///
-    /// A command that returns messages gets twice this plus [`block`](Self::block).
+    /// A command that returns messages gets twice this plus [`block`](Self::block). A connection that
+    /// receives nothing for half a lease is replaced regardless.
     pub fn command_timeout(mut self, duration: Duration) -> Self {
         self.options.command_timeout = duration;
         self
@@ -364,11 +367,13 @@ impl ConsumerBuilder {
     /// [`failure_mode`](Self::failure_mode) applies to. If the shard is lost, the handler's future
     /// is dropped.
     ///
-    /// If Redis or the coordinators are unreachable, the consumer starts and keeps retrying.
+    /// If Redis or the coordinators are unreachable, the consumer starts and keeps retrying. Only
+    /// with [`AckMode::XackDel`] or [`FailureMode::Xnack`] does this call wait until Redis answers.
+    /// Drop the future to stop waiting.
     ///
     /// # Errors
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
-    /// support for a required command cannot be confirmed.
+    /// it lacks a required command.
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.
@@ -524,24 +529,30 @@ impl ConsumerBuilder {
     async fn detect_xackdel(&self, redis: &Redis, group: &GroupKey) -> Result<bool, StartError> {
         let needs_xackdel = self.options.ack_mode == AckMode::XackDel;
         let needs_xnack = self.options.failure_mode == FailureMode::Xnack;
-        let found = match redis.connect().await {
-            Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
-            _ if self.options.ack_mode == AckMode::Xack && !needs_xnack => return Ok(false),
-            Err(error) => Err(error),
-            Ok(()) => redis
-                .capabilities(&shard_key(group.stream_prefix(), 0))
-                .await
-                .map_err(CommandError::into_error),
-        };
-        let capabilities = match found {
-            Ok(capabilities) => capabilities,
-            Err(cause) if needs_xackdel || needs_xnack => {
-                let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
-                return Err(StartError::SupportUnknown { command, cause });
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to detect Redis capabilities; assuming XACKDEL support");
-                Capabilities { xackdel: true, xnack: false }
+        let mut has_warned = false;
+        let capabilities = loop {
+            let found = match redis.connect().await {
+                Err(error @ RedisClientError::Misconfigured(_)) => return Err(error.into()),
+                _ if self.options.ack_mode == AckMode::Xack && !needs_xnack => return Ok(false),
+                Err(error) => Err(error),
+                Ok(()) => redis
+                    .capabilities(&shard_key(group.stream_prefix(), 0))
+                    .await
+                    .map_err(CommandError::into_error),
+            };
+            match found {
+                Ok(capabilities) => break capabilities,
+                Err(error) if needs_xackdel || needs_xnack => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        let command = if needs_xackdel { "XACKDEL" } else { "XNACK" };
+                        tracing::warn!(command, %error, "waiting for Redis to check for a required command");
+                    }
+                    tokio::time::sleep(DETECTION_RETRY_DELAY).await;
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "failed to detect Redis capabilities; assuming XACKDEL support");
+                    break Capabilities { xackdel: true, xnack: false };
+                }
             }
         };
         for (needed, has, command, since) in [

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
+use parking_lot::Mutex;
 use rsc_redis::{
     CommandError, ConnectionRole, ConnectionSettings, Deadlines, Deployment, IoRuntime, RedisClient,
     RedisClientError,
@@ -17,6 +18,8 @@ pub(crate) struct Redis {
     client: RedisClient,
     command_timeout: Duration,
     connect_timeout: Duration,
+    /// How long a connection may stay silent while a reply is due. Only consumers have a limit.
+    max_silence: Mutex<Option<Duration>>,
 }
 
 /// Support for optional commands.
@@ -40,7 +43,18 @@ impl Redis {
         }
         let connect_timeout = settings.connect_timeout;
         let Deployment { client, io_runtime, .. } = Deployment::new(settings)?;
-        Ok((Redis { client, command_timeout, connect_timeout }, io_runtime))
+        Ok((Redis { client, command_timeout, connect_timeout, max_silence: Mutex::default() }, io_runtime))
+    }
+
+    /// Gives up on a connection after half of `lease` without data, whatever the command timeout.
+    ///
+    /// A consumer then replaces dropped connections before it has to release its shards.
+    pub(crate) fn set_lease(&self, lease: Duration) {
+        *self.max_silence.lock() = Some(lease / 2);
+    }
+
+    fn max_silence(&self) -> Option<Duration> {
+        *self.max_silence.lock()
     }
 
     fn deadline(&self) -> Instant {
@@ -80,7 +94,22 @@ impl Redis {
         extra_time: Duration,
     ) -> Vec<Result<Value, CommandError>> {
         let deadlines = Deadlines::with_send_budget(send_within, self.deadline() + extra_time);
-        self.client.send_independent(role, key, commands, deadlines).await
+        self.client
+            .send_independent(role, key, commands, deadlines.with_max_silence(self.max_silence()))
+            .await
+    }
+
+    /// Pipelines independent commands with a `timeout` of their own.
+    ///
+    /// Unlike cancelling the call, reaching the timeout also discards the connection.
+    pub(crate) async fn send_with_timeout(
+        &self,
+        role: ConnectionRole,
+        key: &str,
+        commands: &[Cmd],
+        timeout: Duration,
+    ) -> Vec<Result<Value, CommandError>> {
+        self.client.send_independent(role, key, commands, (Instant::now() + timeout).into()).await
     }
 
     pub(crate) fn is_cluster(&self) -> bool {
@@ -92,6 +121,11 @@ impl Redis {
         self.client.reserve_blocking(key, max_connections)
     }
 
+    /// Shortens `block`, because a blocked connection cannot be told from a dropped one.
+    pub(crate) fn limit_block(&self, block: Duration) -> Duration {
+        self.max_silence().map_or(block, |max_silence| block.min(max_silence))
+    }
+
     /// Sends a command that blocks for up to `block` on the key's dedicated connection.
     pub(crate) async fn blocking(
         &self,
@@ -99,8 +133,13 @@ impl Redis {
         command: &Cmd,
         block: Duration,
     ) -> Result<Value, CommandError> {
-        let deadline = self.deadline() + self.command_timeout + block;
-        self.client.command(ConnectionRole::Blocking, key, command, deadline).await
+        let max_silence = self.max_silence().map(|max_silence| max_silence + block);
+        let deadlines = Deadlines::from(self.deadline() + self.command_timeout + block);
+        let deadlines = deadlines.with_max_silence(max_silence);
+        let commands = std::slice::from_ref(command);
+        let mut replies =
+            self.client.send_independent(ConnectionRole::Blocking, key, commands, deadlines).await;
+        replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
     }
 
     /// Closes the key's dedicated connection.

@@ -160,6 +160,7 @@ impl<'a> HeartbeatLoop<'a> {
             .then(|| format!("{}: {}", response.status.as_str(), response.reason));
         drop(status);
         self.member.lease.set_timing(&response);
+        self.context.redis.set_lease(self.member.lease.duration());
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             tracing::info!(member = self.member.id(), "heartbeats recovered");

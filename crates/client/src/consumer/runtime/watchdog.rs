@@ -1,15 +1,16 @@
 //! Reports slow handlers, and takes the member out of its group while it cannot use Redis.
 //!
 //! Heartbeats do not depend on Redis, so without this a consumer that has lost its password or its
-//! route to Redis would keep shards that it cannot read.
+//! route to Redis, or that uses the wrong database, would keep shards that it cannot read.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{join, select_ok};
-use rsc_redis::{Cause, CommandError, ConnectionRole, ErrorDetail, RedisClientError};
-use tokio::time::{sleep, timeout};
+use rsc_protocol::keys::shard_key;
+use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError};
+use tokio::time::sleep;
 
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
@@ -26,10 +27,20 @@ const OUTAGE: f64 = 0.75;
 const PROBE_TIMEOUT: f64 = 0.25;
 const INTERVAL: f64 = 0.1;
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
+/// After this many leases, missing shards may have been removed by a resize and never come back.
+const MISSING_FOR_LEASES: u32 = 10;
 /// The maximum number of shards probed.
 const MAX_PROBES: usize = 16;
 /// An ID beyond all messages. Reading the consumer's history after it returns nothing.
 const END_OF_HISTORY: &str = "9000000000000000000-0";
+
+/// The reason for leaving if Redis works but lacks the shards.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "none of the assigned shards exists with its consumer group ({0}); check that the Redis server \
+     and database are those of the stream, then run `rsc doctor`"
+)]
+struct ShardsMissing(ServerError);
 
 /// Runs both checks until the member terminates.
 pub(crate) async fn run(member: Arc<Member>) {
@@ -84,9 +95,10 @@ async fn watch_redis(member: &Member) {
             continue;
         }
         // If any shard works, the fault is more likely in Redis, and leaving would not help.
-        let probes = select_ok(keys.iter().map(|key| probe(context, key).boxed()));
-        let error = match timeout(lease.mul_f64(PROBE_TIMEOUT), probes).await {
-            Ok(Ok(_)) => {
+        let timeout = lease.mul_f64(PROBE_TIMEOUT);
+        let probes = select_ok(keys.iter().map(|key| probe(context, key, timeout).boxed()));
+        let failure = match probes.await.map(drop) {
+            Ok(()) => {
                 (last_success, failing_since) = (context.clock.now(), None);
                 if context.redis_activity.set_error(None) {
                     tracing::info!(member = member.id(), "Redis is usable again; rejoining the group");
@@ -94,31 +106,46 @@ async fn watch_redis(member: &Member) {
                 }
                 continue;
             }
-            Ok(Err(error)) => error,
-            Err(_) => ErrorDetail::new(Cause::CommandTimeout).unavailable(),
+            Err(failure) => failure,
         };
         // Compare the start times of two probes, so that one failure after a pause is not enough.
-        if now - *failing_since.get_or_insert(now) >= lease.mul_f64(OUTAGE)
-            && !context.redis_activity.set_error(Some(error.clone()))
-        {
+        let failing_for = now - *failing_since.get_or_insert(now);
+        if claims::is_shard_missing(&failure) && failing_for >= lease * MISSING_FOR_LEASES {
+            // Every resize keeps the first shard, so finding it shows that the database is right.
+            let first_shard = shard_key(context.group.stream_prefix(), 0);
+            if !keys.contains(&first_shard) {
+                keys.push(first_shard);
+            }
+        }
+        let error = explain(failure);
+        if failing_for >= lease.mul_f64(OUTAGE) && !context.redis_activity.set_error(Some(error.clone())) {
             tracing::error!(member = member.id(), %error, "cannot use Redis; releasing all shards");
             member.send(Command::Leave);
         }
     }
 }
 
+fn explain(failure: CommandError) -> RedisClientError {
+    let is_missing = claims::is_shard_missing(&failure);
+    match failure {
+        CommandError::Rejected(reply) if is_missing => {
+            ErrorDetail::other(ShardsMissing(reply)).misconfigured()
+        }
+        failure => failure.into_error(),
+    }
+}
+
 /// Sends each essential command, on its usual connection, in a form that affects no message.
-async fn probe(context: &Context, key: &str) -> Result<(), RedisClientError> {
+async fn probe(context: &Context, key: &str, timeout: Duration) -> Result<(), CommandError> {
     let no_message = MessageId::default();
     let mut pending = claims::command("XPENDING", context, key);
     pending.arg("-").arg("+").arg(1);
     let reads = [reader::read_command(context, key, 1, END_OF_HISTORY), pending];
     let mut writes = claims::claim_commands(context, key, [(no_message, 0)].into_iter());
     writes.push(acks::command(context, key, Disposition::Ack, &[no_message]));
-    let always = || context.options.command_timeout;
     let (reads, writes) = join(
-        context.send(ConnectionRole::Bulk, key, &reads, &always),
-        context.send(ConnectionRole::Default, key, &writes, &always),
+        context.redis.send_with_timeout(ConnectionRole::Bulk, key, &reads, timeout),
+        context.redis.send_with_timeout(ConnectionRole::Default, key, &writes, timeout),
     )
     .await;
     // Otherwise only a real acknowledgement would discover that `XACKDEL` is unavailable.
@@ -127,9 +154,5 @@ async fn probe(context: &Context, key: &str) -> Result<(), RedisClientError> {
     {
         acks::fall_back_to_xack(context, &error.message);
     }
-    let mut failures = reads.into_iter().chain(writes).filter_map(Result::err);
-    failures
-        .find(|failure| !claims::is_shard_missing(failure))
-        .map(CommandError::into_error)
-        .map_or(Ok(()), Err)
+    reads.into_iter().chain(writes).try_for_each(|reply| reply.map(drop))
 }

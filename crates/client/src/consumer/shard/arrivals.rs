@@ -129,7 +129,7 @@ impl Watcher {
             } else {
                 last_arrival.elapsed().clamp(MIN_BLOCK, options.block)
             };
-            match self.read(&idle, block).await {
+            match self.read(&idle, redis.limit_block(block).max(MIN_BLOCK)).await {
                 Ok(arrivals) if arrivals.is_empty() => {}
                 Ok(arrivals) => {
                     last_arrival = Instant::now();
