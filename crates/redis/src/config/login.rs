@@ -30,7 +30,7 @@ impl fmt::Debug for Password {
     }
 }
 
-/// What a new connection sends before its first command.
+/// The credentials and database that a new connection logs in with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Login {
     pub(crate) username: Option<String>,

@@ -35,8 +35,8 @@ pub struct TlsSettings {
     pub key_file: Option<PathBuf>,
     /// The name to verify in server certificates. Defaults to each server's host.
     pub server_name: Option<String>,
-    /// Accepts any server certificate, and logs a warning. Traffic is still encrypted, but whoever
-    /// can intercept it can pose as the server and learn the password.
+    /// Accepts any server certificate, and logs a warning. Traffic is still encrypted, but an
+    /// attacker on the network can pose as the server and learn the password.
     pub insecure: bool,
 }
 
