@@ -40,6 +40,9 @@ pub(crate) struct ConfigArguments {
     /// Serve without authentication, on loopback addresses only
     #[arg(long)]
     insecure: bool,
+    /// Let the memory store treat every shard as empty; for tests that have no Redis
+    #[arg(long, hide = true)]
+    assume_no_messages: bool,
 }
 
 /// Flags that locate the metadata store, shared by the server and the maintenance commands.
@@ -57,6 +60,12 @@ pub(crate) struct StoreArguments {
     /// Kind of Redis deployment: standalone, cluster or sentinel
     #[arg(long, value_name = "MODE")]
     redis_mode: Option<String>,
+    /// File with the Redis password; it is read again for every new connection
+    #[arg(long, value_name = "FILE")]
+    redis_password_file: Option<String>,
+    /// Accept any certificate from a rediss:// server, which lets an attacker pose as it
+    #[arg(long)]
+    redis_tls_insecure: bool,
 }
 
 fn flag(name: &'static str, key: &'static str, value: &Option<String>) -> Option<Flag> {
@@ -69,6 +78,7 @@ impl ConfigArguments {
         let mut sources = self.store.sources();
         sources.flags.extend(flag("--listen", "server.listen", &self.listen));
         sources.insecure = self.insecure;
+        sources.assume_no_messages = self.assume_no_messages;
         sources
     }
 }
@@ -85,12 +95,18 @@ impl StoreArguments {
             flag("--store", "store.type", &self.store),
             urls,
             flag("--redis-mode", "redis.mode", &self.redis_mode),
+            flag("--redis-password-file", "redis.password-file", &self.redis_password_file),
+            self.redis_tls_insecure.then(|| Flag {
+                name: "--redis-tls-insecure",
+                key: "redis.tls.insecure",
+                value: true.into(),
+            }),
         ];
         Sources {
             file: self.config.clone(),
             environment: std::env::vars_os().collect(),
             flags: flags.into_iter().flatten().collect(),
-            insecure: false,
+            ..Sources::default()
         }
     }
 }

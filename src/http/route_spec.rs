@@ -10,6 +10,8 @@ pub(crate) const UNKNOWN: &str = "unknown";
 pub(crate) const HEARTBEAT: &str = "heartbeat";
 /// Errors on this route never echo the request, which may contain a password.
 pub(crate) const LOGIN: &str = "login";
+pub(crate) const AUDIT: &str = "audit";
+pub(crate) const HISTORY: &str = "history";
 pub(crate) const REDRIVE: &str = "redrive_dead_letters";
 
 /// Describes a route. Attached to its actix resource as app data.
@@ -35,6 +37,11 @@ impl RouteSpec {
     /// Returns the name of the route that matched `request`, or [`UNKNOWN`].
     pub(crate) fn name_of(request: &HttpRequest) -> &'static str {
         RouteSpec::of(request).map_or(UNKNOWN, |route| route.name)
+    }
+
+    /// Returns whether the route reads a page of stream entries, which can be several MiB.
+    pub(crate) fn reads_page(&self) -> bool {
+        self.access == Access::Messages || [AUDIT, HISTORY].contains(&self.name)
     }
 
     /// Returns the stable ID used as OpenAPI `operationId` and as audit `action`.

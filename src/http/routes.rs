@@ -13,7 +13,7 @@ use super::handlers::{
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
-use super::route_spec::{Access, HEARTBEAT, LOGIN, REDRIVE, RouteSpec, Scope};
+use super::route_spec::{AUDIT, Access, HEARTBEAT, HISTORY, LOGIN, REDRIVE, RouteSpec, Scope};
 
 const STREAM: &str = "/coord/v1/streams/{p}";
 const GROUP: &str = "/coord/v1/streams/{p}/groups/{g}";
@@ -81,7 +81,7 @@ pub(super) fn table() -> Vec<Route> {
         monitoring("health", "/health").filtered().get(monitoring::health),
         monitoring("session", "/session").filtered().get(login::session),
         monitoring("compatibility", "/compatibility").filtered().get(monitoring::compatibility),
-        monitoring("audit", "/audit").filtered().query(&["limit", "before"]).get(audit::read),
+        monitoring(AUDIT, "/audit").filtered().query(&["limit", "before"]).get(audit::read),
         monitoring("events", "/events").filtered().query(events::PARAMETERS).get(events::events),
         monitoring("groups", "/groups")
             .filtered()
@@ -100,7 +100,7 @@ pub(super) fn table() -> Vec<Route> {
         Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)
             .query(&["from", "to", "limit", "order", "id", "key"])
             .get(stream_reads::messages),
-        data("history", &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
+        data(HISTORY, &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
         data("actor", &monitored("/actor")).get(monitoring::actor),
         flat("grafana_groups", "groups").get(grafana::groups),
         flat("grafana_stream_options", "options/streams").get(grafana::stream_options),

@@ -68,12 +68,14 @@ pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> 
         urls: redis.urls.iter().map(|url| url.expose().to_owned()).collect(),
         username: redis.username.clone(),
         password: redis.password.as_ref().map(|password| password.expose().to_owned()),
+        password_file: redis.password_file.clone(),
         database: redis.database.map(i64::from),
         tls: TlsSettings {
             ca_file: redis.tls.ca_file.clone(),
             certificate_file: redis.tls.certificate_file.clone(),
             key_file: redis.tls.key_file.clone(),
             server_name: redis.tls.server_name.clone(),
+            insecure: redis.tls.insecure,
         },
         node_mappings: redis.node_mappings.clone(),
         client_name: format!("rsc:{instance_id}"),
@@ -87,6 +89,10 @@ pub(crate) fn redis_settings(config: &Config, keys: Keys, instance_id: &str) -> 
         command_timeout: redis.command_timeout,
         wait_replicas: redis.wait_replicas,
         audit_enabled: config.audit.sink == AuditSink::Redis,
+        max_metadata_bytes: RedisSettings::metadata_limit(
+            config.coordination.max_members_per_group.into(),
+            config.streams.max_shard_count.into(),
+        ),
     }
 }
 
@@ -122,6 +128,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         default_shard_count: config.streams.default_shard_count,
         max_shard_count: config.streams.max_shard_count,
         waits_for_replicas: config.store.store_type == StoreType::Redis && config.redis.wait_replicas > 0,
+        has_unseen_messages: config.store.store_type == StoreType::Memory && !config.assume_no_messages,
     }
 }
 

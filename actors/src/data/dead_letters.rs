@@ -70,8 +70,13 @@ pub(crate) async fn list(
     limit: usize,
 ) -> Result<DeadLetterList> {
     let queue = Queue::open(services, group, key).await?;
-    let lowest = after.map_or(EntryId::MIN, |id| id.next().unwrap_or(id));
-    let page = queue.read(MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit }).await?;
+    let page = match after.map_or(Some(EntryId::MIN), EntryId::next) {
+        Some(lowest) => {
+            let range = MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit };
+            queue.read(range, None).await?
+        }
+        None => MessagePage::default(),
+    };
     Ok(DeadLetterList {
         next: page.messages.last().filter(|_| page.more).map(|message| message.id),
         messages: page.messages.iter().filter(|message| queue.owns(message)).map(to_api_message).collect(),
@@ -126,6 +131,17 @@ pub(super) async fn resume(
     queue.apply(change, token.clone()).await.map(drop)
 }
 
+/// Returns whether an entry of the Redis stream at `key` is a dead letter of `group`.
+pub(super) fn is_dead_letter_of(group: &GroupKey, key: &str, message: &StreamMessage) -> bool {
+    let header = split(message).0;
+    let is_own_stream = match field(header, dead_letter::STREAM) {
+        Some(source) => shard_index(group, source).is_some(),
+        None => key == dead_letter_key(group),
+    };
+    let name = group.consumer_group().as_bytes();
+    is_own_stream && field(header, dead_letter::GROUP).is_none_or(|found| found == name)
+}
+
 fn range_of(change: &DeadLetterChange) -> MessageRange {
     let lowest = *change.ids.first().unwrap_or(&EntryId::MIN);
     MessageRange { lowest, highest: change.last_id, newest_first: false, limit: BATCH_SIZE }
@@ -133,6 +149,7 @@ fn range_of(change: &DeadLetterChange) -> MessageRange {
 
 impl Queue {
     async fn open(services: &Arc<Services>, group: &GroupKey, key: Option<String>) -> Result<Self> {
+        services.require_messages("access dead letters")?;
         if let Some(key) = key.as_deref().filter(|key| *key != dead_letter_key(group)) {
             check_dead_letter_key(key).map_err(CoordinatorError::from_validation)?;
             if shard_index(group, key.as_bytes()).is_some() {
@@ -147,8 +164,12 @@ impl Queue {
         Ok(Queue { services: Arc::clone(services), group: group.clone(), created_at, key, skipped })
     }
 
-    async fn read(&self, range: MessageRange) -> Result<MessagePage> {
-        let page = self.services.store.read_stream(&self.key, &range).await;
+    /// Reads a page in order to apply `action`. Only a redrive needs all of a very large message.
+    async fn read(&self, range: MessageRange, action: Option<DeadLetterAction>) -> Result<MessagePage> {
+        let page = match action {
+            Some(DeadLetterAction::Redrive) => self.services.store.read_stream(&self.key, &range).await,
+            _ => self.services.store.preview_stream(&self.key, &range).await,
+        };
         let page = page.map_err(failed("read dead letters", &self.key))?;
         report_progress();
         match page.key_type.as_deref() {
@@ -161,13 +182,7 @@ impl Queue {
 
     /// Returns whether an entry is a dead letter of this group. No other entry is shown or changed.
     fn owns(&self, message: &StreamMessage) -> bool {
-        let header = split(message).0;
-        let is_own_stream = match field(header, dead_letter::STREAM) {
-            Some(source) => shard_index(&self.group, source).is_some(),
-            None => self.key == dead_letter_key(&self.group),
-        };
-        let name = self.group.consumer_group().as_bytes();
-        is_own_stream && field(header, dead_letter::GROUP).is_none_or(|group| group == name)
+        is_dead_letter_of(&self.group, &self.key, message)
     }
 
     /// Selects `ids`, or all current dead letters if there are none.
@@ -175,7 +190,7 @@ impl Queue {
         // Fix the end first, so that messages that fail again are not redriven again.
         let newest =
             MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
-        let end = self.read(newest).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
+        let end = self.read(newest, None).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
         Ok(DeadLetterChange {
             consumer_group: self.group.consumer_group().to_owned(),
             created_at: self.created_at,
@@ -191,7 +206,7 @@ impl Queue {
         let (mut count, mut missing, mut rest) = (0, change.ids.clone(), Some(range_of(change)));
         while let Some(range) = rest {
             let selected;
-            (selected, rest) = self.select(range, &change.ids).await?;
+            (selected, rest) = self.select(range, &change.ids, None).await?;
             count += selected.len() as u64;
             for message in selected {
                 missing.remove(&message.id);
@@ -223,11 +238,12 @@ impl Queue {
         &self,
         range: MessageRange,
         ids: &BTreeSet<EntryId>,
+        action: Option<DeadLetterAction>,
     ) -> Result<(Vec<StreamMessage>, Option<MessageRange>)> {
         if self.services.runtime.shutdown.is_terminating() {
             return Err(CoordinatorError::terminating());
         }
-        let MessagePage { mut messages, more, .. } = self.read(range).await?;
+        let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
         let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
         messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
         if ids.is_empty() && self.key != dead_letter_key(&self.group) {
@@ -251,7 +267,7 @@ impl Queue {
             let message = format!("group {} was deleted and created again", self.group);
             return Err(CoordinatorError::new(ErrorCode::GroupNotFound, message));
         }
-        let (selected, rest) = self.select(range, &change.ids).await?;
+        let (selected, rest) = self.select(range, &change.ids, Some(change.action)).await?;
         stream_lock::renew(&self.services, self.group.stream_prefix(), token).await?;
         let Changed { ids: done, error } = match change.action {
             DeadLetterAction::Redrive if !selected.is_empty() => self.append(&selected).await?,

@@ -9,6 +9,7 @@ use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 
+use super::manifest;
 use crate::error::{CoordinatorError, Result};
 use crate::services::Services;
 
@@ -50,8 +51,14 @@ pub(crate) async fn kept_shards(
     shard_count: u32,
 ) -> Result<ShardSet> {
     let first = read_first(services, prefix).await?;
-    let limit = used_shard_limit(groups, &first).min(max_shard_count(services, groups)).max(shard_count);
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
+    let mut limit = used_shard_limit(groups, &first);
+    if !groups.is_empty() {
+        // An unordered scale-in leaves no fence, and the groups that took part in it may be gone.
+        let manifest = services.store.manifest(prefix).await.map_err(failed)?;
+        limit = limit.max(manifest.shards.keys().max().map_or(0, |last| last.saturating_add(1)));
+    }
+    let limit = limit.min(max_shard_count(services, groups)).max(shard_count);
     services.store.existing_streams(prefix, shard_count..limit).await.map_err(failed)
 }
 
@@ -65,7 +72,9 @@ pub(crate) async fn replayable_shards(
     if !services.settings.provisioning_enabled {
         return Ok(ShardSet::new());
     }
-    kept_shards(services, prefix, groups, shard_count).await
+    let kept = kept_shards(services, prefix, groups, shard_count).await?;
+    let managed = manifest::without_foreign_keys(services, prefix, groups, &kept).await;
+    managed.map_err(|error| CoordinatorError::store_logged(&error, "find removed shards", prefix))
 }
 
 /// Returns the configured shard limit, or a higher count that the stream had before it was lowered.

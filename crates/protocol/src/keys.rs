@@ -68,6 +68,12 @@ impl Keys {
         format!("{}:groups", self.prefix)
     }
 
+    /// The set of tombstone keys, which coordinators remove when they are old enough (ADR 0043).
+    #[must_use]
+    pub fn tombstones(&self) -> String {
+        format!("{}:tombstones", self.prefix)
+    }
+
     /// The hash of stream settings, with one field per stream prefix (ADR 0035).
     #[must_use]
     pub fn streams(&self) -> String {
@@ -86,6 +92,12 @@ impl Keys {
     #[must_use]
     pub fn stream_mutex(&self, stream_prefix: &str) -> String {
         format!("{}:{{{stream_prefix}}}:stream-mutex", self.prefix)
+    }
+
+    /// The hash that names a stream's shards and groups beyond its groups' metadata (ADR 0041).
+    #[must_use]
+    pub fn manifest(&self, stream_prefix: &str) -> String {
+        format!("{}:{{{stream_prefix}}}:manifest", self.prefix)
     }
 
     /// Returns the hash tag (`streamPrefix:consumerGroup`) of a metadata key, or `None` for other

@@ -2,7 +2,7 @@
 
 import { h, button, replace, setText, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
-import { time } from "./format.js";
+import { plural, time } from "./format.js";
 import { compareIds } from "./model.js";
 
 const LIMIT = 20;
@@ -32,7 +32,10 @@ export function messageCells(message) {
   return [
     [h("span", { class: "name" }, message.id), message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null],
     time(Number(message.id.split("-")[0])),
-    h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
+    [
+      h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
+      "omittedBytes" in message ? h("p", { class: "muted" }, `Too large to show: ${plural(message.omittedBytes, "byte")} omitted.`) : null,
+    ],
   ];
 }
 
@@ -88,7 +91,11 @@ export class Messages {
     const found = [];
     for (let rest = range; rest && found.length < limit && this.search === search;) {
       const query = Object.entries({ limit, order: search.order, key: search.key, ...rest }).filter(([, item]) => item);
-      const page = await get(`${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`);
+      const page = await get(`${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`).catch((error) => {
+        // The offsets also list shards whose metadata Redis has lost, but their messages are not shown.
+        if (error.code !== "NOT_FOUND" || search.shard) throw error;
+      });
+      if (!page) break;
       found.push(...page.messages.map((message) => ({ ...message, shard, streamKey: search.shard ? null : page.streamKey })));
       search.page = page;
       rest = page.next && { ...rest, [search.order === "asc" ? "from" : "to"]: page.next };

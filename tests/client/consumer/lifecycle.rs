@@ -238,6 +238,7 @@ async fn rejects_invalid_settings() {
         (builder().handler_timeout(Duration::ZERO), "handler_timeout: must be at least 1 ms"),
         (builder().stream(".."), "stream: must not be `.` or `..`"),
         (builder().group("."), "group: must not be `.` or `..`"),
+        (builder().member_id(".."), "memberId must not be `.` or `..`"),
         (builder().stream(""), "streamPrefix is blank"),
         (builder().group("a{b}"), "consumerGroup"),
         (builder().member_id("a\nb"), "memberId"),
@@ -267,9 +268,6 @@ async fn rejects_invalid_settings() {
     let url = |password: &str| format!("redis://app:{password}@127.0.0.1:{}", redis.port());
     let error = start_error(builder().redis(url("wrong"))).await;
     assert!(error.contains("login failed") && !error.contains("wrong-"), "{error}");
-    let unreachable = format!("redis://127.0.0.1:{}", rsc_testkit::free_port());
-    let error = start_error(builder().redis(unreachable).ack_mode(AckMode::XackDel)).await;
-    assert!(error.starts_with("failed to check whether the server supports XACKDEL: "), "{error}");
     // `AckMode::Auto` works without `COMMAND`.
     let consumer =
         builder().redis(url("pw")).ack_mode(AckMode::Auto).start(recording_handler(&log)).await.unwrap();

@@ -272,6 +272,8 @@ async fn reports_stuck_mutexes() {
     for mutex in [keys.mutex(&fixture.groups[1]), keys.stream_mutex("orders"), keys.mutex(&forgotten)] {
         fixture.run(&["SET", &mutex, "i:token", "PX", "5000"]).await;
         assert_eq!(fixture.doctor().await.problems(), ["persistence"], "a normal TTL is not a problem");
+        fixture.run(&["SET", &mutex, "i:token until 1"]).await;
+        assert_eq!(fixture.doctor().await.problems(), ["persistence"], "a deadline replaces the TTL");
         fixture.run(&["SET", &mutex, "i:token", "PX", "3600000"]).await;
         fixture.expect("mutex.ttl", "error", &mutex).await;
         fixture.run(&["SET", &mutex, "i:token"]).await;
@@ -321,6 +323,9 @@ async fn reports_messages_in_removed_shards() {
     // Write to a removed shard, and to one that the metadata has never listed.
     run("XADD orders:3 7-0 k v").await;
     run("XADD orders:9 8-0 k v").await;
+    run("XGROUP CREATE orders:9 a 0").await;
+    // Another application's stream.
+    run("XADD orders:10 8-0 k v").await;
     let report = tool.doctor().await;
     report.expect("shard.unread", "warning", "orders:3");
     let finding = report.expect("shard.unread", "warning", "orders:9");

@@ -127,9 +127,9 @@ impl Daemon {
         DaemonBuilder { arguments, environment: Vec::new(), file: None }
     }
 
-    /// Configures a daemon with the in-memory store.
+    /// Configures a daemon with the in-memory store, which treats every shard as empty.
     pub fn memory() -> DaemonBuilder {
-        Daemon::builder(&["--store", "memory"])
+        Daemon::builder(&["--store", "memory", "--assume-no-messages"])
     }
 
     /// Configures a daemon that stores metadata in `redis`.
@@ -173,6 +173,13 @@ impl Daemon {
     /// Returns the process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Returns the highest resident memory so far.
+    pub fn peak_memory_mib(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() / 1024
     }
 
     /// Returns a field of the `listening` log line, or `None` if it has not been logged yet.

@@ -100,7 +100,7 @@ fn replayed_shard_is_read_until_it_is_finished_after_the_seek() {
     assert_eq!(finish(&mut fixture), ShardSet::from(0..3));
 }
 
-/// The clock stands still, so the tokens cannot rise through it.
+/// The clock does not advance, so it cannot be the cause of higher tokens.
 #[test]
 fn every_change_raises_all_fencing_tokens_above_all_earlier_ones() {
     let mut fixture = waiting();
