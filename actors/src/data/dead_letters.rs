@@ -270,7 +270,7 @@ impl Queue {
         let (selected, rest) = self.select(range, &change.ids, Some(change.action)).await?;
         stream_lock::renew(&self.services, self.group.stream_prefix(), token).await?;
         let Changed { ids: done, error } = match change.action {
-            DeadLetterAction::Redrive if !selected.is_empty() => self.append(&selected).await?,
+            DeadLetterAction::Redrive if !selected.is_empty() => self.append(selected).await?,
             _ => Changed { ids: selected.iter().map(|message| message.id).collect(), error: None },
         };
         // A dead letter is deleted only after Redis has confirmed its copy.
@@ -285,22 +285,23 @@ impl Queue {
     }
 
     /// Publishes the original messages as a producer would now.
-    async fn append(&self, dead_letters: &[StreamMessage]) -> Result<Changed> {
+    async fn append(&self, dead_letters: Vec<StreamMessage>) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
         let routing = routing::of_stream(&self.services, prefix).await?;
         let mut changed = Changed::default();
         let mut batches: BTreeMap<u32, ShardBatch> = BTreeMap::new();
         for dead_letter in dead_letters {
+            let id = dead_letter.id;
             let Some((shard, message)) = redriven(&self.group, dead_letter, routing.shard_count) else {
                 let error = CoordinatorError::invalid(format!("stream {prefix} has no shards"));
                 return Err(error.with_hint("scale it first"));
             };
             if message.iter().filter(|(name, _)| !envelope::is_reserved(name)).count() > MAX_PUBLISH_FIELDS {
-                changed.error.get_or_insert_with(|| too_many_fields(dead_letter.id));
+                changed.error.get_or_insert_with(|| too_many_fields(id));
                 continue;
             }
             let batch = batches.entry(shard).or_default();
-            batch.ids.push(dead_letter.id);
+            batch.ids.push(id);
             batch.messages.push(message);
         }
         let appends: Vec<_> =
@@ -317,7 +318,7 @@ impl Queue {
     async fn append_to(&self, shard: u32, layout: Option<ShardLayout>, batch: ShardBatch) -> Result<Changed> {
         let prefix = self.group.stream_prefix();
         let failed = failed("append messages with XADD", prefix);
-        let appended = self.services.store.append(prefix, shard, layout, &batch.messages).await;
+        let appended = self.services.store.append(prefix, shard, layout, batch.messages).await;
         let appended = appended.map_err(|error| self.in_doubt(failed(error)))?;
         let key = shard_key(prefix, shard);
         let stream = rsc_protocol::shell_quote(prefix);
@@ -362,14 +363,16 @@ fn shard_index(group: &GroupKey, key: &[u8]) -> Option<u32> {
 }
 
 /// Returns the shard and the message to append for a dead letter, or `None` if there are no shards.
-fn redriven(group: &GroupKey, message: &StreamMessage, shard_count: u32) -> Option<(u32, NewMessage)> {
-    let (header, original) = split(message);
+fn redriven(group: &GroupKey, message: StreamMessage, shard_count: u32) -> Option<(u32, NewMessage)> {
+    let (header, original) = split(&message);
     let source = field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key));
     let shard = match field(original, envelope::KEY) {
         Some(key) => shard_of(key, shard_count)?,
         None => source.unwrap_or(0).checked_rem(shard_count)?,
     };
-    let mut fields = original.to_vec();
+    let header_length = header.len();
+    let mut fields = message.fields;
+    fields.drain(..header_length);
     fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes());
     fields.push((envelope::ONLY_GROUP.into(), group.consumer_group().into()));
     Some((shard, fields))

@@ -248,7 +248,8 @@ async fn read_dead_letters(services: &Services, group: &GroupKey, lowest: EntryI
     let key = dead_letter_key(group);
     let range =
         MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit: DEAD_LETTERS_PER_PAGE };
-    let page = services.store.read_stream(&key, &range).await.map_err(failed("read dead letters", &key))?;
+    let page =
+        services.store.preview_stream(&key, &range).await.map_err(failed("read dead letters", &key))?;
     report_progress();
     let own = page.messages.iter().filter(|message| is_dead_letter_of(group, &key, message));
     let own: Vec<EntryId> = own.map(|message| message.id).collect();

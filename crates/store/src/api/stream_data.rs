@@ -108,7 +108,7 @@ pub trait StreamData: Send + Sync + 'static {
         _prefix: &str,
         _shard: u32,
         _layout: Option<ShardLayout>,
-        _messages: &[NewMessage],
+        _messages: Vec<NewMessage>,
     ) -> Result<Appended, StoreError> {
         Ok(Appended { count: 0, failure: Some(AppendError::NoStream) })
     }

@@ -134,7 +134,7 @@ impl StreamData for RedisStore {
         prefix: &str,
         shard: u32,
         layout: Option<ShardLayout>,
-        messages: &[NewMessage],
+        messages: Vec<NewMessage>,
     ) -> Result<Appended, StoreError> {
         let key = shard_key(prefix, shard);
         let fence = layout.map(|_| fence_key(prefix, shard));
@@ -167,14 +167,14 @@ impl StreamData for RedisStore {
 }
 
 /// Returns the arguments of `publish.lua`, without a limit on the shard's length.
-fn publish_arguments(layout: Option<ShardLayout>, messages: &[NewMessage]) -> Vec<Vec<u8>> {
+fn publish_arguments(layout: Option<ShardLayout>, messages: Vec<NewMessage>) -> Vec<Vec<u8>> {
     let layout = layout.map(layout_arguments).unwrap_or_default();
     let mut arguments: Vec<Vec<u8>> = layout.into_iter().map(String::into_bytes).collect();
     arguments.push(b"0".to_vec());
     for fields in messages {
         arguments.push((1 + 2 * fields.len()).to_string().into_bytes());
         arguments.push(b"*".to_vec());
-        arguments.extend(fields.iter().flat_map(|(name, value)| [name.clone(), value.clone()]));
+        arguments.extend(fields.into_iter().flat_map(|(name, value)| [name, value]));
     }
     arguments
 }
