@@ -156,14 +156,15 @@ fn reading_until(group: &Group) -> Timestamp {
 ///
 /// # Errors
 /// Fails during a metadata correction, because the tombstone would be older than what members have
-/// seen. Unless `force` is set, also fails if the group has live members or a running migration.
+/// seen. `force` overrides that if clients keep repeating the correction, so that they cannot prevent
+/// the deletion. Without `force`, also fails if the group has live members or a running migration.
 pub fn delete(
     group: &Group,
     store_version: &StoreVersion,
     now: Timestamp,
     force: bool,
 ) -> Result<Tombstone, CommandError> {
-    if group.is_correcting() {
+    if group.is_correcting() && !(force && correction::limits::is_repeated(group)) {
         return Err(CommandError::DeleteDuringCorrection { group: group.key.clone() });
     }
     if let Some(id) = group.active_resharding_id.as_ref().filter(|_| !force) {
@@ -179,6 +180,9 @@ pub fn delete(
     }
     // A recreated group must also outwait the cursor moves of a seek.
     let moves_until = group.controls.seek.as_ref().map(|_| now.plus(millis(2 * CURSOR_MOVE_WINDOW_MS)));
+    // During a correction, a client that Redis has forgotten may still be reading.
+    let longest_lease = group.longest_lease.filter(|_| group.is_correcting());
+    let forgotten_until = longest_lease.map(|longest| now.plus(millis(longest.ttl_ms)));
     Ok(Tombstone {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
@@ -187,7 +191,7 @@ pub fn delete(
         store_revision: group.store_revision,
         live_revision: store_version.live_revision,
         deleted_at: now.max(group.updated_at),
-        reading_until: reading_until(group).max(moves_until.unwrap_or_default()),
+        reading_until: reading_until(group).max(moves_until.max(forgotten_until).unwrap_or_default()),
     })
 }
 

@@ -13,7 +13,7 @@ use crate::model::member::{Grant, Member, UnconfirmedGrants};
 pub(crate) fn is_grantable(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
     txn.context.may_grant
         && txn.context.replicas_in_sync
-        && txn.group.grants_from.is_none_or(|from| txn.now >= from)
+        && !txn.is_every_shard_on_hold()
         && !txn.group.is_correcting()
         && txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
         && (mutant!(HoldsSkipped) || !txn.group.is_on_hold(shard, txn.now))
@@ -144,7 +144,7 @@ pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &Shard
     // incarnation has a hold on the shard, the grant waits; the hold protects the shard meanwhile.
     let is_adopted = |shard: &u32| txn.member(id).is_some_and(|member| !member.granted.contains_key(shard));
     let adopted: ShardSet = assigned.iter().filter(is_adopted).collect();
-    if !adopted.is_empty() {
+    if !adopted.is_empty() && !txn.is_every_shard_on_hold() {
         claims::lift_own_holds_on(txn, id, &adopted);
         let grantable: ShardSet =
             adopted.iter().filter(|shard| !txn.group.is_on_hold(*shard, txn.now)).collect();

@@ -156,6 +156,11 @@ impl<'c> GroupTxn<'c> {
         self.touch(id)
     }
 
+    /// Returns whether [`Group::grants_from`] blocks every grant.
+    pub(crate) fn is_every_shard_on_hold(&self) -> bool {
+        self.group.grants_from.is_some_and(|from| self.now < from)
+    }
+
     pub(crate) fn is_owned_by_another(&self, id: &str, shard: u32) -> bool {
         self.group.live_members().any(|(other, member)| {
             let owns = if mutant!(GrantIgnoresGranted) {

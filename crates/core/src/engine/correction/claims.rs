@@ -95,6 +95,7 @@ pub(crate) fn is_free_target(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
     };
     txn.group.targets.get(id).is_some_and(|target| target.contains(shard))
         && !txn.is_owned_by_another(id, shard)
+        && !txn.is_every_shard_on_hold()
         && !is_on_hold_for_another()
 }
 

@@ -6,7 +6,9 @@
 
 use rsc_protocol::HeartbeatRequest;
 
+use crate::config::millis;
 use crate::engine::txn::GroupTxn;
+use crate::model::group::Group;
 use crate::model::size::{MAX_STARTER_BYTES, party_bytes};
 
 const DEBT_PER_SUSPENDED_MS: i64 = 2;
@@ -53,6 +55,15 @@ pub(super) fn charge_start(txn: &mut GroupTxn<'_>) {
 /// Must be called just before the active correction ends.
 pub(super) fn resume_repayment(txn: &mut GroupTxn<'_>) {
     set_debt(txn, debt(txn));
+}
+
+/// Returns whether clients have restarted the active correction, or started it soon after another.
+pub(crate) fn is_repeated(group: &Group) -> bool {
+    let lease = millis(group.longest_lease.map_or(0, |longest| longest.ttl_ms));
+    let times = group.correction_debt_until.zip(group.correction_started_at());
+    times.is_some_and(|(until, started_at)| {
+        until.since(started_at) > lease.saturating_mul(DEBT_PER_SUSPENDED_MS)
+    })
 }
 
 /// Returns the debt in milliseconds. During a correction it keeps the value of the last start.

@@ -8,7 +8,7 @@
 //! renewals may be among the lost writes.
 
 pub(crate) mod claims;
-mod limits;
+pub(crate) mod limits;
 
 use rsc_protocol::admin::MemberState;
 use rsc_protocol::{

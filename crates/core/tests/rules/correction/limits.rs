@@ -51,6 +51,21 @@ fn non_member_with_changing_instance_id() {
 }
 
 #[test]
+fn repeated_corrections_do_not_prevent_a_forced_deletion() {
+    let (mut fixture, _, _) = two_members();
+    let delete = |fixture: &Fixture, force| {
+        rsc_core::lifecycle::delete(&fixture.group(), &rsc_core::StoreVersion::default(), fixture.now, force)
+    };
+    for instance in ["first", "second"] {
+        fixture.advance(1_000);
+        let request = divergent_claim(&mut fixture, "unknown", instance, 1).owned(&[]);
+        fixture.send(request);
+    }
+    assert!(is_correcting(&fixture) && delete(&fixture, false).is_err());
+    assert_eq!(delete(&fixture, true).unwrap().reading_until, fixture.now.plus(LEASE));
+}
+
+#[test]
 fn member_that_alternates_between_divergent_and_synchronised() {
     let mut faulty = Client::new("faulty", "f-1");
     let periods = observe(1, |fixture, count| {
