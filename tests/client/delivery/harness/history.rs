@@ -181,10 +181,11 @@ impl ParsedLog {
         }
         let index = *self.open.get(&holder).ok_or("not assigned")?;
         let session = &mut self.sessions[index];
-        if token < session.tokens.1 {
+        // A running handler keeps its token when the session's rises.
+        if token < session.tokens.0 {
             return Err("the fencing token decreased");
         }
-        session.tokens.1 = token;
+        session.tokens.1 = session.tokens.1.max(token);
         match line.event {
             Event::Assigned => {}
             Event::Revoked | Event::Lost => {
@@ -200,9 +201,10 @@ impl ParsedLog {
                 if line.event == Event::Delivered {
                     session.delivered_us.pop_front();
                     session.delivered_us.push_back(line.at_us);
-                    if session.running.insert(key, session.calls.len()).is_some() {
+                    if session.running.contains_key(&key) {
                         return Err("another message with this key is running");
                     }
+                    session.running.insert(key, session.calls.len());
                     let deliveries = u8::try_from(line.deliveries.unwrap_or(0)).unwrap_or(u8::MAX);
                     let (outcome, started_us, duration_us) = (Outcome::Open, line.at_us, 0);
                     session.calls.push(HandlerCall {
