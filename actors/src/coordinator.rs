@@ -317,12 +317,17 @@ impl Coordinator {
         only_group: Option<&GroupKey>,
         request: ScaleRequest,
     ) -> Result<ScaleOutcome> {
+        let adoption = match request.target_shard_count.and_then(|target| u32::try_from(target).ok()) {
+            Some(target) => warnings::of_adoption(&self.services, stream_prefix, target).await,
+            None => None,
+        };
         let mut outcome =
             resharding::commands::scale(&self.resharder, stream_prefix, only_group, request).await?;
         let (planned, found) = match &mut outcome {
             ScaleOutcome::Done(done) => (None, &mut done.warnings),
             ScaleOutcome::Planned(plan) => (Some(plan.target_shard_count), &mut plan.warnings),
         };
+        found.extend(adoption);
         found.extend(warnings::of_resharding(&self.services, stream_prefix, planned).await);
         Ok(outcome)
     }

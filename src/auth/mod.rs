@@ -260,7 +260,7 @@ impl Authenticator {
         // Check the limit before the cache. Otherwise a blocked address could keep guessing
         // passwords that were verified before.
         attempt.check().map_err(AuthError::RateLimited)?;
-        let check_limit = || attempt.start_verification().map_err(AuthError::RateLimited);
+        let start_verification = || attempt.start_verification().map_err(AuthError::RateLimited);
         let is_valid = match self.passwords.matches_cached(user, password) {
             Some(true) => true,
             Some(false) => {
@@ -270,7 +270,7 @@ impl Authenticator {
                 self.passwords.verify(user, stored, password, || Ok::<(), AuthError>(())).await?;
                 return Err(AuthError::WrongCredentials);
             }
-            None => self.passwords.verify(user, stored, password, check_limit).await?,
+            None => self.passwords.verify(user, stored, password, start_verification).await?,
         };
         let Some(account) = account.filter(|_| is_valid) else {
             attempt.record_failure().map_err(AuthError::RateLimited)?;

@@ -83,17 +83,17 @@ impl PasswordChecker {
 
     /// Checks `candidate` against `password`, which is `None` for an unknown user.
     ///
-    /// `check_limit` runs after the wait for a permit, because concurrent attempts may have used up
-    /// the failed-login limit by then.
+    /// `start_verification` runs after the wait for a permit, because concurrent attempts may have
+    /// used up the failed-login limit by then.
     ///
     /// # Errors
-    /// Returns [`Busy`] if the wait times out, or the error from `check_limit`.
+    /// Returns [`Busy`] if the wait times out, or the error from `start_verification`.
     pub(crate) async fn verify<E: From<Busy>>(
         &self,
         user: &str,
         password: Option<&Password>,
         candidate: &str,
-        check_limit: impl Fn() -> Result<(), E>,
+        start_verification: impl Fn() -> Result<(), E>,
     ) -> Result<bool, E> {
         let plaintext_matches = match password {
             Some(Password::Plaintext(tag)) => {
@@ -107,14 +107,14 @@ impl PasswordChecker {
         };
         let is_valid = match hash {
             None => {
-                check_limit()?;
+                start_verification()?;
                 plaintext_matches.unwrap_or(false)
             }
             Some(hash) => {
                 let permit =
                     tokio::time::timeout(QUEUE_TIMEOUT, Arc::clone(&self.permits).acquire_owned()).await;
                 let Ok(Ok(permit)) = permit else { return Err(Busy.into()) };
-                check_limit()?;
+                start_verification()?;
                 if self.matches_cached(user, candidate) == Some(true) {
                     // A concurrent request verified the same credentials during the wait.
                     return Ok(true);

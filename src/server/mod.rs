@@ -219,7 +219,7 @@ async fn exit_on_second_signal(mut stop: StopSignals) {
 async fn warn_of_missing_permissions(coordinator: Coordinator) {
     let Ok(groups) = coordinator.group_health(&|_| true).await else { return };
     if let Some(missing) = coordinator.check_access(&groups.checked, false).await {
-        tracing::warn!(problem = missing.message, "Redis permissions are missing");
+        tracing::warn!(problem = missing.message, "Redis rejects required commands");
     }
 }
 

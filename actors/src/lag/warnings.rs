@@ -14,7 +14,7 @@ use super::sample_now;
 use super::shard::backlog;
 use crate::error::{CoordinatorError, Result};
 use crate::services::Services;
-use crate::storage::index;
+use crate::storage::{index, manifest};
 
 type Samples = BTreeMap<u32, ShardSample>;
 
@@ -44,6 +44,28 @@ pub(crate) async fn of_creation(services: &Services, groups: &[Group]) -> Vec<St
         };
         names.iter().filter_map(warn).collect()
     }))
+}
+
+/// Warns about the streams of other applications that a scale-out to `target` would adopt as shards.
+///
+/// This must run before the scale-out, which reports any failure to read Redis itself.
+pub(crate) async fn of_adoption(services: &Services, prefix: &str, target: u32) -> Option<String> {
+    // Without provisioning, the operator creates the new shards.
+    if !services.settings.provisioning_enabled || target > services.settings.max_shard_count {
+        return None;
+    }
+    let groups = index::load_stream_groups(services, prefix).await.ok()?;
+    let current = groups.first().map(|group| group.shard_count).filter(|current| *current < target)?;
+    let existing = services.store.existing_streams(prefix, current..target).await.ok()?;
+    let managed = manifest::without_foreign_keys(services, prefix, &groups, &existing).await.ok()?;
+    let foreign = existing.minus(&managed);
+    (!foreign.is_empty()).then(|| {
+        format!(
+            "the migration adopts existing Redis streams as {}: consumers read their messages, and \
+             retention and stream deletion remove them; rename those that belong to another application",
+            foreign.describe()
+        )
+    })
 }
 
 /// Warns about the consumer groups that miss messages at the `planned` or the current shard count.

@@ -27,6 +27,7 @@ use crate::services::Services;
 use crate::storage::index;
 use crate::storage::manifest::{self, ManagedKeys};
 
+/// Limits pages, and the views that ask every shard. Requests that share a cached result take one.
 const MAX_CONCURRENT_READS: usize = 4;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const CACHE_TTL: Duration = Duration::from_secs(1);

@@ -170,7 +170,7 @@ async fn prepare(
     let fences = if ordered { fences::read_first(services, prefix).await? } else { Default::default() };
     let mut layouts = plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now));
     if key_order::kind(groups, ordered) == MigrationKind::OrderingOn {
-        layouts = layouts.including(&fences::replayable_shards(services, prefix, groups, target).await?);
+        layouts.kept = fences::replayable_shards(services, prefix, groups, target).await?;
     }
     let spec = MigrationSpec {
         resharding_id: id.clone(),

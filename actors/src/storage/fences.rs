@@ -54,7 +54,7 @@ pub(crate) async fn kept_shards(
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
     let mut limit = used_shard_limit(groups, &first);
     if !groups.is_empty() {
-        // An unordered scale-in leaves no fence, and the groups that took part in it may be gone.
+        // An unordered scale-in leaves no layout in the fences, and its groups may be gone.
         let manifest = services.store.manifest(prefix).await.map_err(failed)?;
         limit = limit.max(manifest.shards.keys().max().map_or(0, |last| last.saturating_add(1)));
     }

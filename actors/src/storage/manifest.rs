@@ -109,7 +109,7 @@ pub(crate) async fn view(services: &Services, prefix: &str, shard: u32) -> Resul
 
 /// Returns those of the removed `shards` whose keys still belong to the stream of `groups`.
 ///
-/// A fence is evidence too, because it is deleted with its shard.
+/// For a shard that neither the manifest nor the metadata lists, a layout in its fence is enough.
 pub(crate) async fn without_foreign_keys(
     services: &Services,
     prefix: &str,
@@ -120,11 +120,15 @@ pub(crate) async fn without_foreign_keys(
         return Ok(ShardSet::new());
     }
     let keys = ManagedKeys::load(services, prefix, &Vec::from_iter(groups)).await?;
+    let listed = keys.shards();
     let mut managed = ShardSet::new();
     for (shard, fence) in services.store.fences(prefix, shards, None, None).await? {
-        if fence.layout.is_some()
-            || matches!(view(services, prefix, shard).await?, ShardView::Stream(stream) if keys.owns(shard, &stream))
-        {
+        let is_managed = if listed.contains(shard) {
+            matches!(view(services, prefix, shard).await?, ShardView::Stream(stream) if keys.owns(shard, &stream))
+        } else {
+            fence.layout.is_some()
+        };
+        if is_managed {
             managed.insert(shard);
         }
         report_progress();

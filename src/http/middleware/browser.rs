@@ -38,7 +38,7 @@ pub(super) fn check(
     if is_foreign_origin || is_foreign_site {
         return Err(ApiError::new(
             ErrorCode::Forbidden,
-            "cross-origin request rejected: the Origin header does not match this server",
+            "cross-origin request rejected: the Origin or Sec-Fetch-Site header shows another site",
         ));
     }
     let is_open_to_rebinding = match access {

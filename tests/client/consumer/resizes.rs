@@ -272,28 +272,30 @@ async fn producer_that_outlives_its_stream_follows_the_new_shard_count() {
     assert_eq!(lengths, [0, 1]);
 }
 
-/// One group is created before the switch and one after it. Neither has read the removed shard.
+/// The key's first message is in a removed shard, its second is from before the switch and its third
+/// from after it. One group is created before the switch and one after it.
 #[tokio::test]
 async fn shard_removed_before_the_switch_to_ordered_is_read_first() {
     let redis = RedisServer::start();
     let daemon = short_routing(Daemon::redis(&redis)).lease(2_000, 4_000).start();
     let api = daemon.api();
     let body =
-        json!({ "initialShardCount": 2, "ordered": false, "consumerGroups": ["g"], "requestedBy": "test" });
+        json!({ "initialShardCount": 3, "ordered": false, "consumerGroups": ["g"], "requestedBy": "test" });
     api.post("/coord/v1/streams/orders", &body).await.success();
     let group = |name| GroupKey::new("orders", name).unwrap();
     let stream = Stream { api: api.clone(), prefix: "orders".to_owned(), groups: vec![group("g")] };
-    publish_moving_key(&start_producer(&daemon, &redis).await, 0).await;
-    redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
+    redis.exec(&["XADD", "orders:2", "*", "rsc-key", moving_key(), "number", "0"]);
+    redis.exec(&["XGROUP", "SETID", "orders:2", "g", "$"]);
     resize(&stream, 1).await;
+    // Another application takes the name of the other removed shard.
+    redis.exec(&["SET", "orders:1", "foreign"]);
+    publish_moving_key(&start_producer(&daemon, &redis).await, 1).await;
     api.create_group(&group("before"), 1).await;
     stream.scale_with(1, &json!({ "ordered": true })).await;
     stream.settle_at(1).await;
-    wait_until("the switch has finished", async || {
-        api.group(&group("before")).await.active_migration.is_none()
-    })
-    .await;
-    publish_moving_key(&start_producer(&daemon, &redis).await, 1).await;
+    let has_switched = async || api.group(&group("before")).await.active_migration.is_none();
+    wait_until("the switch has finished", has_switched).await;
+    publish_moving_key(&start_producer(&daemon, &redis).await, 2).await;
     api.create_group(&group("after"), 1).await;
 
     for name in ["before", "after"] {
@@ -302,14 +304,16 @@ async fn shard_removed_before_the_switch_to_ordered_is_read_first() {
         let builder = consumer_builder(&daemon, &redis, &log, "a").group(name).concurrency(4);
         let consumer = builder.start(gated_handler(&log, &gate)).await.unwrap();
         log.wait_for_messages(1).await;
-        wait_until("the newer message was read", async || {
+        wait_until("the newer messages were read", async || {
             let pending: Vec<redis::Value> = redis.query(&["XPENDING", "orders:0", name, "-", "+", "1"]);
             !pending.is_empty()
         })
         .await;
+        wait_for_heartbeats(&consumer, 1).await;
         assert_eq!(log.numbers(), [0], "group {name}");
-        gate.add_permits(2);
-        log.wait_for_messages(2).await;
+        gate.add_permits(3);
+        log.wait_for_messages(3).await;
+        assert_eq!(log.numbers(), [0, 1, 2], "group {name}");
         consumer.stop().await;
     }
 }

@@ -343,7 +343,7 @@ async fn health_tracks_revoked_permissions() {
         second.log().contains("may not run XGROUP|CREATE on key orders:0")
     })
     .await;
-    assert!(!daemon.log().contains("Redis permissions are missing"));
+    assert!(!daemon.log().contains("Redis rejects required commands"));
 }
 
 #[tokio::test]

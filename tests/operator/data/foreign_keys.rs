@@ -73,6 +73,22 @@ async fn a_key_that_replaced_a_shard_is_left_alone() {
 }
 
 #[tokio::test]
+async fn a_key_that_replaced_a_kept_shard_is_not_replayed_or_adopted_silently() {
+    let fixture = Fixture::new().await;
+    fixture.stream.scale(1).await;
+    fixture.stream.settle_at(1).await;
+    assert_eq!(fixture.stream.plan(2).await.warnings, [""; 0]);
+    // The shard's fence remains.
+    fixture.exec("DEL orders:1");
+    fixture.exec("XADD orders:1 * secret 1");
+    fixture.expect("create orders new", 0, &[]).await;
+    assert!(fixture.redis.query::<Vec<redis::Value>>(&["XINFO", "GROUPS", "orders:1"]).is_empty());
+    let planned = fixture.stream.plan(2).await.warnings;
+    assert!(planned[0].contains("adopts existing Redis streams as shard 1"), "{planned:?}");
+    assert_eq!(fixture.stream.scale_with(2, &json!({})).await.warnings, planned);
+}
+
+#[tokio::test]
 async fn shards_that_another_deployment_took_over_need_force() {
     let fixture = Fixture::new().await;
     fixture.expect("delete-stream orders --reason r", 0, &[]).await;

@@ -126,7 +126,7 @@ async fn coordinator_needs_exactly_the_shipped_permissions() {
     exercise_all_commands(&daemon.api(), &redis).await;
     assert_eq!(acl_log(&redis).await, [""; 0]);
     assert_eq!(unused(&redis).await, [""; 0]);
-    assert!(!daemon.log().contains("permissions are missing"), "{}", daemon.log());
+    assert!(!daemon.log().contains("rejects required commands"), "{}", daemon.log());
 }
 
 /// The runbooks end with a clean doctor run, so that must be possible for the recommended user.

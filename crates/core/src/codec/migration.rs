@@ -147,7 +147,7 @@ fn placeholder(group: &Group, id: &str, stored: Option<Value>) -> Migration {
         resharding_id: id.to_owned(),
         from_shard_count: group.shard_count,
         to_shard_count: group.shard_count,
-        layouts: Layouts { forward: group.layout(), rollback: None },
+        layouts: Layouts { forward: group.layout(), ..Layouts::default() },
         created_at: group.created_at,
         requested_by: String::new(),
         reason: "recorded by another implementation".to_owned(),

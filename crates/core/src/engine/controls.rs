@@ -138,7 +138,7 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<()
     let settings = txn.defaults.with_controls(&controls);
     replace(txn, controls, change.describe(&settings));
     match change {
-        ControlChange::StartSeek(seek) => ordering::start_seek(txn, &seek.shards()),
+        ControlChange::StartSeek(seek) => ordering::replay(txn, &seek.shards()),
         ControlChange::FinishSeek(_) => ordering::finish_seek(txn),
         _ => {}
     }

@@ -198,7 +198,9 @@ fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
             Err(StepError::NotProvisioned)
         }
         MigrationState::Preparing => {
-            set_count(txn, id, migration.to_shard_count, migration.layouts.forward)?;
+            let layouts = migration.layouts.clone();
+            set_count(txn, id, migration.to_shard_count, layouts.forward)?;
+            ordering::replay(txn, &layouts.kept);
             change(txn, id, |migration| migration.state = MigrationState::Active);
             Ok(true)
         }

@@ -36,8 +36,8 @@ pub(crate) fn mark_fenced(txn: &mut GroupTxn<'_>, epoch: u64) -> bool {
     ordering.is_some_and(|ordering| !std::mem::replace(&mut ordering.fenced, true))
 }
 
-/// Adds the removed shards among those of a seek to the read set.
-pub(crate) fn start_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
+/// Adds the removed shards among `shards` to the read set, until the group has finished them.
+pub(crate) fn replay(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     let removed = shards.minus(&txn.group.read_set().to_set());
     if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !removed.is_empty()) {
         ordering.replaying.extend(removed.iter());

@@ -180,7 +180,7 @@ impl Migration {
             resharding_id: spec.resharding_id.clone(),
             from_shard_count: spec.from_shard_count,
             to_shard_count: spec.to_shard_count,
-            layouts: spec.layouts,
+            layouts: spec.layouts.clone(),
             state: MigrationState::Preparing,
             created_at: spec.created_at,
             updated_at: now,
@@ -209,7 +209,7 @@ impl Migration {
             resharding_id: self.resharding_id.clone(),
             from_shard_count: self.from_shard_count,
             to_shard_count: self.to_shard_count,
-            layouts: self.layouts,
+            layouts: self.layouts.clone(),
             created_at: self.created_at,
             requested_by: self.requested_by.clone(),
             reason: self.reason.clone(),
@@ -394,6 +394,9 @@ impl Group {
     /// Returns the shards of `removed` that are owned by a live member or on hold.
     #[must_use]
     pub fn shards_in_use(&self, removed: &ShardSet) -> ShardSet {
+        if self.grants_from.is_some() {
+            return removed.clone();
+        }
         let held = self.live_members().flat_map(|(_, member)| member.ownership().iter().collect::<Vec<_>>());
         let on_hold = self.holds.iter().map(|hold| hold.shard_index);
         held.chain(on_hold).filter(|shard| removed.contains(*shard)).collect()

@@ -40,10 +40,9 @@ impl KeyOrder {
     /// Returns the state of a group whose stream becomes ordered with `layout`.
     ///
     /// An earlier resize may have left a key's backlog on another shard, so new messages wait for
-    /// all earlier ones, including those in the shards of [`Layouts::including`].
+    /// all earlier ones.
     pub(crate) fn after_switch(layout: ShardLayout) -> Self {
-        let replaying = ShardSet::from(0..layout.previous_shard_count).minus(&(0..layout.shard_count).into());
-        KeyOrder { watermark: 0, first_epoch: 0, replaying, ..KeyOrder::starting_at(layout) }
+        KeyOrder { watermark: 0, first_epoch: 0, ..KeyOrder::starting_at(layout) }
     }
 
     /// Returns whether messages of the current layout may have to wait for older ones.
@@ -112,7 +111,7 @@ impl KeyOrder {
 }
 
 /// The layouts that a migration publishes. `None` makes the stream unordered.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Layouts {
     /// The layout after activation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -120,6 +119,10 @@ pub struct Layouts {
     /// The layout after a rollback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<ShardLayout>,
+    /// For a switch to ordered, the shards that earlier scale-ins have removed and kept. Every group
+    /// replays them, because a later scale-out would deliver their messages out of order.
+    #[serde(default, skip_serializing_if = "ShardSet::is_empty")]
+    pub kept: ShardSet,
 }
 
 impl Layouts {
@@ -127,18 +130,6 @@ impl Layouts {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Layouts::default()
-    }
-
-    /// Makes a switch to ordered cover the `kept` shards, which earlier scale-ins have removed.
-    ///
-    /// They count as part of the preceding layout, so every group replays them once, and the fences
-    /// remember them for groups that are created later.
-    #[must_use]
-    pub fn including(mut self, kept: &ShardSet) -> Self {
-        if let (Some(forward), Some(last)) = (&mut self.forward, kept.last()) {
-            forward.previous_shard_count = forward.previous_shard_count.max(last + 1);
-        }
-        self
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = ShardLayout> + use<> {
@@ -175,7 +166,7 @@ impl ShardFence {
     pub fn epoch_of(&self, id: EntryId, stamp: Option<u64>) -> u64 {
         let by_position =
             || self.boundaries.iter().rev().find(|(_, last)| **last < id).map_or(0, |(epoch, _)| *epoch);
-        stamp.filter(|stamp| *stamp <= self.epoch()).unwrap_or_else(by_position)
+        stamp.filter(|stamp| (1..=self.epoch()).contains(stamp)).unwrap_or_else(by_position)
     }
 
     /// Returns the epoch below which the shard has no unacknowledged message and can get no new one.

@@ -32,7 +32,11 @@ pub fn plan_layouts(groups: &[Group], count: u32, ordered: bool, epoch: u64) -> 
     let was_ordered = groups.iter().any(|group| group.ordering.is_some());
     let forward = ShardLayout { epoch, shard_count: count, previous_shard_count: before };
     let rollback = ShardLayout { epoch: epoch + 1, shard_count: before, previous_shard_count: count };
-    Layouts { forward: ordered.then_some(forward), rollback: was_ordered.then_some(rollback) }
+    Layouts {
+        forward: ordered.then_some(forward),
+        rollback: was_ordered.then_some(rollback),
+        kept: ShardSet::new(),
+    }
 }
 
 /// Returns one above the highest shard that the stream has used, whether or not it was ordered.
@@ -42,10 +46,8 @@ pub fn plan_layouts(groups: &[Group], count: u32, ordered: bool, epoch: u64) -> 
 #[must_use]
 pub fn used_shard_limit(groups: &[Group], fences: &BTreeMap<u32, ShardFence>) -> u32 {
     let migrations = groups.iter().flat_map(|group| group.migrations.values());
-    let counts = migrations.filter(|migration| !migration.never_started()).map(|migration| {
-        let previous_count = migration.layouts.forward.map_or(0, |layout| layout.previous_shard_count);
-        migration.from_shard_count.max(migration.to_shard_count).max(previous_count)
-    });
+    let started = migrations.filter(|migration| !migration.never_started());
+    let counts = started.map(|migration| migration.from_shard_count.max(migration.to_shard_count));
     counts.chain(fences.values().map(|fence| fence.max_shard_count)).max().unwrap_or(0)
 }
 

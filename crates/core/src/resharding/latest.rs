@@ -51,7 +51,7 @@ impl LatestMigration {
 
     /// Returns whether the migration is running and will publish or replace `layout`.
     pub(crate) fn covers(&self, layout: ShardLayout) -> bool {
-        let Layouts { forward, rollback } = self.spec.layouts;
+        let Layouts { forward, rollback, .. } = self.spec.layouts;
         let replaces = self.spec.repairs && forward.is_some_and(|own| own.epoch > layout.epoch);
         !self.is_finished
             && (forward == Some(layout) || (self.is_rollback && rollback == Some(layout)) || replaces)
@@ -65,15 +65,15 @@ impl LatestMigration {
         self.step(group, MigrationStep::Prepare { spec: Box::new(self.spec.clone()), catch_up: true })
     }
 
-    /// Returns all shards of the old count, the new count and every group's read set.
+    /// Returns all shards of the old count, the new count and every group's read set, and those that
+    /// the migration replays.
     pub(crate) fn every_shard(&self, groups: &[Group]) -> ShardSet {
-        // A switch to ordered also replays the shards that were removed before it.
-        let previous_count = self.spec.layouts.forward.map_or(0, |layout| layout.previous_shard_count);
-        let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count).max(previous_count);
+        let max_count = self.spec.from_shard_count.max(self.spec.to_shard_count);
         groups
             .iter()
             .flat_map(|group| group.migration_read_set().to_set().iter().collect::<Vec<_>>())
             .chain(0..max_count)
+            .chain(self.spec.layouts.kept.iter())
             .collect()
     }
 

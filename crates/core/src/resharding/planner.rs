@@ -86,7 +86,7 @@ fn plan_repair(
         resharding_id: view.fresh_id.to_owned(),
         from_shard_count: counts.fold(newest.map_or(0, |newest| newest.shard_limit), u32::max),
         to_shard_count: count,
-        layouts: Layouts { forward, rollback: None },
+        layouts: Layouts { forward, ..Layouts::default() },
         created_at: creation_time(view.groups, view.now),
         requested_by: "coordinator".to_owned(),
         reason,

@@ -212,7 +212,7 @@ impl StreamWorld {
                     resharding::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
                 let mut layouts = resharding::plan_layouts(groups, target, ordered, epoch);
                 if ordered && !is_ordered {
-                    layouts = layouts.including(&self.streams.kept_shards(groups, target));
+                    layouts.kept = self.streams.kept_shards(groups, target);
                 }
                 let spec = MigrationSpec {
                     resharding_id: format!("m{}", self.rpc_count),

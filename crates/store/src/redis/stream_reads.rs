@@ -32,7 +32,8 @@ const MAX_IN_FLIGHT: usize = 16;
 const BATCH_SIZE: usize = 250;
 /// The size of a page, unless it consists of one larger message that must stay complete.
 const MAX_PAGE_BYTES: usize = 4 << 20;
-/// Pages that are read at the same time. Further reads wait, outside their command timeout.
+/// Pages that are read at the same time, including those of redrives and deletions, which no limit on
+/// HTTP reads covers. Further reads wait, outside their command timeout.
 pub(super) const MAX_CONCURRENT_PAGES: usize = 4;
 
 /// A field name and its value.

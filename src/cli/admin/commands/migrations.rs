@@ -302,7 +302,8 @@ impl<'r> Blockers<'r> {
         for (group, keys) in &self.unmanaged {
             lines.push(format!(
                 "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP \
-                 DESTROY on {keys} if it has none"
+                 DESTROY on {keys} if it has none. To keep the backlog of a group that was deleted, roll \
+                 the migration back and create the group again"
             ));
         }
         if !self.wrong_type.is_empty() {

@@ -223,6 +223,12 @@ async fn read_group(
             }
             SavedGroup::new(group.stream_prefix(), group.consumer_group(), stored.now, stored.fields)
         }
+        KeyState::Unreadable { error: error @ rsc_core::LoadError::Oversized { .. }, .. } => {
+            if may_match() {
+                warnings.push(Warning::incomplete(format!("skipped {key}: {error}")));
+            }
+            return Ok(None);
+        }
         KeyState::Unreadable { owner, error, fields, now } => {
             let group = owner.or_else(|| redis.keys.candidate_groups(key).into_iter().next());
             let Some(group) = group.filter(|_| may_match()) else { return Ok(None) };

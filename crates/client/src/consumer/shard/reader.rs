@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ::redis::Cmd;
+use ::redis::{Cmd, Value};
 use rand::RngExt;
 use rsc_protocol::keys::fence_key;
 use rsc_redis::{CommandError, ConnectionRole};
@@ -268,6 +268,9 @@ impl<'a> Reader<'a> {
     /// Removes and returns the first message that must wait for the watermark, and all after it.
     async fn split_at_watermark(&mut self, slots: &mut Vec<Slot>) -> Vec<Slot> {
         let watermark = self.session.lease.member.watermark();
+        if watermark == 0 && !slots.is_empty() && self.follows_removed_shards().await {
+            return self.start_waiting(std::mem::take(slots), 1);
+        }
         if slots.iter().all(|slot| slot.entry.epoch() <= watermark) {
             return Vec::new();
         }
@@ -276,10 +279,23 @@ impl<'a> Reader<'a> {
         else {
             return Vec::new();
         };
-        let entry = &slots[first].entry;
-        self.waiting = Some((entry.position, entry.epoch()));
-        self.session.lease.member.awaited_epoch.send_replace(entry.epoch());
-        slots.split_off(first)
+        let epoch = slots[first].entry.epoch();
+        self.start_waiting(slots.split_off(first), epoch)
+    }
+
+    /// Notes that the first of `slots` waits for `epoch`, and returns them.
+    fn start_waiting(&mut self, slots: Vec<Slot>, epoch: u64) -> Vec<Slot> {
+        self.waiting = slots.first().map(|slot| (slot.entry.position, epoch));
+        self.session.lease.member.awaited_epoch.send_replace(epoch);
+        slots
+    }
+
+    /// Returns whether the shard's messages from before the stream became ordered have epoch 1. They
+    /// then wait for those in the shards that had been removed by that time.
+    async fn follows_removed_shards(&self) -> bool {
+        let fence = fence_key(self.session.context.group.stream_prefix(), self.session.lease.index);
+        let boundary = claims::send(self.session, ::redis::cmd("HGET").arg(fence).arg("after:1")).await;
+        matches!(boundary, Ok(Value::BulkString(_)))
     }
 
     /// Waits until the watermark reaches `epoch`, or a redelivery scan is due.
