@@ -118,7 +118,7 @@ async fn concurrent_creates_agree_on_shard_count() {
             }
         }
     }
-    let mut shards: Vec<String> = redis.command(&["KEYS", "orders:*"]).await;
+    let mut shards: Vec<String> = redis.command(&["KEYS", "orders:[0-9]*"]).await;
     shards.sort();
     assert_eq!(shards.len(), count as usize, "{shards:?}");
 }
