@@ -38,6 +38,7 @@ pub fn assignment_response(
         assignment_lease_ms: 13_500,
         metadata_token: "0123456789abcdef".to_owned(),
         max_wait_ms: 3_000,
+        key_watermark: None,
         watermark: None,
         reason: String::new(),
     }

@@ -20,6 +20,12 @@ pub fn affinity_score(host: &str, port: u16, stream: &str, group: &str) -> u32 {
     murmur3_32(format!("{host}:{port}/{stream}/{group}").as_bytes(), 0)
 }
 
+/// Returns the hash that identifies a partition key among the held keys (protocol: "Held keys").
+#[must_use]
+pub fn key_hash(partition_key: &[u8]) -> u32 {
+    murmur3_32(partition_key, 0)
+}
+
 /// Returns the shard for a partition key, or `None` if `shard_count` is 0.
 ///
 /// Uses rejection sampling to avoid modulo bias: a hash at or above the largest multiple of

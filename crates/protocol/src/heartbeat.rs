@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::names::{MAX_NAME_BYTES, NameError, check_member_id};
+use crate::ordering::KeyWatermark;
 use crate::time::Timestamp;
 use crate::{Epoch, FencingToken, HeartbeatEpoch, MetadataVersion};
 
@@ -393,6 +394,10 @@ pub struct HeartbeatResponse {
     /// status does not renew the lease (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub watermark: Option<u64>,
+    /// A higher watermark for all but a few keys. Absent unless the group waits for a resize
+    /// (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_watermark: Option<KeyWatermark>,
     /// Human-readable explanation of the status; empty for `OK` (extension).
     #[serde(default)]
     pub reason: String,

@@ -45,6 +45,31 @@ impl ShardLayout {
     }
 }
 
+/// A watermark with exceptions, which lets other keys pass a resize while a few are blocked.
+///
+/// Every unacknowledged message older than `epoch` has its key in `held_keys`, with an epoch no
+/// higher than its own. A consumer must adopt both fields together (protocol: "Held keys").
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct KeyWatermark {
+    /// The highest `rsc-epoch` that may be processed for a key that is not held.
+    pub epoch: u64,
+    /// The keys that still have older messages.
+    pub held_keys: Vec<HeldKey>,
+}
+
+/// A key that has an unacknowledged message from before a resize.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HeldKey {
+    /// The key's [`key_hash`](crate::hash::key_hash).
+    pub key_hash: u32,
+    /// The highest `rsc-epoch` that may be processed for this key.
+    pub epoch: u64,
+}
+
 /// Response of `GET /monitoring/streams/{p}/groups/{g}/ordering`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -61,6 +61,7 @@ pub(crate) fn respond(
         assignment_lease_ms: LEASE_MS,
         metadata_token: format!("token-{version}"),
         max_wait_ms: 0,
+        key_watermark: None,
         watermark: None,
         reason: "because".to_owned(),
     }))

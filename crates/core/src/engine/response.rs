@@ -114,6 +114,7 @@ pub fn response_without_group(
         metadata_token: String::new(),
         max_wait_ms: 0,
         watermark: None,
+        key_watermark: None,
         reason: reason.to_owned(),
     };
     if status == Status::Retry {
