@@ -241,7 +241,7 @@ impl Coordinator {
                 previous_state: evicted.previous_state,
                 state: evicted.state,
                 held_shards: evicted.held.iter().map(|shard_index| ShardRef { shard_index }).collect(),
-                readers_left: Some(evicted.remaining_members),
+                remaining_members: Some(evicted.remaining_members),
             }),
             _ => Err(CoordinatorError::internal()),
         }

@@ -24,7 +24,7 @@ pub(crate) fn assignments(snapshot: &GroupSnapshot) -> Assignments {
         read_at: snapshot.read_at,
         expiry_suspended_until: snapshot.expiry_suspended_until,
         blocked: snapshot.blocked.as_ref().map(ToString::to_string),
-        served_elsewhere: snapshot.is_served_elsewhere,
+        served_by_other_instance: snapshot.is_served_by_other_instance,
         state: group.state,
         group_epoch: group.group_epoch,
         assignment_epoch: group.assignment_epoch,

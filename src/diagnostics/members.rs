@@ -17,7 +17,7 @@ pub(crate) fn members(snapshot: &GroupSnapshot) -> Members {
         read_at: snapshot.read_at,
         expiry_suspended_until: snapshot.expiry_suspended_until,
         blocked: snapshot.blocked.as_ref().map(ToString::to_string),
-        served_elsewhere: snapshot.is_served_elsewhere,
+        served_by_other_instance: snapshot.is_served_by_other_instance,
         warnings: group.warnings.iter().map(|warning| warning.message(group)).collect(),
         members: group.members.iter().map(|(id, member)| member_row(snapshot, id, member)).collect(),
     }

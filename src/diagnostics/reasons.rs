@@ -86,7 +86,7 @@ fn member_row(
 
 /// Qualifies a deadline that is postponed or that another coordinator enforces.
 fn caveat(snapshot: &GroupSnapshot, deadlines: Deadlines) -> &'static str {
-    match (snapshot.is_served_elsewhere, deadlines.is_delayed) {
+    match (snapshot.is_served_by_other_instance, deadlines.is_delayed) {
         (true, true) => " at the latest (another coordinator served the group and may have stopped)",
         (true, false) => " (another coordinator serves the group and may act up to one lease later)",
         (false, true) => " (delayed by the expiry grace period)",

@@ -71,7 +71,7 @@ fn snapshot(group: &Group) -> GroupSnapshot {
         group: group.clone(),
         read_at: group.updated_at,
         expiry_suspended_until: None,
-        is_served_elsewhere: false,
+        is_served_by_other_instance: false,
         blocked: None,
     }
 }

@@ -85,12 +85,12 @@ impl Scheduler {
         stats.has_members = group.map_or(stats.has_members, |group| group.live_members().next().is_some());
         stats.redis_behind_ms = state.clock.behind_ms;
         stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
-        stats.txns += 1;
+        stats.transactions += 1;
         stats.conflicts += txn.conflicts;
         stats.unknown_outcomes += txn.unknown_outcomes;
-        stats.last_txn_duration = Some(txn.duration);
+        stats.last_transaction_duration = Some(txn.duration);
         stats.last_batch_size = Some(txn.batch_size);
-        stats.last_txn_at = redis_now.or(stats.last_txn_at);
+        stats.last_transaction_at = redis_now.or(stats.last_transaction_at);
         stats.last_tick_at = redis_now.filter(|_| was_tick).or(stats.last_tick_at);
         stats.last_commit_at = txn.committed_at.or(stats.last_commit_at);
     }

@@ -21,7 +21,7 @@ pub struct ActorStatus {
     pub instance_id: String,
     /// Whether this instance has started an actor for the group.
     pub running: bool,
-    /// `IDLE`, `IN_TURN`, `UNHEALTHY` or `NOT_RUNNING`.
+    /// `IDLE`, `IN_TRANSACTION`, `UNHEALTHY` or `NOT_RUNNING`.
     pub state: String,
     /// The number of queued requests.
     pub mailbox_depth: usize,
@@ -35,11 +35,9 @@ pub struct ActorStatus {
     #[schema(value_type = Option<u64>)]
     pub metadata_version: Option<MetadataVersion>,
     /// When the last transaction ended, in estimated Redis time.
-    #[serde(rename = "lastTurnAt")]
-    pub last_txn_at: Option<Timestamp>,
+    pub last_transaction_at: Option<Timestamp>,
     /// The duration of the last transaction, in milliseconds.
-    #[serde(rename = "lastTurnMs")]
-    pub last_txn_ms: Option<u64>,
+    pub last_transaction_ms: Option<u64>,
     /// The number of requests in the last transaction.
     pub last_batch_size: Option<usize>,
     /// When the last maintenance tick ended.
@@ -47,8 +45,7 @@ pub struct ActorStatus {
     /// When this actor last committed.
     pub last_commit_at: Option<Timestamp>,
     /// The number of transactions run.
-    #[serde(rename = "turns")]
-    pub txns: u64,
+    pub transactions: u64,
     /// The number of commits rejected because of a concurrent change.
     pub conflicts: u64,
     /// The number of commits that got no reply.
@@ -56,7 +53,6 @@ pub struct ActorStatus {
     /// The number of restarts after a panic.
     pub restarts: u64,
     /// `false` during an expiry grace period, when requests are served but members are not expired.
-    #[serde(rename = "inService")]
     pub expiry_enabled: bool,
     /// How far Redis time is behind the group's last write, in milliseconds; `null` below one
     /// second. No deadline passes until it catches up.
@@ -85,12 +81,12 @@ pub(crate) struct ActorStats {
     /// When the supervisor last selected the group for its periodic version poll.
     pub(crate) poll_started: Option<Instant>,
     pub(crate) metadata_version: Option<MetadataVersion>,
-    pub(crate) last_txn_at: Option<Timestamp>,
-    pub(crate) last_txn_duration: Option<Duration>,
+    pub(crate) last_transaction_at: Option<Timestamp>,
+    pub(crate) last_transaction_duration: Option<Duration>,
     pub(crate) last_batch_size: Option<usize>,
     pub(crate) last_tick_at: Option<Timestamp>,
     pub(crate) last_commit_at: Option<Timestamp>,
-    pub(crate) txns: u64,
+    pub(crate) transactions: u64,
     pub(crate) conflicts: u64,
     pub(crate) unknown_outcomes: u64,
     pub(crate) restarts: u64,
@@ -135,7 +131,7 @@ impl StatusCell {
         let stats = self.stats().clone();
         let state = match (&stats.error, stats.in_txn) {
             (Some(_), _) => "UNHEALTHY",
-            (None, true) => "IN_TURN",
+            (None, true) => "IN_TRANSACTION",
             (None, false) => "IDLE",
         };
         ActorStatus {
@@ -145,14 +141,14 @@ impl StatusCell {
             revision: stats.version.as_ref().map(|version| version.revision),
             live_revision: stats.version.as_ref().map(|version| version.live_revision),
             metadata_version: stats.metadata_version,
-            last_txn_at: stats.last_txn_at,
-            last_txn_ms: stats
-                .last_txn_duration
+            last_transaction_at: stats.last_transaction_at,
+            last_transaction_ms: stats
+                .last_transaction_duration
                 .map(|took| u64::try_from(took.as_millis()).unwrap_or(u64::MAX)),
             last_batch_size: stats.last_batch_size,
             last_tick_at: stats.last_tick_at,
             last_commit_at: stats.last_commit_at,
-            txns: stats.txns,
+            transactions: stats.transactions,
             conflicts: stats.conflicts,
             unknown_outcomes: stats.unknown_outcomes,
             restarts: stats.restarts,

@@ -33,7 +33,7 @@ pub struct GroupSnapshot {
     /// The reason why the group cannot be written. No member is expired or fenced while it is set.
     pub blocked: Option<CoordinatorError>,
     /// Another instance served the group last. Its grace period is not known here.
-    pub is_served_elsewhere: bool,
+    pub is_served_by_other_instance: bool,
 }
 
 pub(crate) async fn metadata(services: &Services, group: &GroupKey) -> Result<Group> {
@@ -50,21 +50,28 @@ pub(crate) async fn snapshot(services: &Services, group: &GroupKey) -> Result<Gr
             let is_blocked =
                 blocked.is_some() || actor.is_some_and(|actor| actor.status.stats().error.is_some());
             let read_at = if is_blocked { found.updated_at } else { now.max(found.updated_at) };
-            let (expiry_suspended_until, is_served_elsewhere) = expiry_status(services, &found, read_at);
-            Ok(GroupSnapshot { group: *found, read_at, expiry_suspended_until, is_served_elsewhere, blocked })
+            let (expiry_suspended_until, is_served_by_other_instance) =
+                expiry_status(services, &found, read_at);
+            Ok(GroupSnapshot {
+                group: *found,
+                read_at,
+                expiry_suspended_until,
+                is_served_by_other_instance,
+                blocked,
+            })
         }
         Presence::Unhealthy(error) => Err(error),
         Presence::Absent(_) => Err(CoordinatorError::not_found(group)),
     }
 }
 
-/// Returns [`GroupSnapshot::expiry_suspended_until`] and [`GroupSnapshot::is_served_elsewhere`].
+/// Returns [`GroupSnapshot::expiry_suspended_until`] and [`GroupSnapshot::is_served_by_other_instance`].
 fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<Timestamp>, bool) {
     let lease = services.settings.lease_of(Some(group));
     let at = Instant::now();
     let written_ago = duration_between(group.updated_at, now);
     // An actor that has not started yet will begin with a full grace period.
-    let (mut grace_end, mut is_served_elsewhere) = (at + lease, false);
+    let (mut grace_end, mut is_served_by_other_instance) = (at + lease, false);
     if let Some(handle) = services.registry.get(&group.key) {
         let stats = handle.status.stats();
         grace_end = stats.expiry_resumes_at.unwrap_or(grace_end);
@@ -74,20 +81,20 @@ fn expiry_status(services: &Services, group: &Group, now: Timestamp) -> (Option<
         let written_since_start =
             stats.started.is_some_and(|started| since < at.saturating_duration_since(started));
         let is_idle = stats.last_commit_at.is_none_or(|own| group.updated_at.since(own) > millis(lease));
-        is_served_elsewhere = written_since_start && is_idle && !stats.in_txn;
-        if is_served_elsewhere && let Some((seen_at, _)) = &stats.last_polled {
+        is_served_by_other_instance = written_since_start && is_idle && !stats.in_txn;
+        if is_served_by_other_instance && let Some((seen_at, _)) = &stats.last_polled {
             // The actor's next transaction will extend the grace period in the same way.
             grace_end = grace_end.max(*seen_at + lease + version_poll_interval(lease));
         }
     }
-    if is_served_elsewhere && written_ago < lease / 2 {
+    if is_served_by_other_instance && written_ago < lease / 2 {
         return (None, true);
     }
     let remaining = millis(grace_end.saturating_duration_since(at));
     // Round up so that jitter between the two clocks does not change repeated responses.
     let end = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
     let until = (remaining > 0).then(|| Timestamp::from_millis(end - end.rem_euclid(GRACE_END_ROUNDING_MS)));
-    (until, is_served_elsewhere)
+    (until, is_served_by_other_instance)
 }
 
 /// Summarizes a group, even an unhealthy one.

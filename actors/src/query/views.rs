@@ -210,7 +210,7 @@ pub(crate) fn drain_wait(groups: &[Group], blocker: &DrainBlocker) -> DrainWait 
         pending: blocker.pending,
         pending_is_at_most: blocker.pending_is_upper_bound,
         pending_without_record: blocker.dangling,
-        still_since: None,
+        stalled_since: None,
         paused: false,
     }
 }

@@ -262,7 +262,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         waits_until: None,
         drain: Vec::new(),
         can_be_rolled_back: false,
-        way_back_held_up_by: Vec::new(),
+        rollback_blocked_by: Vec::new(),
         warnings: Vec::new(),
     };
     ScaleResponse { migrations: groups.iter().map(row).collect(), ..response(prefix, NOOP, count, groups) }

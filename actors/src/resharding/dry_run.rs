@@ -63,7 +63,7 @@ pub(super) async fn plan(
         retire: request.retire.or(continued.map(|running| running.retire)).unwrap_or_default(),
         producer_cache_wait_ms: routing_ttl_ms.saturating_add(services.settings.timing.publish_margin_ms),
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
-        held_up_by: unconsumed_groups(groups, &found),
+        blocked_by: unconsumed_groups(groups, &found),
         warnings: key_order::warnings(prefix, groups, kind, from != target),
         refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
     })

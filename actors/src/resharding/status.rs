@@ -105,14 +105,14 @@ async fn explain(
             let threshold =
                 Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
             if shard.since.is_some() && !blocker.paused {
-                blocker.still_since = drains.stalls.stalled_since(prefix, index, name, threshold, now);
+                blocker.stalled_since = drains.stalls.stalled_since(prefix, index, name, threshold, now);
             }
             // A consumer is not stalled on messages that wait for the watermark.
             let ordering = reader.and_then(|group| group.ordering.as_ref());
-            if let Some(ordering) = ordering.filter(|it| it.is_waiting() && blocker.still_since.is_some()) {
+            if let Some(ordering) = ordering.filter(|it| it.is_waiting() && blocker.stalled_since.is_some()) {
                 let fence = fences::read(services, prefix, &[index].into(), None, Some(name)).await;
                 blocker
-                    .still_since
+                    .stalled_since
                     .take_if(|_| fence.is_ok_and(|fence| ordering.delayed(&fence).contains(index)));
             }
         }
@@ -122,7 +122,7 @@ async fn explain(
     // Only a group without members can block a rollback, so skip the check if there is none.
     if can_roll_back && !added.is_empty() && !groups.iter().all(has_active_members) {
         let statuses = drains.check_cached(prefix, &added, &groups).await?;
-        row.way_back_held_up_by = unconsumed_groups(&groups, &statuses);
+        row.rollback_blocked_by = unconsumed_groups(&groups, &statuses);
     }
     Ok(())
 }

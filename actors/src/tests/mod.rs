@@ -178,7 +178,7 @@ pub(crate) async fn stored_group(coordinator: &Coordinator, group: &GroupKey) ->
 pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey) {
     eventually("the actor is idle", || async {
         let status = coordinator.actor(group).await.unwrap();
-        status.state != "IN_TURN" && status.mailbox_depth == 0
+        status.state != "IN_TRANSACTION" && status.mailbox_depth == 0
     })
     .await;
 }

@@ -137,7 +137,7 @@ pub struct EvictResponse {
     pub held_shards: Vec<ShardRef>,
     /// Active members that can take over the shards. If 0, the shards stay unread until one joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub readers_left: Option<usize>,
+    pub remaining_members: Option<usize>,
 }
 
 /// The state of a group (protocol: "Group lifecycle").

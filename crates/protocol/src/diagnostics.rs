@@ -24,14 +24,14 @@ pub struct Assignments {
     /// Store time of this read. Relative times count from here.
     pub read_at: Timestamp,
     /// End of the responding coordinator's expiry grace period, if it is in one.
-    #[serde(rename = "expiresNobodyBefore", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_suspended_until: Option<Timestamp>,
     /// Why the metadata cannot be written. Heartbeats fail and no member expires meanwhile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocked: Option<String>,
     /// Whether another coordinator serves the group, so that deadlines are estimates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub served_elsewhere: bool,
+    pub served_by_other_instance: bool,
     /// State of the group.
     pub state: GroupState,
     /// Increases whenever the target assignment has to be recomputed.
@@ -397,14 +397,14 @@ pub struct Members {
     /// Store time of this read. Relative times count from here.
     pub read_at: Timestamp,
     /// End of the responding coordinator's expiry grace period, if it is in one.
-    #[serde(rename = "expiresNobodyBefore", skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_suspended_until: Option<Timestamp>,
     /// Why the metadata cannot be written. Heartbeats fail and no member expires meanwhile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocked: Option<String>,
     /// Whether another coordinator serves the group, so that deadlines are estimates.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub served_elsewhere: bool,
+    pub served_by_other_instance: bool,
     /// Human-readable warnings about misbehaving consumers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,

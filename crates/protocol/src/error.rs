@@ -195,7 +195,7 @@ error_codes! {
     /// The group's queue is full, or there are too many admin requests or event subscribers.
     ///
     /// The queue holds `coordination.mailbox-capacity` requests. A full queue usually means that
-    /// Redis is slow; check `mailboxDepth` and `lastTurnMs` in `GET …/actor`.
+    /// Redis is slow; check `mailboxDepth` and `lastTransactionMs` in `GET …/actor`.
     CoordinatorOverloaded = ("COORDINATOR_OVERLOADED", 503, Retry),
     /// Redis timed out or rejected a command (`READONLY`, `OOM`, `NOPERM`, `LOADING`).
     ///

@@ -207,7 +207,7 @@ pub struct MigrationResponse {
     pub can_be_rolled_back: bool,
     /// Consumer groups without readers that would block a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub way_back_held_up_by: Vec<UnreadGroup>,
+    pub rollback_blocked_by: Vec<UnreadGroup>,
     /// Warnings about messages that stay unread, in the response to a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -298,7 +298,7 @@ pub struct DrainWait {
     /// When the drain stalled. Set if this coordinator saw no progress on any removed shard of the
     /// same reader for longer than a lease and the rebalance timeout (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub still_since: Option<Timestamp>,
+    pub stalled_since: Option<Timestamp>,
     /// Whether the group has paused the shard, so that it drains only after a resume (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub paused: bool,
@@ -372,7 +372,7 @@ pub struct ScalePlan {
     pub groups: Vec<GroupPlan>,
     /// Consumer groups without readers that would block the migration (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub held_up_by: Vec<UnreadGroup>,
+    pub blocked_by: Vec<UnreadGroup>,
     /// Reasons why the request would be rejected now, if any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<String>,

@@ -139,7 +139,7 @@ function showPlan(result, tags) {
   return [
     h("h3", {}, "Plan"),
     result.refusals?.length ? h("div", { class: "error" }, h("p", {}, "The request would be rejected:"), h("ul", {}, result.refusals.map((text) => h("li", {}, text)))) : null,
-    same ? h("p", { class: "error" }, "The stream already has this many shards.") : [blockers(result.heldUpBy), warnings(result), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
+    same ? h("p", { class: "error" }, "The stream already has this many shards.") : [blockers(result.blockedBy), warnings(result), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
   ];
 }
 
@@ -148,7 +148,7 @@ export function rollBack({ group, migration, session, onDone }) {
   new Dialog(["Roll back the migration of ", isolated(group.stream)], [
     SWITCHES[migration.kind] ? h("p", {}, "The stream returns to its former mode. No messages are lost.") : h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, isolated(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`),
     h("p", { class: "muted" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the migration completes.`),
-    blockers(migration.wayBackHeldUpBy),
+    blockers(migration.rollbackBlockedBy),
     audit.fields,
   ], [{ text: "Roll back", danger: true, run: async (dialog) => {
     const result = await post(adminPath(group, "migrations", migration.reshardingId, "rollback"), audit.body());
@@ -158,11 +158,11 @@ export function rollBack({ group, migration, session, onDone }) {
   } }]);
 }
 
-export function evict({ group, member, readersLeft, session, tags, onDone }) {
+export function evict({ group, member, remainingMembers, session, tags, onDone }) {
   const audit = auditFields(session);
   const owned = [...new Set([...member.reads, ...member.draining])].sort((a, b) => a - b);
   new Dialog(["Evict a member of ", isolated(group.name), " of ", isolated(group.stream)], [
-    h("p", {}, chip(tags, member.id), " ", h("strong", { class: "name" }, member.id), " is fenced immediately. ", owned.length ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be on hold until its lease expires, then ${readersLeft ? "reassigned" : "unowned until a consumer joins"}.` : "It owns no shards."),
+    h("p", {}, chip(tags, member.id), " ", h("strong", { class: "name" }, member.id), " is fenced immediately. ", owned.length ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be on hold until its lease expires, then ${remainingMembers ? "reassigned" : "unowned until a consumer joins"}.` : "It owns no shards."),
     h("p", { class: "muted" }, "The member can rejoin, which may end the hold early. Stop its process if it ignores fencing or must not rejoin."),
     audit.fields,
   ], [{ text: "Evict", danger: true, run: async (dialog) => {

@@ -45,7 +45,7 @@ export class GroupPage {
     this.reasons = new Reasons(this.tags, { onRepair: write ? () => actions.repair(this.context()) : null });
     this.orderWait = new OrderWait(this.tags, { onSkip: write ? (epoch) => skipWait(this.context(), epoch) : null });
     this.shardTable = new ShardTable(this.tags);
-    this.members = new Members(this.tags, { canWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, readersLeft: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
+    this.members = new Members(this.tags, { canWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, remainingMembers: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
     this.history = new History(this.group, this.tags);
     this.migrations = new Migrations(this.group, this.tags, { canWrite: write, onRollback: (migration) => actions.rollBack({ ...this.context(), migration }) });
     this.charts = new Charts();
@@ -220,9 +220,9 @@ export class GroupPage {
         fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),
         summary.controls?.memberLeaseTtlMs ? fact("Lease", duration(summary.controls.memberLeaseTtlMs)) : null,
         fact("Updated", ago(summary.updatedAt)),
-        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.turns} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTurnMs === null ? "" : `, last transaction ${count(actor.lastTurnMs)} ms`}`)) : null,
+        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.transactions} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTransactionMs === null ? "" : `, last transaction ${count(actor.lastTransactionMs)} ms`}`)) : null,
         actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`) : null,
-        actor && actor.running && !actor.inService && !assignments?.servedElsewhere ? fact("This instance", "expiry grace period") : null) : null);
+        actor && actor.running && !actor.expiryEnabled && !assignments?.servedByOtherInstance ? fact("This instance", "expiry grace period") : null) : null);
   }
 
   /** Called once per second. */

@@ -82,7 +82,7 @@ export class Migrations {
 
   /** Returns whether this group's owner of the shard is making no progress. */
   isStalled(row, wait) {
-    return Boolean(wait.stillSince) && wait.consumerGroup === this.group.name && row.owner !== null && !row.nextOwner;
+    return Boolean(wait.stalledSince) && wait.consumerGroup === this.group.name && row.owner !== null && !row.nextOwner;
   }
 
   stallHint({ owner }) {
@@ -97,7 +97,7 @@ export class Migrations {
       if (!wait) continue;
       const item = found.get(row.owner) ?? { row, numbers: [], since: 0 };
       item.numbers.push(row.shardIndex);
-      item.since = Math.max(item.since, millis(wait.stillSince));
+      item.since = Math.max(item.since, millis(wait.stalledSince));
       found.set(row.owner, item);
     }
     return [...found.values()].map(({ row, numbers, since }) => `No progress on ${shards(numbers)} since ${timeText(since)}: ${this.stallHint(row)}`);
@@ -107,7 +107,7 @@ export class Migrations {
   mergeSimilar(rows, retired) {
     const found = new Map();
     for (const row of rows) {
-      const waits = row.waitsFor.map((wait) => [wait.consumerGroup, wait.reason, wait.stillSince, wait.paused, this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`)]);
+      const waits = row.waitsFor.map((wait) => [wait.consumerGroup, wait.reason, wait.stalledSince, wait.paused, this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`)]);
       const key = JSON.stringify([row.owner, row.nextOwner, row.since, row.empty, retired.has(row.shardIndex), waits]);
       const item = found.get(key);
       if (!item) {
@@ -130,7 +130,7 @@ export class Migrations {
     const removal = `run XGROUP DESTROY ${row.streamKey} ${wait.consumerGroup}${row.numbers.length > 1 ? " (repeat for each of these shards)" : ""}`;
     if (!wait.coordinated) return h("small", {}, `Let its consumers finish. If it has none, ${removal}`);
     if (wait.paused) return h("small", {}, "Paused in this group: the drain continues after a resume.");
-    if (this.isStalled(row, wait)) return h("small", { class: "alarm-text" }, "No progress since ", time(wait.stillSince), `: ${this.stallHint(row)}`);
+    if (this.isStalled(row, wait)) return h("small", { class: "alarm-text" }, "No progress since ", time(wait.stalledSince), `: ${this.stallHint(row)}`);
     const isOwn = wait.consumerGroup === this.group.name;
     const isUnowned = isOwn ? row.owner === null && !row.nextOwner : this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`);
     return isUnowned ? h("small", { class: "alarm-text" }, "No consumers: start one, or delete the group ", h("a", { href: `#/group/${path(this.group.stream, wait.consumerGroup)}` }, wait.consumerGroup), ` and ${removal}`) : null;

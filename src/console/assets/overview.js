@@ -111,7 +111,7 @@ export class OverviewPage {
         const isAtLeast = blockers.get(waiting)?.isAtLeast || wait.undeliveredIsAtLeast;
         const hasNoMembers = migrating.get(waiting)?.liveMembers === 0;
         const isPaused = blockers.get(waiting)?.isPaused || wait.paused;
-        if (wait.coordinated && backlog && (hasNoMembers || wait.stillSince || isPaused)) blockers.set(waiting, { backlog, isAtLeast, hasNoMembers, isPaused, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
+        if (wait.coordinated && backlog && (hasNoMembers || wait.stalledSince || isPaused)) blockers.set(waiting, { backlog, isAtLeast, hasNoMembers, isPaused, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
       }
     }
     this.readingBlockers = false;

@@ -188,7 +188,7 @@ async fn replayed_shard_is_not_stranded() {
     assert_eq!(offsets["unreadDeprecatedShards"], json!([]));
     assert_eq!(Tool::on(&redis).doctor().await.level("shard.unread"), None);
     let plan = stream.plan(1).await;
-    assert!(plan.shards_to_drain.is_empty() && plan.held_up_by.is_empty(), "{plan:?}");
+    assert!(plan.shards_to_drain.is_empty() && plan.blocked_by.is_empty(), "{plan:?}");
 }
 
 #[tokio::test]

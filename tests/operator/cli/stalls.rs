@@ -88,7 +88,7 @@ async fn reports_stalled_drain() {
     let path = format!("{}/migrations", monitoring_path(stream.group()));
     let reported = api.get(&path).await.success()["migrations"][0].clone();
     assert_eq!(reported["waitsFor"], "shards 2-3 are not yet drained", "{reported}");
-    let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stillSince"].as_str().unwrap();
+    let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stalledSince"].as_str().unwrap();
     assert_eq!(since(0), since(1), "progress is tracked per reader: {reported}");
     // A consumer may read shards sequentially, so progress on one clears the stall on both.
     let read = ["XREADGROUP", "GROUP", "g", "w1", "STREAMS", &stream.key(3), ">"];
@@ -120,10 +120,10 @@ async fn standby_reports_accurate_expiry_time() {
     wait_until("the standby reports b as silent", async || {
         a.heartbeat().await;
         seen = assignments().await;
-        seen["reasons"][0]["reason"] == "SILENT" && seen["servedElsewhere"] == true
+        seen["reasons"][0]["reason"] == "SILENT" && seen["servedByOtherInstance"] == true
     })
     .await;
-    assert_eq!(seen.get("expiresNobodyBefore"), None, "{seen}");
+    assert_eq!(seen.get("expirySuspendedUntil"), None, "{seen}");
     let instant = |value: &Value| serde_json::from_value::<rsc_protocol::Timestamp>(value.clone()).unwrap();
     let until = instant(&seen["reasons"][0]["until"]);
     assert_eq!(until.since(instant(&seen["reasons"][0]["silentSince"])), LEASE_MS, "{seen}");

@@ -105,7 +105,7 @@ async fn deletes_oversized_metadata_without_loading_it() {
     let message = api.try_heartbeat(&billing, &join).await.expect_error(ErrorCode::GroupMetadataCorrupt);
     assert!(message.contains("too large") && message.contains("force the deletion"), "{message}");
     assert_eq!(Member::new(&api, &mail, "m").heartbeat().await.assignment.assigned_shards.len(), 2);
-    Tool::on(&fixture.redis).doctor().await.expect("record.unreadable", "error", "too large");
+    Tool::on(&fixture.redis).doctor().await.expect("metadata.unreadable", "error", "too large");
 
     fixture.expect("delete orders billing --force --reason r", 0, &[]).await;
     assert!(!fixture.redis.exists(&metadata));

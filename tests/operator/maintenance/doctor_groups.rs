@@ -93,7 +93,7 @@ async fn reports_index_inconsistencies() {
 
     // A restored group that still has its tombstone.
     fixture.redis.restore(&key, &dump).await;
-    fixture.expect("record.tombstone", "warning", &key).await;
+    fixture.expect("metadata.tombstone", "warning", &key).await;
     fixture.run(&["DEL", &tombstone]).await;
 
     fixture.run(&["DEL", &index]).await;
@@ -134,11 +134,11 @@ async fn reports_corrupt_metadata() {
     let fixture = Fixture::new().await;
     let key = fixture.key();
     for (command, id, message) in [
-        (&["HSET", &key, "aggregate", "{"][..], "record.unreadable", key.as_str()),
-        (&["HDEL", &key, "revision"], "record.unreadable", "revision is missing"),
-        (&["HSET", &key, "schemaVersion", "2"], "record.schema", "schemaVersion 2"),
-        (&["HSET", &key, "layoutVersion", "4"], "record.layout", "layoutVersion 4"),
-        (&["HSET", &key, "revision", "77"], "record.revision", "revision is 77"),
+        (&["HSET", &key, "aggregate", "{"][..], "metadata.unreadable", key.as_str()),
+        (&["HDEL", &key, "revision"], "metadata.unreadable", "revision is missing"),
+        (&["HSET", &key, "schemaVersion", "2"], "metadata.schema", "schemaVersion 2"),
+        (&["HSET", &key, "layoutVersion", "4"], "metadata.format", "layoutVersion 4"),
+        (&["HSET", &key, "revision", "77"], "metadata.revision", "revision is 77"),
     ] {
         let verify = async || fixture.expect(id, "error", message).await;
         fixture.with_corruption(async || fixture.run(command).await, verify).await;
@@ -148,7 +148,7 @@ async fn reports_corrupt_metadata() {
             async || fixture.run(&["HDEL", &key, "layoutVersion"]).await,
             async || {
                 let report = fixture.doctor().await;
-                report.expect("record.layout", "info", "absent");
+                report.expect("metadata.format", "info", "absent");
                 assert_eq!(report.problems(), ["persistence"]);
             },
         )
@@ -156,7 +156,7 @@ async fn reports_corrupt_metadata() {
     fixture
         .with_corruption(
             async || fixture.change(|aggregate| aggregate["consumerGroup"] = json!("other")).await,
-            async || fixture.expect("record.foreign", "error", "(orders, other)").await,
+            async || fixture.expect("metadata.foreign", "error", "(orders, other)").await,
         )
         .await;
     fixture
@@ -165,7 +165,7 @@ async fn reports_corrupt_metadata() {
                 fixture.run(&["DEL", &key]).await;
                 fixture.run(&["RPUSH", &key, "x"]).await;
             },
-            async || fixture.expect("record.type", "error", "holds a list").await,
+            async || fixture.expect("metadata.type", "error", "holds a list").await,
         )
         .await;
     assert_eq!(fixture.doctor().await.problems(), ["persistence"], "the metadata was restored");
@@ -176,7 +176,7 @@ async fn reports_invariant_violations() {
     let fixture = Fixture::new().await;
     let key = fixture.key();
     fixture.run(&["PEXPIRE", &key, "600000"]).await;
-    fixture.expect("record.ttl", "error", &key).await;
+    fixture.expect("metadata.ttl", "error", &key).await;
     fixture.run(&["PERSIST", &key]).await;
 
     fixture
@@ -227,7 +227,7 @@ async fn reports_invariant_violations() {
         .with_corruption(
             async || fixture.set("updatedAt", "2099-01-01T00:00:00.000Z").await,
             async || {
-                fixture.expect("record.clock", "warning", &key).await;
+                fixture.expect("metadata.clock", "warning", &key).await;
             },
         )
         .await;
@@ -242,7 +242,7 @@ async fn reports_invariant_violations() {
             },
             async || {
                 let report = fixture.doctor().await;
-                report.expect("record.correction", "info", "since 2026-01-31T12:00:00.000Z");
+                report.expect("metadata.correction", "info", "since 2026-01-31T12:00:00.000Z");
                 assert_eq!(report.problems(), ["persistence"]);
             },
         )

@@ -160,7 +160,7 @@ async fn dead_master_does_not_hide_other_findings() {
     assert_eq!(connections.len(), 1, "{report:#?}");
     report.expect("connection", "ok", "known");
     report.expect("records", "unknown", "could not be read");
-    let found = report.expect("record.ttl", "error", "has a TTL");
+    let found = report.expect("metadata.ttl", "error", "has a TTL");
     assert_eq!(found.subject, damaged, "{report:#?}");
     // The later checks still run.
     for id in ["mutexes", "shards"] {

@@ -34,7 +34,7 @@ async fn reports_wrong_type_of_history_and_tombstone() {
     let report = tool.doctor().await;
     let finding = report.expect("history.type", "error", "holds a list");
     assert_eq!(finding.subject, history);
-    let finding = report.expect("record.tombstone", "warning", "holds a string");
+    let finding = report.expect("metadata.tombstone", "warning", "holds a string");
     assert_eq!((finding.subject.as_str(), report.level("records")), (tombstone.as_str(), None));
     assert!(finding.hint.as_ref().unwrap().ends_with(&format!("DEL '{tombstone}'")), "{finding:?}");
 

@@ -66,7 +66,7 @@ async fn churn_converges_across_three_coordinators() {
         settle(api, &group, &consumers, SHARDS as usize).await;
         let actor = api.actor_status(&group).await;
         assert!(
-            actor["turns"].as_u64().is_some_and(|turns| turns > 50),
+            actor["transactions"].as_u64().is_some_and(|count| count > 50),
             "every coordinator serves heartbeats: {actor}"
         );
     }

@@ -84,7 +84,7 @@ async fn paused_coordinator_does_not_expire_members_of_peer() {
     }
     let transactions = async || {
         let view = stalled.api().actor_status(&group).await;
-        view["turns"].as_u64().unwrap()
+        view["transactions"].as_u64().unwrap()
     };
     let transactions_before = transactions().await;
     stalled.pause();

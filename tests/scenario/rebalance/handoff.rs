@@ -155,7 +155,7 @@ async fn grants_shard_after_draining_owner_expires() {
         a.heartbeat().await;
         b.heartbeat().await;
         let actor = api.actor_status(&group).await;
-        a.draining.len() == 1 && actor["inService"] == true
+        a.draining.len() == 1 && actor["expiryEnabled"] == true
     })
     .await;
     let moving: BTreeSet<u32> = a.draining.keys().copied().collect();

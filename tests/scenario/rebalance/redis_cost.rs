@@ -136,7 +136,7 @@ async fn idle_groups_are_only_polled() {
         // Even an idle group is loaded once.
         wait_until("the actor has loaded the group", async || {
             let view = api.actor_status(group).await;
-            view["turns"].as_u64().is_some_and(|turns| turns > 0) && view["state"] == "IDLE"
+            view["transactions"].as_u64().is_some_and(|count| count > 0) && view["state"] == "IDLE"
         })
         .await;
     }

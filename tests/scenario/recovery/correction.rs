@@ -456,7 +456,7 @@ async fn expect_actor_detects(loss: Loss) {
     assert!(fixture.correction_active().await);
     fixture.daemon.wait_for_log("Redis lost writes").await;
     let actor = fixture.api.actor_status(&fixture.group).await;
-    assert_eq!(actor["inService"], json!(false), "{actor}");
+    assert_eq!(actor["expiryEnabled"], json!(false), "{actor}");
     let delete = json!({"requestedBy": "test", "reason": "test", "force": true});
     fixture
         .api

@@ -103,7 +103,7 @@ fn idle_peer_finishes_migration() {
         let two = start(with_long_wait("two"), &store);
         for group in &groups {
             eventually("the second instance has found the group", || async {
-                two.actor(group).await.is_ok_and(|actor| actor.txns > 0)
+                two.actor(group).await.is_ok_and(|actor| actor.transactions > 0)
             })
             .await;
         }
@@ -131,7 +131,7 @@ fn idle_peer_expires_members_that_joined_elsewhere() {
         timing.instance_id = "two".to_owned();
         let two = start(timing.clone(), &store);
         eventually("the second instance has loaded the group", || async {
-            two.actor(&orders()).await.is_ok_and(|actor| actor.txns > 0)
+            two.actor(&orders()).await.is_ok_and(|actor| actor.transactions > 0)
         })
         .await;
         MemberState::new("m1").heartbeat_ok(&one, &orders()).await;

@@ -31,7 +31,7 @@ fn batches_concurrent_heartbeats() {
         assert!(members.iter().all(|member| member.owned.len() == 1), "one shard per member");
         wait_until_idle(&coordinator, &orders()).await;
         let status = coordinator.actor(&orders()).await.unwrap();
-        assert!(status.txns <= 40, "{} transactions for 400 heartbeats", status.txns);
+        assert!(status.transactions <= 40, "{} transactions for 400 heartbeats", status.transactions);
     });
 }
 
@@ -163,7 +163,7 @@ async fn run_with_late_arrival(lease: Duration, longer: Duration) -> (u64, Optio
     }
     wait_until_idle(&coordinator, &orders()).await;
     let status = coordinator.actor(&orders()).await.unwrap();
-    (status.txns, status.last_batch_size)
+    (status.transactions, status.last_batch_size)
 }
 
 #[test]

@@ -126,7 +126,10 @@ fn random_routing_keeps_ownership_exclusive() {
         let members = churn(&server, &coordinators, &readers, 12, 80).await;
         converge(&coordinators, &readers, members).await;
         for coordinator in &coordinators {
-            assert!(coordinator.actor(&orders()).await.unwrap().txns > 10, "both instances served requests");
+            assert!(
+                coordinator.actor(&orders()).await.unwrap().transactions > 10,
+                "both instances served requests"
+            );
         }
     });
 }

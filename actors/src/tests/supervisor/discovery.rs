@@ -77,7 +77,7 @@ fn read_of_overdue_group_triggers_expiry() {
         create(&dying, &orders(), 4).await;
         let survivor = start(short_lease("b"), &server.store());
         eventually("the survivor has loaded the empty group", || async {
-            survivor.actor(&orders()).await.unwrap().txns == 1
+            survivor.actor(&orders()).await.unwrap().transactions == 1
         })
         .await;
         MemberState::new("m1").heartbeat_ok(&dying, &orders()).await;

@@ -279,7 +279,7 @@ impl Migration {
             waits_until: None,
             drain: Vec::new(),
             can_be_rolled_back: !self.is_irreversible(),
-            way_back_held_up_by: Vec::new(),
+            rollback_blocked_by: Vec::new(),
             warnings: Vec::new(),
         }
     }

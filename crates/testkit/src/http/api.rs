@@ -182,7 +182,7 @@ impl Api {
 
     /// Returns whether the group's expiry grace period has ended on this coordinator.
     pub async fn expiry_enabled(&self, group: &GroupKey) -> bool {
-        self.actor_status(group).await["inService"] == true
+        self.actor_status(group).await["expiryEnabled"] == true
     }
 
     /// Fetches the group's assignments, asserting that they violate no invariant.

@@ -285,7 +285,7 @@ pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArg
             false => format!(
                 "{} on hold until its lease expires{}",
                 held.describe_with_verb(),
-                match evicted.readers_left {
+                match evicted.remaining_members {
                     Some(0) => ", then unowned until a consumer joins",
                     _ => "",
                 }

@@ -76,7 +76,7 @@ impl<'r> DrainSummary<'r> {
             shard.since,
             wait.consumer_group.as_str(),
             wait.reason.as_str(),
-            wait.still_since,
+            wait.stalled_since,
             wait.paused,
         );
         let next = self.lines.len();
@@ -116,7 +116,7 @@ fn describe_line(DrainLine { keys, reader, since, wait }: &DrainLine<'_>, now: T
         None => format!("{} waiting to drain", keys.verb("is", "are")),
     };
     let stalled = wait
-        .still_since
+        .stalled_since
         .map(|since| format!("; no progress since {}", past_time(since, now)))
         .unwrap_or_default();
     let paused = if wait.paused { "; paused in that group, so the drain waits for rsc resume" } else { "" };

@@ -350,7 +350,7 @@ fn predict_rollback(row: &MigrationResponse) -> Plan {
     let mut parts = vec![format!(
         "migration {id} of stream {stream} ({state}) would be rolled back from {change} in all groups"
     )];
-    parts.extend(predicted_blockers(&row.way_back_held_up_by));
+    parts.extend(predicted_blockers(&row.rollback_blocked_by));
     Plan::Accepted(parts.join("; "))
 }
 

@@ -348,7 +348,7 @@ fn stalled_reader<'r>(
 ) -> Option<(&'r str, Timestamp)> {
     // A handoff is not a stall, and `owner` only applies to the row's own group.
     let reader = shard.owner.as_deref().filter(|_| shard.next_owner.is_none())?;
-    wait.still_since.filter(|_| wait.consumer_group == row.consumer_group).map(|since| (reader, since))
+    wait.stalled_since.filter(|_| wait.consumer_group == row.consumer_group).map(|since| (reader, since))
 }
 
 fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {

@@ -176,7 +176,7 @@ fn summary(plan: &ScalePlan) -> String {
     };
     let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
     let blockers =
-        no_shards.into_iter().chain(predicted_blockers(&plan.held_up_by)).chain(plan.warnings.clone());
+        no_shards.into_iter().chain(predicted_blockers(&plan.blocked_by)).chain(plan.warnings.clone());
     let blockers: String = blockers.map(|message| format!("; {message}")).collect();
     if plan.kind.ordered().is_some() {
         return format!("{rejected}stream {} becomes {}{blockers}", plan.stream_prefix, mode(plan.ordered));
@@ -237,7 +237,7 @@ fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
         screen
             .print("all live members keep key order; producers cannot be listed, so check their clients")?;
     }
-    predicted_blockers(&plan.held_up_by)
+    predicted_blockers(&plan.blocked_by)
         .iter()
         .chain(&plan.warnings)
         .try_for_each(|message| screen.print(&escaped(message)))

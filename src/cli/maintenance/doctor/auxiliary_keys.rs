@@ -44,7 +44,7 @@ pub(super) async fn check(
                 let message = format!(
                     "holds a {kind}, not a tombstone: a deletion of the group would look like metadata loss"
                 );
-                report.warning("record.tombstone", key, message, hint);
+                report.warning("metadata.tombstone", key, message, hint);
             }
         }
     }

@@ -102,7 +102,7 @@ pub(super) async fn check(
             }
             KeyState::Unreadable { error, .. } => report_unreadable(key, &error, report),
             KeyState::WrongType { found } => report.error(
-                "record.type",
+                "metadata.type",
                 key,
                 format!("holds a {found}, not group metadata"),
                 "rename the key, then rsc restore a backup of the group or force its deletion",
@@ -265,19 +265,19 @@ fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
 /// Reports metadata that fails to load. The coordinator neither serves nor overwrites it.
 fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
     let (id, hint) = match error {
-        LoadError::Schema { .. } => ("record.schema", "run the newer version of rsc that wrote it"),
-        LoadError::Layout { .. } => ("record.layout", "run the newer version of rsc that wrote it"),
-        LoadError::RevisionMismatch { .. } => ("record.revision", "rsc restore --force a backup of it"),
+        LoadError::Schema { .. } => ("metadata.schema", "run the newer version of rsc that wrote it"),
+        LoadError::Layout { .. } => ("metadata.format", "run the newer version of rsc that wrote it"),
+        LoadError::RevisionMismatch { .. } => ("metadata.revision", "rsc restore --force a backup of it"),
         LoadError::Collision { .. } | LoadError::Foreign { .. } => (
-            "record.foreign",
+            "metadata.foreign",
             "find out what copied the key. If a group of this name should exist, rsc restore \
              --force a backup; otherwise RENAME the key and run rsc repair index \
              --remove-missing",
         ),
         LoadError::Oversized { .. } => {
-            ("record.unreadable", "force the group's deletion, and create it again")
+            ("metadata.unreadable", "force the group's deletion, and create it again")
         }
-        _ => ("record.unreadable", "rsc restore --force a backup, or force the group's deletion"),
+        _ => ("metadata.unreadable", "rsc restore --force a backup, or force the group's deletion"),
     };
     report.error(id, key, format!("{error}: the group is GROUP_METADATA_CORRUPT"), hint);
 }
@@ -292,7 +292,7 @@ async fn check_metadata(
     let group = &stored.loaded.group;
     if stored.has_ttl {
         report.error(
-            "record.ttl",
+            "metadata.ttl",
             key,
             "has a TTL: the group is lost when it expires",
             format!(
@@ -310,7 +310,7 @@ async fn check_metadata(
     if !is_current {
         let layout = layout.unwrap_or_else(|| "absent".to_owned());
         let message = format!("layoutVersion is {layout}; the next write makes it {SNAPSHOT_LAYOUT_VERSION}");
-        report.info("record.layout", key, message);
+        report.info("metadata.format", key, message);
     }
     for violation in group.validate() {
         report.error(
@@ -323,7 +323,7 @@ async fn check_metadata(
     let behind = group.updated_at.since(stored.now);
     if behind >= SKEW_THRESHOLD_MS {
         report.warning(
-            "record.clock",
+            "metadata.clock",
             key,
             format!(
                 "is dated {behind} ms ahead of Redis time, which can delay lease expiry by up to two leases"
@@ -336,11 +336,11 @@ async fn check_metadata(
             "group {}: metadata correction in progress since {}, after lost writes or a restore",
             group.key, correction.requested_at
         );
-        report.info("record.correction", key, message);
+        report.info("metadata.correction", key, message);
     }
     if has_tombstone(redis, &group.key, keys).await {
         report.warning(
-            "record.tombstone",
+            "metadata.tombstone",
             key,
             format!(
                 "group {} exists but has a tombstone: metadata loss would look like a deletion",

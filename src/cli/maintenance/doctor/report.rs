@@ -39,16 +39,16 @@ const IDS: [&str; 50] = [
     "index.deleted",
     "index.foreign",
     "records",
-    "record.type",
-    "record.unreadable",
-    "record.schema",
-    "record.layout",
-    "record.revision",
-    "record.foreign",
-    "record.ttl",
-    "record.clock",
-    "record.correction",
-    "record.tombstone",
+    "metadata.type",
+    "metadata.unreadable",
+    "metadata.schema",
+    "metadata.format",
+    "metadata.revision",
+    "metadata.foreign",
+    "metadata.ttl",
+    "metadata.clock",
+    "metadata.correction",
+    "metadata.tombstone",
     "history.type",
     "mutexes",
     "mutex.ttl",
@@ -240,12 +240,12 @@ mod tests {
         let mark = report.mark();
         report.info("commands.ack", "a:1", "none");
         assert!(report.is_clean_since(mark));
-        report.error("record.ttl", "k\ney", "has a TTL", "PERSIST it");
+        report.error("metadata.ttl", "k\ney", "has a TTL", "PERSIST it");
         assert!(!report.is_clean_since(mark) && report.has_errors());
         let text = report.text();
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(lines.len(), 4, "{text}");
-        assert_eq!(lines[2], "error    record.ttl           k\\ney: has a TTL; hint: PERSIST it");
+        assert_eq!(lines[2], "error    metadata.ttl         k\\ney: has a TTL; hint: PERSIST it");
         assert_eq!(lines[3], "error: 1, warning: 0, unknown: 0, info: 1, ok: 1");
         let document = report.json("standalone", "p");
         assert_eq!(document["level"], "error");
