@@ -13,9 +13,7 @@ use rsc_protocol::admin::{
 };
 use rsc_protocol::controls::{Controls, ControlsResponse};
 use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
-use rsc_protocol::monitoring::{
-    ConsumptionResponse, EntryId, HistoryEntry, HistoryResponse, MessagesResponse, OffsetsResponse,
-};
+use rsc_protocol::monitoring::{EntryId, HistoryEntry, HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
 use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse, RollbackRequest, ScaleRequest};
 use rsc_protocol::routing::ProducerRouting;
@@ -520,14 +518,6 @@ impl Coordinator {
     /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
     pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse> {
         self.streams.offsets(&self.services, key).await
-    }
-
-    /// Returns each member's progress, as reported by the member and by Redis.
-    ///
-    /// # Errors
-    /// Same as [`Coordinator::group`], plus `COORDINATOR_OVERLOADED`.
-    pub async fn consumption(&self, key: &GroupKey) -> Result<ConsumptionResponse> {
-        self.streams.consumption(&self.services, key).await
     }
 
     /// Reads messages from one shard.

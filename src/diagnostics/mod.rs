@@ -13,4 +13,4 @@ mod tests;
 pub(crate) use assignments::assignments;
 pub(crate) use deadlines::{ago, due, local_time};
 pub(crate) use members::members;
-pub(crate) use shard_state::{readable, shard_rows, shard_states};
+pub(crate) use shard_state::{readable, shard_states};

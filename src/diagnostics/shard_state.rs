@@ -10,7 +10,7 @@ use rsc_protocol::{ShardSet, Timestamp};
 use super::deadlines::{Deadlines, hold_deadline};
 
 /// Returns a row for every shard that is being consumed or is still owned, in index order.
-pub(crate) fn shard_rows(snapshot: &GroupSnapshot) -> Vec<ShardRow> {
+pub(super) fn shard_rows(snapshot: &GroupSnapshot) -> Vec<ShardRow> {
     classify(&snapshot.group, snapshot.read_at, |owner| Deadlines::of(snapshot, owner).free_at)
 }
 

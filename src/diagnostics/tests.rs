@@ -10,7 +10,7 @@ use rsc_protocol::diagnostics::ShardState;
 use rsc_protocol::{GroupKey, MetadataVersion, RevokingState, Timestamp};
 use serde_json::{Value, json};
 
-use super::{shard_rows, shard_states};
+use super::shard_state::{shard_rows, shard_states};
 
 const NOW: Timestamp = Timestamp::MIN;
 

@@ -8,7 +8,7 @@ use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, See
 
 use super::error::ApiError;
 use super::handlers::{
-    audit, console, controls, events, grafana, groups, heartbeat, lag, login, migrations, monitoring, probes,
+    audit, console, controls, events, groups, heartbeat, lag, login, migrations, monitoring, probes,
     producer_routing, stream_reads, streams,
 };
 use super::middleware::guard::guard;
@@ -36,9 +36,6 @@ pub(super) fn table() -> Vec<Route> {
     let public = |name, path: &str| Route::new(name, path, Access::Public);
     let data = |name, path: &str| Route::new(name, path, Access::Data);
     let monitoring = |name, rest: &str| data(name, &format!("/coord/v1/monitoring{rest}"));
-    let flat = |name, rest: &str| {
-        monitoring(name, &format!("/grafana/{rest}")).filtered().query(grafana::GROUP_PARAMETERS)
-    };
     vec![
         // Keep first: routes are matched in order, and nearly all requests are heartbeats.
         Route::new(HEARTBEAT, &group("/members/{m}/heartbeat"), Access::Member).post(heartbeat::heartbeat),
@@ -96,23 +93,11 @@ pub(super) fn table() -> Vec<Route> {
         data("monitored_migration", &monitored("/migrations/{id}")).get(migrations::read),
         data("ordering", &monitored("/ordering")).get(migrations::ordering),
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
-        data("consumption", &monitored("/consumption")).get(stream_reads::consumption),
         Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)
             .query(&["from", "to", "limit", "order", "id", "key"])
             .get(stream_reads::messages),
         data(HISTORY, &monitored("/history")).query(&["limit", "before"]).get(stream_reads::history),
         data("actor", &monitored("/actor")).get(monitoring::actor),
-        flat("grafana_groups", "groups").get(grafana::groups),
-        flat("grafana_stream_options", "options/streams").get(grafana::stream_options),
-        flat("grafana_group_options", "options/consumer-groups").get(grafana::group_options),
-        flat("grafana_shard_options", "options/shards").get(grafana::shard_options),
-        flat("grafana_members", "members").get(grafana::members),
-        flat("grafana_shards", "shards").get(grafana::shards),
-        flat("grafana_assignments", "assignments").get(grafana::assignments),
-        Route::new("grafana_messages", "/coord/v1/monitoring/grafana/messages", Access::Messages)
-            .filtered()
-            .query(grafana::MESSAGE_PARAMETERS)
-            .get(grafana::messages),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! Monitoring queries on Redis streams: offsets, pending messages, message contents and history.
+//! Monitoring queries on Redis streams: offsets, message contents and history.
 //!
 //! To keep dashboards from overloading Redis, results are cached for a second, identical queries
 //! share one read, and concurrency is limited.
@@ -11,7 +11,7 @@ use moka::future::Cache;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
-    ConsumptionResponse, EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
+    EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
 };
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
@@ -19,7 +19,6 @@ use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
 use tokio::sync::Semaphore;
 
 use super::presence::{Presence, presence};
-use super::views::Pending;
 use super::{group, ordering, views};
 use crate::error::{CoordinatorError, Result};
 use crate::metrics;
@@ -42,7 +41,6 @@ type GroupVersion = (GroupKey, MetadataVersion);
 pub(crate) struct StreamReader {
     permits: Semaphore,
     views: Cache<GroupVersion, Arc<BTreeMap<u32, ShardView>>>,
-    pending: Cache<GroupVersion, Arc<Pending>>,
     waits: Cache<GroupVersion, Arc<OrderStatus>>,
     messages: Cache<(String, u32, MessageRange), Arc<MessagePage>>,
     histories: Cache<(GroupKey, Option<EntryId>, usize), Arc<HistoryPage>>,
@@ -73,7 +71,6 @@ impl Default for StreamReader {
         StreamReader {
             permits: Semaphore::new(MAX_CONCURRENT_READS),
             views: group_cache(),
-            pending: group_cache(),
             waits: group_cache(),
             messages,
             histories,
@@ -100,22 +97,6 @@ impl StreamReader {
             false => Vec::new(),
         };
         Ok(views::offsets(&group, &groups, &views))
-    }
-
-    pub(crate) async fn consumption(
-        &self,
-        services: &Services,
-        key: &GroupKey,
-    ) -> Result<ConsumptionResponse> {
-        services.require_messages("count pending messages")?;
-        let group = group::metadata(services, key).await?;
-        let shards = views::consumed_shards(&group);
-        let (prefix, name) = (key.stream_prefix(), key.consumer_group());
-        let fetch =
-            self.limited("consumption", key, services.store.pending_by_consumer(prefix, name, &shards));
-        let pending = self.pending.try_get_with((key.clone(), group.metadata_version), fetch).await;
-        let pending = pending.map_err(Arc::unwrap_or_clone)?;
-        Ok(views::consumption(&group, &pending))
     }
 
     /// Returns the shards that `group` is waiting for. Reads no shard unless it is waiting.

@@ -2,27 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use rsc_core::{Group, Member, ShardSet};
+use rsc_core::Group;
 use rsc_protocol::ShardRef;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::{
-    ConsumerPending, ConsumptionResponse, ConsumptionTotals, EntryId, GroupOffsets, HistoryEntry,
-    MemberConsumption, OffsetsResponse, ShardConsumption, ShardOffsets,
-};
+use rsc_protocol::monitoring::{EntryId, GroupOffsets, HistoryEntry, OffsetsResponse, ShardOffsets};
 use rsc_protocol::resharding::DrainWait;
 use rsc_store::{DrainBlocker, ShardView, StreamView};
 
 use crate::error::CoordinatorError;
 use crate::message::unhealthy_response;
-
-/// Returns the shards that are assignable or still owned.
-pub(crate) fn consumed_shards(group: &Group) -> ShardSet {
-    let mut shards = group.read_set().to_set();
-    shards.extend(group.owners().into_keys());
-    shards
-}
 
 /// Returns whether any shard outside the producer routing has a backlog.
 pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
@@ -105,91 +95,6 @@ fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
     row.unread = unread.map(|blocker| drain_wait(groups, blocker)).collect();
 }
 
-/// Builds the `/consumption` response.
-pub(crate) fn consumption(group: &Group, pending: &Pending) -> ConsumptionResponse {
-    let mut totals = ConsumptionTotals::default();
-    let mut members = Vec::new();
-    for (id, member) in group.live_members() {
-        let owned = member.ownership();
-        let shards: Vec<ShardConsumption> =
-            owned.iter().map(|shard| shard_row(group, Some(member), shard, pending)).collect();
-        let member_totals = totals_of(&shards);
-        totals = add_totals(totals, member_totals);
-        members.push(MemberConsumption {
-            member_id: id.clone(),
-            member_name: member.member_name.clone(),
-            state: member.state,
-            last_heartbeat_at: member.lease.last_heartbeat_at,
-            shards,
-            totals: member_totals,
-        });
-    }
-    let owners = group.owners();
-    let unowned =
-        consumed_shards(group).iter().filter(|shard| !owners.contains_key(shard)).collect::<ShardSet>();
-    let unowned_shards: Vec<ShardConsumption> =
-        unowned.iter().map(|shard| shard_row(group, None, shard, pending)).collect();
-    ConsumptionResponse {
-        stream_prefix: group.key.stream_prefix().to_owned(),
-        consumer_group: group.key.consumer_group().to_owned(),
-        state: group.state,
-        metadata_version: group.metadata_version,
-        updated_at: group.updated_at,
-        members,
-        totals: add_totals(totals, totals_of(&unowned_shards)),
-        unowned_shards,
-    }
-}
-
-fn shard_row(
-    group: &Group,
-    member: Option<&Member>,
-    shard_index: u32,
-    pending: &Pending,
-) -> ShardConsumption {
-    let reported = member.and_then(|member| {
-        member.lease.shard_progress.iter().find(|row| row.shard.shard_index == shard_index)
-    });
-    let by_consumer = pending.get(&shard_index).and_then(Option::as_ref);
-    let consumer =
-        |(name, pending): &(String, u64)| ConsumerPending { consumer: name.clone(), pending: *pending };
-    ShardConsumption {
-        shard_index,
-        stream_key: shard_key(group.key.stream_prefix(), shard_index),
-        reading: member.is_some_and(|member| member.current.contains(shard_index)),
-        last_delivered_id: reported.and_then(|row| row.last_delivered_id.clone()),
-        last_acked_id: reported.and_then(|row| row.last_acked_id.clone()),
-        reported_pending: reported.map(|row| row.pending_count),
-        reported_at: reported.and_then(|row| row.updated_at),
-        redis_pending: by_consumer.map(|consumers| consumers.iter().map(|(_, pending)| pending).sum()),
-        redis_consumers: by_consumer.into_iter().flatten().map(consumer).collect(),
-    }
-}
-
-fn totals_of(rows: &[ShardConsumption]) -> ConsumptionTotals {
-    rows.iter().fold(ConsumptionTotals::default(), |totals, row| {
-        let row_totals = ConsumptionTotals {
-            shards: 1,
-            reported_pending: row.reported_pending,
-            redis_pending: row.redis_pending,
-        };
-        add_totals(totals, row_totals)
-    })
-}
-
-fn add_totals(one: ConsumptionTotals, other: ConsumptionTotals) -> ConsumptionTotals {
-    // The sum is unknown only if both values are.
-    let sum = |one: Option<u64>, other: Option<u64>| match (one, other) {
-        (Some(one), Some(other)) => Some(one.saturating_add(other)),
-        (one, other) => one.or(other),
-    };
-    ConsumptionTotals {
-        shards: one.shards.saturating_add(other.shards),
-        reported_pending: sum(one.reported_pending, other.reported_pending),
-        redis_pending: sum(one.redis_pending, other.redis_pending),
-    }
-}
-
 /// Summarizes a group, marking it unhealthy if writes are `blocked`.
 pub(crate) fn group_response(group: &Group, blocked: Option<CoordinatorError>) -> GroupResponse {
     let group_response = group.response();
@@ -214,9 +119,6 @@ pub(crate) fn drain_wait(groups: &[Group], blocker: &DrainBlocker) -> DrainWait 
         paused: false,
     }
 }
-
-/// Pending counts per consumer, by shard. `None` if the stream or consumer group does not exist.
-pub(super) type Pending = BTreeMap<u32, Option<Vec<(String, u64)>>>;
 
 /// Parses a history entry. Invalid JSON is returned as a string.
 pub(super) fn history_entry((id, text): &(EntryId, String)) -> HistoryEntry {

@@ -367,16 +367,6 @@ impl StreamReads for FaultyStore {
         self.intercept("existing_streams", self.inner.existing_streams(stream_prefix, shards)).await
     }
 
-    async fn pending_by_consumer(
-        &self,
-        stream_prefix: &str,
-        consumer_group: &str,
-        shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError> {
-        let pending = self.inner.pending_by_consumer(stream_prefix, consumer_group, shards);
-        self.intercept("pending_by_consumer", pending).await
-    }
-
     async fn messages(
         &self,
         stream_prefix: &str,

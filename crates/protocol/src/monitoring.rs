@@ -9,11 +9,9 @@ use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::MetadataVersion;
-use crate::admin::{GroupState, MemberState};
 pub use crate::entry_id::{EntryId, EntryIdError};
 use crate::heartbeat::ShardRef;
 use crate::resharding::DrainWait;
-use crate::time::Timestamp;
 
 /// The raw bytes of a message's field name or value.
 ///
@@ -138,98 +136,6 @@ pub struct GroupOffsets {
     pub lag: Option<u64>,
     /// Number of consumers registered in the group.
     pub consumers: u64,
-}
-
-/// Response of `GET …/consumption`.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ConsumptionResponse {
-    /// The stream prefix.
-    pub stream_prefix: String,
-    /// The consumer group.
-    pub consumer_group: String,
-    /// The group's state.
-    pub state: GroupState,
-    /// The group's metadata version.
-    #[cfg_attr(feature = "openapi", schema(value_type = u64))]
-    pub metadata_version: MetadataVersion,
-    /// When the group metadata was last written, by the store's clock.
-    pub updated_at: Timestamp,
-    /// Active members, sorted by ID.
-    pub members: Vec<MemberConsumption>,
-    /// Shards that no active member owns.
-    pub unowned_shards: Vec<ShardConsumption>,
-    /// Sums over all shards.
-    pub totals: ConsumptionTotals,
-}
-
-/// A member's shards and progress.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MemberConsumption {
-    /// The member.
-    pub member_id: String,
-    /// Display name.
-    pub member_name: Option<String>,
-    /// Its state.
-    pub state: MemberState,
-    /// Time of the last heartbeat.
-    pub last_heartbeat_at: Timestamp,
-    /// The shards the member owns.
-    pub shards: Vec<ShardConsumption>,
-    /// Sums over its shards.
-    pub totals: ConsumptionTotals,
-}
-
-/// Progress on a shard, as reported by its owner and by Redis.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ShardConsumption {
-    /// The zero-based shard index.
-    pub shard_index: u32,
-    /// Its stream key.
-    pub stream_key: String,
-    /// Whether the member reports reading the shard; false before it starts and while it drains.
-    pub reading: bool,
-    /// The last message delivered to the application, as reported by the member.
-    pub last_delivered_id: Option<String>,
-    /// The last message acknowledged, as reported by the member.
-    pub last_acked_id: Option<String>,
-    /// Unacknowledged messages as reported by the member; `null` if not reported.
-    pub reported_pending: Option<u64>,
-    /// When the member measured that, by its own clock.
-    pub reported_at: Option<Timestamp>,
-    /// Pending entries of the group in Redis; `null`: there is no such stream or group.
-    pub redis_pending: Option<u64>,
-    /// Pending entries per Redis consumer.
-    pub redis_consumers: Vec<ConsumerPending>,
-}
-
-/// The pending entries of one Redis consumer. Its name is the client's choice.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ConsumerPending {
-    /// The Redis consumer.
-    pub consumer: String,
-    /// Its pending entries.
-    pub pending: u64,
-}
-
-/// Sums over shards.
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ConsumptionTotals {
-    /// Number of shards.
-    pub shards: u64,
-    /// Pending messages reported by members; `null` if none reports.
-    pub reported_pending: Option<u64>,
-    /// Pending entries in Redis; `null` if unknown for every shard.
-    pub redis_pending: Option<u64>,
 }
 
 /// The sort order of messages.

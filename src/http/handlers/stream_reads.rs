@@ -1,4 +1,4 @@
-//! Handlers that read Redis streams: offsets, consumption, messages and history.
+//! Handlers that read Redis streams: offsets, messages and history.
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
@@ -18,14 +18,6 @@ pub(crate) async fn offsets(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     Ok(json_response(HttpResponse::Ok(), &state.coordinator.offsets(&group).await?))
-}
-
-/// `GET …/consumption`.
-pub(crate) async fn consumption(
-    GroupPath(group): GroupPath,
-    state: Data<AppState>,
-) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.consumption(&group).await?))
 }
 
 /// `GET …/shards/{i}/messages`: a page of messages, or a single one by `id`.

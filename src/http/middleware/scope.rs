@@ -53,11 +53,7 @@ fn check_stream(stream_prefix: &str, streams: &Streams) -> Result<(), ApiError> 
 }
 
 /// Checks that the caller may access `group`, and that its Redis keys are not another stream's.
-pub(crate) async fn check_group(
-    group: &GroupKey,
-    streams: &Streams,
-    state: &AppState,
-) -> Result<(), ApiError> {
+async fn check_group(group: &GroupKey, streams: &Streams, state: &AppState) -> Result<(), ApiError> {
     check_stream(group.stream_prefix(), streams)?;
     if streams.owns_keys(group) {
         return Ok(());

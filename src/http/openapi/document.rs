@@ -16,7 +16,7 @@ use rsc_protocol::controls::{
 use rsc_protocol::diagnostics::{Assignments, Members};
 use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
-use rsc_protocol::monitoring::{ConsumptionResponse, HistoryResponse, MessagesResponse, OffsetsResponse};
+use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
@@ -33,9 +33,6 @@ use utoipa::ToSchema;
 use crate::auth::Permission;
 use crate::console;
 use crate::http::extract::query;
-use crate::http::handlers::grafana::{
-    AssignmentRow, FlatChoice, FlatGroupRow, FlatMemberRow, FlatMessageRow, FlatShardRow,
-};
 use crate::http::handlers::probes::Up;
 use crate::http::route_spec::{Access, RouteSpec};
 
@@ -74,10 +71,6 @@ fn schema<T: ToSchema>(schemas: &mut Schemas) -> Value {
         schemas.entry(name).or_insert_with(|| serde_json::to_value(schema).unwrap_or_default());
     }
     json!({"$ref": format!("#/components/schemas/{}", T::name())})
-}
-
-fn array<T: ToSchema>(schemas: &mut Schemas) -> Value {
-    json!({"type": "array", "items": schema::<T>(schemas)})
 }
 
 fn read(summary: &'static str, response: SchemaOf) -> OperationDoc {
@@ -282,21 +275,9 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             schema::<RepairResponse>,
         ),
         "offsets" => read("Get the length and consumer offsets of each shard", schema::<OffsetsResponse>),
-        "consumption" => read(
-            "Get each member's progress, as reported by the member and by Redis",
-            schema::<ConsumptionResponse>,
-        ),
         "messages" => read("List the messages of a shard", schema::<MessagesResponse>),
         "history" => read("List a group's history, newest first", schema::<HistoryResponse>),
         "actor" => read("Get the status of the group's actor on this instance", schema::<ActorStatus>),
-        "grafana_groups" => read("List groups as flat rows", array::<FlatGroupRow>),
-        "grafana_stream_options" => read("List stream options", array::<FlatChoice>),
-        "grafana_group_options" => read("List group options", array::<FlatChoice>),
-        "grafana_shard_options" => read("List shard options", array::<FlatChoice>),
-        "grafana_members" => read("List members as flat rows", array::<FlatMemberRow>),
-        "grafana_shards" => read("List shards as flat rows", array::<FlatShardRow>),
-        "grafana_assignments" => read("List shard assignments as flat rows", array::<AssignmentRow>),
-        "grafana_messages" => read("List a shard's newest messages as flat rows", array::<FlatMessageRow>),
         _ => return None,
     })
 }
@@ -334,7 +315,6 @@ fn in_query(route: &RouteSpec, name: &str) -> (&'static str, Value) {
         ),
         "key" => ("Return only messages with this `rsc-key`. A page can be empty and have a `next`.", text),
         "deadLetterKey" => ("Redis key, if it is not the group's default dead-letter stream.", text),
-        "shard" => ("Shard index.", json!({"type": "integer", "minimum": 0})),
         "stream" => ("Filter by stream prefix.", text),
         "group" => ("Filter by consumer group.", text),
         "lastEventId" => ("Alternative to the Last-Event-ID header.", message_id()),
@@ -392,8 +372,7 @@ fn operation_object(
     });
     let in_query = route.query.unwrap_or_default().iter().map(|name| {
         let (description, schema) = in_query(route, name);
-        let required = route.name == "grafana_messages" && *name != "limit";
-        json!({"name": name, "in": "query", "required": required, "description": description, "schema": schema})
+        json!({"name": name, "in": "query", "required": false, "description": description, "schema": schema})
     });
     let in_header = doc.headers.iter().map(|header| {
         json!({"name": header.name, "in": "header", "required": false, "description": header.description, "schema": (header.schema)()})
@@ -440,7 +419,6 @@ fn tag(route: &RouteSpec) -> &'static str {
     match route.path.strip_prefix("/coord/v1/") {
         None => "process",
         Some(rest) if rest.starts_with("auth/") => "authentication",
-        Some(rest) if rest.starts_with("monitoring/grafana/") => "dashboards",
         Some(rest) if rest.starts_with("monitoring/") => "monitoring",
         Some(_) if matches!(route.access, Access::Member | Access::Routing) => "clients",
         Some(_) => "administration",

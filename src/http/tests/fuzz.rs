@@ -70,7 +70,6 @@ const PATHS: &[&str] = &[
     "/coord/v1/monitoring/audit",
     "/coord/v1/monitoring/session",
     "/coord/v1/monitoring/events",
-    "/coord/v1/monitoring/grafana/@",
     "/coord/v1/auth/login",
     "/openapi.json",
     "/docs",

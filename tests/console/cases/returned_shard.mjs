@@ -18,7 +18,7 @@ export default async function ({ page, url }) {
   await cells.first().waitFor();
   const shown = await cells.evaluateAll((all) => all.map((cell) => cell.dataset.state));
   assert.deepEqual(shown, ["OWNED", "DRAINING"]);
-  const rows = await call(url, "GET", "monitoring/grafana/assignments");
+  const { shards: rows } = await call(url, "GET", "monitoring/streams/orders/groups/billing/assignments");
   assert.deepEqual(rows.map((row) => row.targetMemberId), ["worker-a", "worker-a"]);
   assert.deepEqual(rows.map((row) => row.state), shown);
 }

@@ -63,7 +63,6 @@ async fn enforces_roles() {
                 "",
                 "/members",
                 "/assignments",
-                "/consumption",
                 "/migrations",
                 "/offsets",
                 "/lag",
@@ -154,11 +153,7 @@ async fn payloads_require_messages_role() {
     let daemon = Daemon::memory().secure(&config).start();
     let api = daemon.api();
     as_user(&api, Method::POST, "/coord/v1/streams/s", "ops", Some(&create())).await.success();
-    for path in [
-        "streams/s/groups/s/shards/0/messages",
-        "streams/s/groups/s/dead-letters",
-        "grafana/messages?stream=s&group=s&shard=0",
-    ] {
+    for path in ["streams/s/groups/s/shards/0/messages", "streams/s/groups/s/dead-letters"] {
         let path = format!("/coord/v1/monitoring/{path}");
         for user in ["prom", "reader", "ops"] {
             let response = as_user(&api, Method::GET, &path, user, None).await;

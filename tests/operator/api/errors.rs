@@ -210,7 +210,6 @@ async fn reports_conflicts_and_missing_groups() {
         format!("{}/assignments", monitoring_path(&group)),
         format!("{}/actor", monitoring_path(&group)),
         format!("{}/offsets", monitoring_path(&group)),
-        format!("{}/consumption", monitoring_path(&group)),
         format!("{}/shards/0/messages", monitoring_path(&group)),
         format!("{}/history", monitoring_path(&group)),
     ] {

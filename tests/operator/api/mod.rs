@@ -7,7 +7,6 @@ mod connections;
 pub(crate) mod console;
 pub(crate) mod errors;
 pub(crate) mod events;
-pub(crate) mod grafana;
 pub(crate) mod group_metrics;
 pub(crate) mod lag;
 pub(crate) mod lifecycle;

@@ -270,3 +270,16 @@ async fn wrong_type_mutex_key_makes_group_unhealthy() {
     let list = api.get("/coord/v1/monitoring/groups").await.success();
     assert_eq!(list["groups"][1]["healthy"], true, "{list}");
 }
+
+#[tokio::test]
+async fn reports_compatibility() {
+    let daemon = Daemon::memory().start();
+    let found = daemon.api().get("/coord/v1/monitoring/compatibility").await.success();
+    assert_eq!(
+        found,
+        json!({
+            "version": env!("CARGO_PKG_VERSION"), "protocolVersions": [1], "schemaVersion": 3, "layoutVersion": 3,
+            "hash": "murmur3_32", "waitingHeartbeats": true, "defaultShardCount": 12, "maxShardCount": 10_000
+        })
+    );
+}

@@ -113,10 +113,7 @@ impl Contract {
             }
             let named =
                 [("{p}", stream), ("{g}", group), ("{id}", migration), ("{i}", "0"), ("{asset}", "icon.svg")];
-            let mut url = named.iter().fold(path, |path, (name, value)| path.replace(name, value));
-            if id == "grafana_messages" {
-                url += &format!("?stream={stream}&group={group}&shard=0");
-            }
+            let url = named.iter().fold(path, |path, (name, value)| path.replace(name, value));
             self.check(id, &api.get(&url).await);
         }
     }

@@ -75,17 +75,14 @@ async fn no_route_reveals_or_changes_other_streams() {
             }
             let method: Method = method.to_uppercase().parse().unwrap();
             let send = async |stream: &str| {
-                let mut url = path.replace("{p}", stream).replace("{i}", "0").replace(['{', '}'], "");
-                if operation["operationId"] == "grafana_messages" {
-                    url += &format!("?stream={stream}&group=g&shard=0");
-                }
+                let url = path.replace("{p}", stream).replace("{i}", "0").replace(['{', '}'], "");
                 fixture.send("shop", method.clone(), &url, None).await
             };
             let own = send("%6Frders").await;
             let text = String::from_utf8_lossy(&own.body);
             assert!(!text.contains("secret"), "{method} {path}: {text}");
             assert_eq!(own.status == StatusCode::FORBIDDEN, path == "/metrics", "{method} {path}: {text}");
-            if path.contains("/streams/{") || operation["operationId"] == "grafana_messages" {
+            if path.contains("/streams/{") {
                 let message = send("secret").await.expect_error(ErrorCode::Forbidden);
                 assert!(message.contains("may not access stream"), "{method} {path}: {message}");
             }

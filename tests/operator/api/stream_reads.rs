@@ -1,11 +1,9 @@
-//! The offsets, consumption, messages and history endpoints.
+//! The offsets, messages and history endpoints.
 
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::monitoring::{
-    ConsumptionResponse, ConsumptionTotals, HistoryResponse, MessagesResponse, OffsetsResponse, ShardOffsets,
-};
-use rsc_protocol::{ErrorCode, GroupKey, ShardProgress, ShardRef};
+use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse, ShardOffsets};
+use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, encode, heartbeat_until_stable, monitoring_path, wait_until,
 };
@@ -199,77 +197,6 @@ async fn offsets_report_late_writes_to_removed_shards() {
 }
 
 #[tokio::test]
-async fn consumption_combines_member_and_redis_progress() {
-    let redis = RedisServer::start();
-    let (_daemon, api, group) = daemon_with(&redis, 3).await;
-    let path = format!("{}/consumption", monitoring_path(&group));
-    let unowned: ConsumptionResponse = api.get(&path).await.parse();
-    assert_eq!((unowned.members.len(), unowned.unowned_shards.len()), (0, 3));
-    let totals = ConsumptionTotals { shards: 3, reported_pending: None, redis_pending: Some(0) };
-    assert_eq!(unowned.totals, totals);
-
-    let mut members = [Member::new(&api, &group, "a"), Member::new(&api, &group, "b")];
-    // The shards are granted but not yet reported as owned.
-    members[0].heartbeat().await;
-    let granted: ConsumptionResponse = api.get(&path).await.parse();
-    let readings: Vec<bool> = granted.members[0].shards.iter().map(|row| row.reading).collect();
-    assert_eq!(readings, [false; 3]);
-    heartbeat_until_stable(&api, &group, &mut members).await;
-    let [a, b] = &mut members;
-    let (busy, idle) = if a.owned.len() == 2 { (a, b) } else { (b, a) };
-    let owned: Vec<u32> = busy.owned.iter().copied().collect();
-    let [first, second] = owned[..] else { panic!("{owned:?}") };
-    add(&redis, first, 1..=5).await;
-    run(&redis, &format!("XREADGROUP GROUP orders one COUNT 2 STREAMS orders:{first} >")).await;
-    run(&redis, &format!("XREADGROUP GROUP orders two COUNT 2 STREAMS orders:{first} >")).await;
-    run(&redis, &format!("XACK orders:{first} orders 1-0")).await;
-    run(&redis, &format!("DEL orders:{second}")).await;
-    let mut request = busy.request();
-    request.shard_progress = vec![ShardProgress {
-        shard: ShardRef { shard_index: first },
-        stream_key: format!("orders:{first}"),
-        last_delivered_id: Some("4-0".into()),
-        last_acked_id: Some("1-0".into()),
-        pending_count: 7,
-        updated_at: None,
-    }];
-    let response = api.heartbeat(&group, &request).await;
-    busy.apply(&response);
-
-    let fresh = async || {
-        let shown: ConsumptionResponse = api.get(&path).await.parse();
-        shown.totals.reported_pending.is_some() && shown.totals.redis_pending == Some(3)
-    };
-    wait_until("the cached response expires", fresh).await;
-    let shown: ConsumptionResponse = api.get(&path).await.parse();
-    assert!(shown.unowned_shards.is_empty(), "{shown:?}");
-    let totals = ConsumptionTotals { shards: 3, reported_pending: Some(7), redis_pending: Some(3) };
-    assert_eq!(shown.totals, totals);
-    let of = |id: &str| shown.members.iter().find(|member| member.member_id == id).unwrap();
-    let of_busy = of(busy.id());
-    let totals = ConsumptionTotals { shards: 2, reported_pending: Some(7), redis_pending: Some(3) };
-    assert_eq!(of_busy.totals, totals);
-    let read = &of_busy.shards[0];
-    assert_eq!((read.shard_index, read.reading, read.redis_pending), (first, true, Some(3)));
-    assert_eq!(
-        (read.last_delivered_id.as_deref(), read.last_acked_id.as_deref()),
-        (Some("4-0"), Some("1-0"))
-    );
-    assert_eq!(read.reported_pending, Some(7));
-    let consumers: Vec<_> =
-        read.redis_consumers.iter().map(|row| (row.consumer.as_str(), row.pending)).collect();
-    assert_eq!(consumers, [("one", 1), ("two", 2)]);
-    // Without a stream or a report, the counts are unknown rather than 0.
-    let deleted = &of_busy.shards[1];
-    assert_eq!(
-        (deleted.redis_pending, deleted.reported_pending, deleted.redis_consumers.len()),
-        (None, None, 0)
-    );
-    let totals = ConsumptionTotals { shards: 1, reported_pending: None, redis_pending: Some(0) };
-    assert_eq!(of(idle.id()).totals, totals);
-}
-
-#[tokio::test]
 async fn messages_support_paging_and_lookup() {
     let redis = RedisServer::start();
     let (_daemon, api, group) = daemon_with(&redis, 1).await;
@@ -355,7 +282,6 @@ async fn rejects_invalid_queries() {
     let group = api.create_stream("orders", 2).await;
     for (path, expected) in [
         ("offsets?x=1", "unknown query parameter \"x\": this route takes none"),
-        ("consumption?limit=1", "unknown query parameter"),
         ("history?limit=0", "limit is \"0\": expected a whole number from 1 to 1000"),
         ("history?limit=1001", "from 1 to 1000"),
         ("history?before=5", "before is \"5\": expected a stream entry ID"),
@@ -421,7 +347,7 @@ async fn history_is_readable_with_corrupt_metadata() {
     run(&redis, &format!("XADD {} * entry no-json", Keys::default().history(&group))).await;
     let history: HistoryResponse = api.get(&format!("{}/history", monitoring_path(&group))).await.parse();
     assert_eq!((history.entries.len(), &history.entries[0].entry), (2, &json!("no-json")));
-    for path in ["offsets", "consumption", "shards/0/messages"] {
+    for path in ["offsets", "shards/0/messages"] {
         let response = api.get(&format!("{}/{path}", monitoring_path(&group))).await;
         response.expect_error(ErrorCode::GroupMetadataCorrupt);
     }
@@ -435,9 +361,6 @@ async fn memory_store_reports_no_stream_data() {
     let shown = offsets(&api, &group).await;
     assert_eq!((shown.shards.len(), shown.shards[1].exists, shown.shards[1].length), (2, false, None));
     assert!(shown.shards[1].routed && shown.shards[1].consumed);
-    let consumption: ConsumptionResponse =
-        api.get(&format!("{}/consumption", monitoring_path(&group))).await.parse();
-    assert_eq!(consumption.totals, ConsumptionTotals { shards: 2, ..ConsumptionTotals::default() });
     let page = messages(&api, &group, 1, "").await;
     assert_eq!((page.exists, page.messages.len(), page.next), (false, 0, None));
     let response = api.get(&format!("{}/shards/2/messages", monitoring_path(&group))).await;
@@ -459,7 +382,7 @@ async fn reads_neither_lock_nor_write() {
         info.lines().find_map(|line| line.strip_prefix("rdb_changes_since_last_save:")).unwrap().to_owned()
     };
     let before = changes().await;
-    let paths = ["offsets", "consumption", "shards/0/messages", "shards/0/messages?id=2-0", "history"];
+    let paths = ["offsets", "shards/0/messages", "shards/0/messages?id=2-0", "history"];
     for path in paths {
         api.get(&format!("{}/{path}", monitoring_path(&group))).await.success();
     }

@@ -29,7 +29,7 @@ async fn warns_and_refuses_what_depends_on_messages() {
         let refused = run(command).await;
         assert!(refused.code == 2 && refused.stderr.contains("memory store"), "{command}: {refused:?}");
     }
-    for view in ["offsets", "consumption", "shards/0/messages"] {
+    for view in ["offsets", "shards/0/messages"] {
         let path = format!("/coord/v1/monitoring/streams/orders/groups/g/{view}");
         daemon.api().get(&path).await.expect_error(ErrorCode::InvalidRequest);
     }

@@ -81,16 +81,8 @@ async fn exercise_all_commands(api: &Api, redis: &RedisServer) {
     for group in &stream.groups {
         api.get(&format!("{}/producer-routing", rsc_testkit::group_path(group))).await.success();
         let path = monitoring_path(group);
-        for view in [
-            "members",
-            "assignments",
-            "consumption",
-            "offsets",
-            "lag",
-            "migrations",
-            "history",
-            "shards/0/messages",
-        ] {
+        for view in ["members", "assignments", "offsets", "lag", "migrations", "history", "shards/0/messages"]
+        {
             api.get(&format!("{path}/{view}")).await.success();
         }
     }

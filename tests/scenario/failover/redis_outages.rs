@@ -233,7 +233,7 @@ async fn timed_request(api: Api, wave: usize, at: usize, heartbeat: HeartbeatReq
         12 => post(format!("/coord/v1/streams/new-{wave}-{at}"), &json!({"requestedBy": "test"})),
         13 => post("/coord/v1/streams/orders/scale".to_owned(), &admin_body),
         14 => api.request(Method::DELETE, &group_path(&idle)).json(&admin_body),
-        _ => get(format!("{}/consumption", monitoring_path(&orders))),
+        _ => get(format!("{}/assignments", monitoring_path(&orders))),
     };
     let sent_at = Instant::now();
     let response = api.send(request).await;

@@ -17,12 +17,11 @@ const QUERY: MessagesQuery = MessagesQuery {
 
 async fn run_all_queries(coordinator: &Coordinator, group: &GroupKey) {
     coordinator.offsets(group).await.unwrap();
-    coordinator.consumption(group).await.unwrap();
     coordinator.messages(group, &QUERY).await.unwrap();
     coordinator.history(group, None, 10).await.unwrap();
 }
 
-const CALLS: [&str; 4] = ["shard_views", "pending_by_consumer", "messages", "history"];
+const CALLS: [&str; 3] = ["shard_views", "messages", "history"];
 
 #[test]
 fn caches_identical_queries() {
@@ -79,20 +78,19 @@ fn limits_concurrent_queries() {
         for group in &groups {
             create(&coordinator, group, 1).await;
         }
-        store.block("pending_by_consumer");
-        let queries = join_all(groups.iter().map(|group| coordinator.consumption(group)));
+        store.block("shard_views");
+        let queries = join_all(groups.iter().map(|group| coordinator.offsets(group)));
         let release = async {
-            eventually("four queries are running", || async { store.calls("pending_by_consumer") >= 4 })
-                .await;
+            eventually("four queries are running", || async { store.calls("shard_views") >= 4 }).await;
             for _ in 0..100 {
                 tokio::task::yield_now().await;
             }
-            assert_eq!(store.calls("pending_by_consumer"), 4);
-            store.unblock("pending_by_consumer");
+            assert_eq!(store.calls("shard_views"), 4);
+            store.unblock("shard_views");
         };
         let (responses, ()) = tokio::join!(queries, release);
         assert!(responses.iter().all(Result::is_ok));
-        assert_eq!(store.calls("pending_by_consumer"), 9);
+        assert_eq!(store.calls("shard_views"), 9);
     });
 }
 

@@ -70,14 +70,6 @@ pub trait StreamReads: Send + Sync + 'static {
         }
     }
 
-    /// Returns each shard's pending count by consumer, or `None` if the stream or group is missing.
-    async fn pending_by_consumer(
-        &self,
-        stream_prefix: &str,
-        consumer_group: &str,
-        shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError>;
-
     /// Reads messages from a shard. A page has at most 4 MiB, and a larger message is shortened.
     async fn messages(
         &self,

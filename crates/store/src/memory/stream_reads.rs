@@ -35,15 +35,6 @@ impl StreamReads for MemoryStore {
         Ok(ShardSet::new())
     }
 
-    async fn pending_by_consumer(
-        &self,
-        _: &str,
-        _: &str,
-        shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError> {
-        Ok(shards.iter().map(|shard| (shard, None)).collect())
-    }
-
     async fn messages(&self, _: &str, _: u32, _: &MessageRange) -> Result<MessagePage, StoreError> {
         Ok(MessagePage::default())
     }

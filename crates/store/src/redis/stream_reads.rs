@@ -114,39 +114,6 @@ impl StreamReads for RedisStore {
         Ok(found)
     }
 
-    async fn pending_by_consumer(
-        &self,
-        stream_prefix: &str,
-        consumer_group: &str,
-        shards: &ShardSet,
-    ) -> Result<BTreeMap<u32, Option<Vec<(String, u64)>>>, StoreError> {
-        let shards: Vec<u32> = shards.iter().collect();
-        let mut pending = BTreeMap::new();
-        for batch in shards.chunks(BATCH_SIZE) {
-            let commands: Vec<_> = batch
-                .iter()
-                .map(|shard| {
-                    let key = shard_key(stream_prefix, *shard);
-                    let command = redis::cmd("XPENDING").arg(&key).arg(consumer_group).to_owned();
-                    (key, command)
-                })
-                .collect();
-            for (shard, reply) in batch.iter().zip(self.monitoring_pipeline("pending", &commands).await?) {
-                let by_consumer = match reply {
-                    Ok(reply) => Some(parse_consumers(reply)?),
-                    Err(server_error) if matches!(server_error.code.as_str(), "NOGROUP" | "WRONGTYPE") => {
-                        None
-                    }
-                    Err(server_error) => {
-                        return Err(server_error.with_key(&shard_key(stream_prefix, *shard)).into_error());
-                    }
-                };
-                pending.insert(*shard, by_consumer);
-            }
-        }
-        Ok(pending)
-    }
-
     async fn messages(
         &self,
         stream_prefix: &str,
@@ -335,16 +302,6 @@ fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
         entries_read: optional(read, |read| Ok(number(read).ok()))?.flatten(),
         undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_lower_bound }),
     })
-}
-
-fn parse_consumers(value: Value) -> Result<Vec<(String, u64)>, StoreError> {
-    let [_total, _lowest, _highest, rows] = row(value)?;
-    let consumer = |value| {
-        let [name, count] = row(value)?;
-        let count = text(count)?.parse().map_err(|_| unexpected("invalid pending count"))?;
-        Ok((text(name)?, count))
-    };
-    optional(rows, list)?.unwrap_or_default().into_iter().map(consumer).collect()
 }
 
 fn parse_message(value: Value) -> Result<StreamMessage, StoreError> {

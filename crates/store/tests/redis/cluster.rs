@@ -84,7 +84,6 @@ async fn routes_groups_and_shards_to_every_master() {
         "{checks:?}"
     );
     assert_eq!(store.existing_streams("orders", 0..70).await.unwrap(), shards);
-    assert_eq!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap().len(), 60);
     let times = store.shard_times("orders", &shards).await.unwrap();
     let deleted =
         store.delete_shard("orders", 7, &["billing".to_owned()], times[&7].plus(60_000)).await.unwrap();

@@ -219,7 +219,6 @@ async fn documented_permissions_are_sufficient() {
     let views = store.shard_views("orders", "billing", &shards, &shards).await.unwrap();
     let ShardView::Stream(view) = &views[&0] else { panic!("{views:?}") };
     assert!(view.memory_bytes.is_some());
-    assert!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap()[&0].is_some());
     let layout = rsc_protocol::ordering::ShardLayout { epoch: 2, shard_count: 1, previous_shard_count: 1 };
     assert_eq!(store.fences("orders", &shards, Some(layout), Some("billing")).await.unwrap()[&0].epoch(), 2);
     store.existing_streams("orders", 0..3).await.unwrap();

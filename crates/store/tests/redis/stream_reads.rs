@@ -84,17 +84,15 @@ async fn reports_wrong_type_and_denied_commands() {
     let expected = MessagePage { key_type: Some("string".into()), ..MessagePage::default() };
     assert_eq!(page, expected);
     let shards = ShardSet::from([0]);
-    assert_eq!(store.pending_by_consumer("orders", "billing", &shards).await.unwrap()[&0], None);
     assert!(store.existing_streams("orders", 0..3).await.unwrap().is_empty());
 
     run(&server, "DEL orders:0");
     run(&server, "XADD orders:0 1-0 f v");
     run(&server, "ACL SETUSER default -memory");
     assert_eq!(stream(&store, true).await.memory_bytes, None);
-    run(&server, "ACL SETUSER default -xinfo -xpending -xrange -type");
+    run(&server, "ACL SETUSER default -xinfo -xrange -type");
     let errors = [
         store.shard_views("orders", "billing", &shards, &shards).await.unwrap_err(),
-        store.pending_by_consumer("orders", "billing", &shards).await.unwrap_err(),
         store.messages("orders", 0, &everything).await.unwrap_err(),
         store.existing_streams("orders", 0..3).await.unwrap_err(),
     ];
@@ -125,26 +123,14 @@ async fn reads_work_on_replica() {
     // A replica would reject any write.
     run(&server, "REPLICAOF 127.0.0.1 1");
     stream(&store, true).await;
-    store.pending_by_consumer("orders", "billing", &ShardSet::from([0])).await.unwrap();
     assert_eq!(store.existing_streams("orders", 0..3).await.unwrap(), ShardSet::from([0]));
 }
 
 #[tokio::test]
-async fn counts_pending_entries_by_consumer() {
+async fn finds_existing_streams_across_batches() {
     let server = RedisServer::start();
     let store = store(server.url());
     store.provision("orders", "billing", &ShardSet::from([0, 1])).await.unwrap();
-    for entry in 1..=5 {
-        run(&server, &format!("XADD {KEY} {entry}-0 f v"));
-    }
-    run(&server, &format!("XREADGROUP GROUP billing one COUNT 2 STREAMS {KEY} >"));
-    run(&server, &format!("XREADGROUP GROUP billing two COUNT 9 STREAMS {KEY} >"));
-    let shards = ShardSet::from(0..600);
-    let pending = store.pending_by_consumer("orders", "billing", &shards).await.unwrap();
-    assert_eq!(pending.len(), 600);
-    assert_eq!(pending[&0], Some(vec![("one".to_owned(), 2), ("two".to_owned(), 3)]));
-    assert_eq!((&pending[&1], &pending[&2]), (&Some(vec![]), &None));
-    assert_eq!(store.pending_by_consumer("orders", "audit", &shards).await.unwrap()[&0], None);
     assert_eq!(store.existing_streams("orders", 0..600).await.unwrap(), ShardSet::from([0, 1]));
     assert_eq!(store.existing_streams("orders", 1..600).await.unwrap(), ShardSet::from([1]));
 }

@@ -11,8 +11,6 @@ pub(crate) async fn reports_missing_streams_as_absent(fixture: &Backend) {
     let shards = ShardSet::from([1, 700]);
     let views = fixture.store.shard_views("orders", "billing", &shards, &shards).await.unwrap();
     assert_eq!(views.into_iter().collect::<Vec<_>>(), [(1, ShardView::Absent), (700, ShardView::Absent)]);
-    let pending = fixture.store.pending_by_consumer("orders", "billing", &shards).await.unwrap();
-    assert_eq!(pending.into_iter().collect::<Vec<_>>(), [(1, None), (700, None)]);
     assert!(fixture.store.existing_streams("orders", 0..1000).await.unwrap().is_empty());
     let everything =
         MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: false, limit: 5 };
