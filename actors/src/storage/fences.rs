@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use rsc_core::resharding::used_shard_limit;
 use rsc_core::{Group, KeyOrder, ShardFence, ShardSet, WatermarkRaise};
+use rsc_protocol::backoff::Backoff;
 use rsc_protocol::keys::fence_key;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
@@ -118,7 +119,8 @@ pub(crate) async fn await_progress(
     let (prefix, name) = (group.stream_prefix(), group.consumer_group());
     let measure =
         async |shards: &ShardSet| read(services, prefix, shards, Some(ordering.layout), Some(name)).await;
-    let (deadline, mut interval) = (Instant::now() + MAX_WAIT, MIN_POLL_INTERVAL);
+    let deadline = Instant::now() + MAX_WAIT;
+    let mut poll_interval = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     let mut fences = measure(read_set).await?;
     loop {
         if let Some(raise) = ordering.measure(&fences) {
@@ -127,8 +129,7 @@ pub(crate) async fn await_progress(
         if Instant::now() >= deadline {
             return Ok(None);
         }
-        tokio::time::sleep(interval).await;
-        interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        tokio::time::sleep(poll_interval.next_delay()).await;
         // Every blocking shard has to finish, so it is enough to poll until the first busy one.
         for shard in ordering.waiting_for(&fences).iter() {
             fences.extend(measure(&ShardSet::from_iter([shard])).await?);

@@ -7,6 +7,7 @@
 pub mod admin;
 pub mod audit;
 pub mod auth;
+pub mod backoff;
 pub mod controls;
 mod counters;
 pub mod diagnostics;

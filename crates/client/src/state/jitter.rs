@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const MAX_DOUBLINGS: u32 = 16;
+use rsc_protocol::backoff::jitter;
 
 /// A seeded pseudo-random generator, so that simulations are reproducible.
 #[derive(Clone, Debug)]
@@ -20,12 +20,6 @@ impl Jitter {
         Jitter { state }
     }
 
-    /// Returns a jittered exponential backoff: `first` after one failure, doubling up to `max`.
-    pub(crate) fn backoff(&mut self, first: Duration, failures: u32, max: Duration) -> Duration {
-        let doubled = first.saturating_mul(1 << failures.saturating_sub(1).min(MAX_DOUBLINGS));
-        self.spread(doubled.min(max.max(first)))
-    }
-
     /// Scales `backoff` by a random factor between 0.5 and 1.5.
     pub(crate) fn spread(&mut self, backoff: Duration) -> Duration {
         // SplitMix64.
@@ -35,7 +29,12 @@ impl Jitter {
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^= mixed >> 31;
         let thousandths = u32::try_from(mixed % 1_000).unwrap_or_default();
-        backoff / 2 + backoff * thousandths / 1_000
+        jitter(backoff, f64::from(thousandths) / 1_000.0)
+    }
+
+    /// Returns a random duration between zero and `max`.
+    pub(crate) fn up_to(&mut self, max: Duration) -> Duration {
+        self.spread(max).saturating_sub(max / 2)
     }
 }
 
@@ -44,16 +43,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backoff_is_capped_and_depends_on_seed() {
-        let (first, max) = (Duration::from_millis(500), Duration::from_secs(3));
-        let mut jitter = Jitter::new("a");
-        for (failures, about) in [(1, 500), (2, 1_000), (3, 2_000), (4, 3_000), (200, 3_000)] {
-            let backoff = jitter.backoff(first, failures, max).as_millis();
-            assert!((about / 2..about * 3 / 2).contains(&backoff), "{failures}: {backoff}");
-        }
+    fn depends_only_on_seed() {
         let backoff = |seed: &str| {
             let mut jitter = Jitter::new(seed);
-            [0; 4].map(|_| jitter.spread(first))
+            [0; 4].map(|_| jitter.spread(Duration::from_millis(500)))
         };
         assert_eq!(backoff("a"), backoff("a"));
         assert_ne!(backoff("a"), backoff("b"));

@@ -19,9 +19,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use rand::RngExt;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, RedisError, RedisResult, Value};
+use rsc_protocol::backoff::jitter;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -409,7 +409,7 @@ impl Connection {
                     tracing::warn!(address = %self.target, %error, "cannot connect to redis");
                 }
                 inner.failure_logged |= !suppress_warnings;
-                let backoff = RECONNECT_BACKOFF.mul_f64(rand::rng().random_range(0.5..1.5));
+                let backoff = jitter(RECONNECT_BACKOFF, rand::random());
                 inner.state = State::Failed { error: error.clone(), until: Instant::now() + backoff };
                 Err(error)
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use rand::RngExt;
+use rsc_protocol::backoff::Backoff;
 use thiserror::Error;
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -183,8 +184,12 @@ impl Attempt {
     fn backoff(&self) -> Duration {
         let (options, slot) = (self.options(), &self.taken.slot);
         let is_permanent = slot.failure.as_ref().is_some_and(|failure| failure.is_permanent);
-        let doublings = if is_permanent { u64::MAX } else { slot.attempts.saturating_sub(1) };
-        let delay = options.retry_delay.saturating_mul(1 << doublings.min(31)).min(options.redeliver_after);
+        let delay = if is_permanent {
+            options.redeliver_after
+        } else {
+            let retries = u32::try_from(slot.attempts.saturating_sub(1)).unwrap_or(u32::MAX);
+            Backoff::new(options.retry_delay, options.redeliver_after).delay_after(retries)
+        };
         delay.mul_f64(rand::rng().random_range(0.8..=1.0))
     }
 

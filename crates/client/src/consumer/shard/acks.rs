@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use ::redis::Cmd;
+use rsc_protocol::backoff::Backoff;
 use rsc_redis::CommandError;
 use tokio::time::{sleep, timeout};
 
@@ -68,7 +69,7 @@ fn ids_with(batch: &[(MessageId, Disposition)], wanted: Disposition) -> Vec<Mess
 /// Retrying is safe because acknowledgements are idempotent.
 async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[MessageId]) -> bool {
     let (context, stream) = (&session.context, session.key());
-    let mut backoff = INITIAL_BACKOFF;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while !ids.is_empty() {
         let failure = match fence::send(session, &command(context, stream, disposition, ids)).await {
             // The process may have paused after the lease check, so a new owner may already have
@@ -96,12 +97,11 @@ async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: 
             }
         }
         context.redis_activity.record_failure();
-        if backoff == INITIAL_BACKOFF && session.lease.is_valid() {
+        if backoff.retries() == 0 && session.lease.is_valid() {
             let error = describe_failure(session, failure);
             tracing::warn!(stream, %error, "acknowledgement failed; retrying");
         }
-        sleep(backoff).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        sleep(backoff.next_delay()).await;
     }
     true
 }

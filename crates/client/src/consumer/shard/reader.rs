@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
-use rand::RngExt;
+use rsc_protocol::backoff::{Backoff, jitter};
 use rsc_protocol::keys::fence_key;
 use rsc_redis::{CommandError, ConnectionRole};
 
@@ -30,11 +30,6 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_IDLE: Duration = Duration::from_secs(1);
 
-/// Scales a delay by 0.5 to 1.5, so that readers do not all reconnect at once.
-fn jitter(backoff: Duration) -> Duration {
-    backoff.mul_f64(rand::rng().random_range(0.5..1.5))
-}
-
 /// The way a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
@@ -51,8 +46,8 @@ pub(crate) struct Reader<'a> {
     has_taken_over: bool,
     /// The scan in progress, if any.
     scan: Option<PendingScan>,
-    backoff: Duration,
-    poll_interval: Duration,
+    backoff: Backoff,
+    poll_interval: Backoff,
     /// The maximum read size. It starts small because the size of the messages is unknown, and is
     /// halved after a lost reply, which may have been too large to arrive within the timeout.
     batch_size: usize,
@@ -89,8 +84,8 @@ impl<'a> Reader<'a> {
             arrivals: arrivals.subscribe(context, session.key()),
             has_taken_over: false,
             scan: Some(PendingScan::full()),
-            backoff: INITIAL_BACKOFF,
-            poll_interval: MIN_POLL_INTERVAL,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            poll_interval: Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
             batch_size: 1,
             growth: 4,
             expects_messages: true,
@@ -124,7 +119,10 @@ impl<'a> Reader<'a> {
         let reading = async {
             while session.lease.phase() == Phase::Reading {
                 match self.step().await {
-                    Ok(()) => (self.backoff, self.last_error_kind) = (INITIAL_BACKOFF, None),
+                    Ok(()) => {
+                        self.backoff.reset();
+                        self.last_error_kind = None;
+                    }
                     Err(failure) => self.recover(failure).await,
                 }
             }
@@ -244,7 +242,9 @@ impl<'a> Reader<'a> {
             session.record_empty_read();
             return Ok(true);
         };
-        (self.known_up_to, self.cursor, self.poll_interval) = (last, Cursor::At(last), MIN_POLL_INTERVAL);
+        self.known_up_to = last;
+        self.cursor = Cursor::At(last);
+        self.poll_interval.reset();
         let messages = slots.len();
         context.metrics.read(messages);
         self.grow_batch(messages);
@@ -351,8 +351,7 @@ impl<'a> Reader<'a> {
         if self.cursor == Cursor::Unknown {
             self.cursor = self.query_cursor().await?;
         }
-        let poll = self.poll_interval;
-        self.poll_interval = (poll * 2).min(MAX_POLL_INTERVAL);
+        let poll = self.poll_interval.next_delay();
         // Reading regularly also detects a moved cursor and an unreachable Redis.
         let until_scan = self.redeliver_at.saturating_sub(context.clock.now());
         let max = context.options.block.min(until_scan).min(self.session.lease.member.duration() / 2);
@@ -420,8 +419,7 @@ impl<'a> Reader<'a> {
             tracing::warn!(stream, %error, "shard read failed; retrying");
         }
         self.last_error_kind = Some(kind);
-        let backoff = jitter(self.backoff);
-        self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
+        let backoff = jitter(self.backoff.next_delay(), rand::random());
         self.while_reading(tokio::time::sleep(backoff)).await;
     }
 
@@ -469,22 +467,4 @@ pub(crate) fn read_command(context: &Context, key: &str, count: usize, after: &s
     command.arg("GROUP").arg(context.group.consumer_group()).arg(&context.consumer_name);
     command.arg("COUNT").arg(count).arg("STREAMS").arg(key).arg(after);
     command
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn jitter_spreads_retries() {
-        let delays: Vec<Duration> = (0..200).map(|_| jitter(MAX_BACKOFF)).collect();
-        assert!(
-            delays.iter().all(|backoff| (MAX_BACKOFF / 2..MAX_BACKOFF * 3 / 2).contains(backoff)),
-            "{delays:?}"
-        );
-        let within_50ms = |of: &Duration| {
-            delays.iter().filter(|backoff| backoff.abs_diff(*of) < Duration::from_millis(50)).count()
-        };
-        assert!(delays.iter().all(|backoff| within_50ms(backoff) < 60), "{delays:?}");
-    }
 }

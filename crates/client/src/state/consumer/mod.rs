@@ -13,6 +13,7 @@ mod shards;
 
 use std::time::Duration;
 
+use rsc_protocol::backoff::Backoff;
 use rsc_protocol::{
     AssignedShard, CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, MetadataVersion,
     PROTOCOL_VERSION, Status,
@@ -415,11 +416,14 @@ impl ConsumerState {
     }
 
     fn schedule_retry(&mut self, now: Duration, retry_after: Duration) {
+        // The maximum follows the heartbeat interval, which the coordinator can change.
+        let initial = self.settings.retry_backoff;
+        let delay = Backoff::new(initial, self.interval.max(initial)).delay_after(self.failures);
         self.failures = self.failures.saturating_add(1);
-        let backoff = self.jitter.backoff(self.settings.retry_backoff, self.failures, self.interval);
+        let backoff = self.jitter.spread(delay);
         // Add up to 50%, so that clients with the same `Retry-After` do not retry together.
         let requested = retry_after.min(self.interval);
-        let requested = requested + self.jitter.spread(requested).saturating_sub(requested / 2) / 2;
+        let requested = requested + self.jitter.up_to(requested) / 2;
         let wanted = backoff.max(requested);
         let backoff = self.lease.until().map_or(wanted, |until| {
             // Fit several retries into the remaining lease, but keep a minimum delay.

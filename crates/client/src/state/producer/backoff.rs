@@ -2,41 +2,38 @@
 
 use std::time::Duration;
 
+use rsc_protocol::backoff::Backoff;
+
 use crate::state::jitter::Jitter;
 
-/// Exponential backoff with jitter.
+/// Schedules the retries of routing requests.
 #[derive(Clone, Debug)]
-pub(crate) struct Backoff {
-    jitter: Jitter,
+pub(crate) struct RoutingRetry {
+    pub(super) jitter: Jitter,
     retry_backoff: Duration,
     max_backoff: Duration,
     request_timeout: Duration,
-    failures: u32,
+    backoff: Backoff,
 }
 
-impl Backoff {
+impl RoutingRetry {
     pub(crate) fn new(
         seed: u64,
         retry_backoff: Duration,
         max_backoff: Duration,
         request_timeout: Duration,
     ) -> Self {
-        Backoff {
+        RoutingRetry {
             jitter: Jitter::new(&seed.to_string()),
             retry_backoff,
             max_backoff,
             request_timeout,
-            failures: 0,
+            backoff: Backoff::new(retry_backoff, max_backoff),
         }
     }
 
     pub(crate) fn succeeded(&mut self) {
-        self.failures = 0;
-    }
-
-    /// Returns a random duration between zero and `max`.
-    pub(crate) fn up_to(&mut self, max: Duration) -> Duration {
-        self.jitter.spread(max).saturating_sub(max / 2)
+        self.backoff.reset();
     }
 
     /// Returns the time of the next attempt.
@@ -49,24 +46,22 @@ impl Backoff {
         retry_after: Option<Duration>,
         until: Option<Duration>,
     ) -> Duration {
-        let doubled = self.retry_backoff.saturating_mul(2_u32.saturating_pow(self.failures.min(16)));
-        let backoff = doubled.min(self.max_backoff);
-        self.failures = self.failures.saturating_add(1);
-        let own = now.saturating_add(backoff / 2).saturating_add(self.up_to(backoff));
+        let backoff = self.backoff.next_delay();
+        let own = now.saturating_add(self.jitter.spread(backoff));
         let wanted = retry_after.map_or(own, |after| {
-            own.max(now.saturating_add(after).saturating_add(self.up_to(self.retry_backoff)))
+            own.max(now.saturating_add(after).saturating_add(self.jitter.up_to(self.retry_backoff)))
         });
-        let spread = self.up_to(self.request_timeout);
+        let spread = self.jitter.up_to(self.request_timeout);
         match until.filter(|until| now < *until) {
             Some(until) => {
                 let last_chance = until.saturating_sub(self.request_timeout).saturating_sub(spread);
                 // Keep a minimum delay even if the routing is about to expire.
-                let min =
-                    now.saturating_add(self.retry_backoff / 2).saturating_add(self.up_to(self.retry_backoff));
+                let min = now.saturating_add(self.jitter.spread(self.retry_backoff));
                 wanted.min(last_chance.max(min))
             }
             None => {
-                let max_wait = now.saturating_add(self.max_backoff).saturating_add(self.up_to(backoff));
+                let max_wait =
+                    now.saturating_add(self.max_backoff).saturating_add(self.jitter.up_to(backoff));
                 wanted.min(max_wait)
             }
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
 
-use self::backoff::Backoff;
+use self::backoff::RoutingRetry;
 use self::cache::{CachedRouting, Refresh};
 use self::queues::{Lease, Queues, Route};
 
@@ -183,7 +183,7 @@ pub struct ProducerState {
     cached: Option<CachedRouting>,
     adopted: Option<Adopted>,
     refresh: Refresh,
-    backoff: Backoff,
+    backoff: RoutingRetry,
     queues: Queues,
 }
 
@@ -196,7 +196,7 @@ impl ProducerState {
             cached: None,
             adopted: None,
             refresh: Refresh::default(),
-            backoff: Backoff::new(
+            backoff: RoutingRetry::new(
                 settings.seed,
                 settings.retry_backoff,
                 settings.max_backoff,
@@ -291,7 +291,7 @@ impl ProducerState {
                 if let BatchOutcome::Fenced(layout) = outcome {
                     self.adopt(layout);
                 }
-                self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff, actions);
+                self.queues.on_reply(now, shard, &unsent, outcome, &mut self.backoff.jitter, actions);
             }
             ProducerEvent::Close => self.queues.is_closed = true,
         }
@@ -357,7 +357,7 @@ impl ProducerState {
     fn on_refreshed(&mut self, now: Duration, sent_at: Duration, actions: &mut Vec<ProducerAction>) {
         self.backoff.succeeded();
         let next = self.cached.as_ref().map_or(now, |cached| {
-            cached.refresh_at().saturating_sub(self.backoff.up_to(cached.refresh_jitter()))
+            cached.refresh_at().saturating_sub(self.backoff.jitter.up_to(cached.refresh_jitter()))
         });
         self.refresh.schedule(next.max(now + self.settings.retry_backoff));
         self.queues.on_refreshed(sent_at);

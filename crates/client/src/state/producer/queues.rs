@@ -7,19 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use rsc_protocol::backoff::Backoff;
 use rsc_protocol::hash::shard_of;
 use rsc_protocol::ordering::ShardLayout;
 
-use super::backoff::Backoff;
 use super::{Batch, BatchOutcome, ProducerAction, RouteError, Submission};
+use crate::state::jitter::Jitter;
 
 /// Limits how long one batch blocks Redis.
 const MAX_BATCH_MESSAGES: usize = 1_000;
 /// A larger message is sent alone, so a message that exceeds a limit of Redis fails alone.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(500);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// Maps keys to shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -91,7 +91,8 @@ struct Shard {
     moved: Queue,
     /// An empty batch only raises the fence.
     in_flight: Option<Vec<Queued>>,
-    backoff: Duration,
+    /// Consecutive batches that had to be retried.
+    retries: u32,
     retry_at: Option<Duration>,
     /// When the stream was found missing. The shard waits for routing requested since then.
     missing_since: Option<Duration>,
@@ -147,14 +148,14 @@ impl Queues {
         index: u32,
         unsent: &[u64],
         outcome: BatchOutcome,
-        jitter: &mut Backoff,
+        jitter: &mut Jitter,
         actions: &mut Vec<ProducerAction>,
     ) {
         let Some(shard) = self.shards.get_mut(&index) else { return };
         let Some(mut batch) = shard.in_flight.take() else { return };
         let is_raise = batch.is_empty();
         batch.retain(|queued| unsent.binary_search(&queued.message.publish_id).is_ok());
-        let last_backoff = std::mem::take(&mut shard.backoff);
+        let retries = std::mem::take(&mut shard.retries);
         match outcome {
             BatchOutcome::Done if is_raise => drop(self.raised.insert(index)),
             BatchOutcome::Failed if is_raise => {
@@ -162,8 +163,8 @@ impl Queues {
             }
             BatchOutcome::Done | BatchOutcome::Failed | BatchOutcome::Fenced(_) => {}
             BatchOutcome::Retry => {
-                shard.backoff = (last_backoff * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
-                shard.retry_at = Some(now + shard.backoff / 2 + jitter.up_to(shard.backoff));
+                shard.retries = retries.saturating_add(1);
+                shard.retry_at = Some(now + jitter.spread(RETRY_BACKOFF.delay_after(retries)));
             }
             BatchOutcome::NoStream => {
                 let retried = batch.extract_if(.., |queued| queued.found_no_stream);

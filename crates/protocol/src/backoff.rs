@@ -1,0 +1,75 @@
+//! Exponential backoff and jitter, shared by the coordinator and its clients.
+//!
+//! The caller supplies the random numbers, so that simulations can use a seeded generator.
+
+use std::time::Duration;
+
+/// A sequence of delays that double up to a maximum.
+#[derive(Clone, Copy, Debug)]
+pub struct Backoff {
+    initial: Duration,
+    max: Duration,
+    retries: u32,
+}
+
+impl Backoff {
+    /// Creates a sequence that starts at `initial`. No delay exceeds `max`.
+    #[must_use]
+    pub const fn new(initial: Duration, max: Duration) -> Self {
+        Backoff { initial, max, retries: 0 }
+    }
+
+    /// Returns the next delay of the sequence.
+    pub fn next_delay(&mut self) -> Duration {
+        let delay = self.delay_after(self.retries);
+        self.retries = self.retries.saturating_add(1);
+        delay
+    }
+
+    /// Returns the delay that follows `retries` earlier ones, for callers that keep their own count.
+    #[must_use]
+    pub fn delay_after(&self, retries: u32) -> Duration {
+        self.initial.saturating_mul(2_u32.saturating_pow(retries)).min(self.max)
+    }
+
+    /// Returns the number of delays since the start or the last reset.
+    #[must_use]
+    pub fn retries(&self) -> u32 {
+        self.retries
+    }
+
+    /// Restarts the sequence.
+    pub fn reset(&mut self) {
+        self.retries = 0;
+    }
+}
+
+/// Scales `delay` by 0.5 to 1.5, so that clients do not retry together. `random` is in `0.0..1.0`.
+#[must_use]
+pub fn jitter(delay: Duration, random: f64) -> Duration {
+    Duration::try_from_secs_f64(delay.as_secs_f64() * (0.5 + random)).unwrap_or(delay)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn doubles_up_to_maximum_until_reset() {
+        let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(3));
+        for expected in [500, 1_000, 2_000, 3_000, 3_000] {
+            assert_eq!(backoff.next_delay().as_millis(), expected);
+        }
+        assert_eq!(backoff.delay_after(u32::MAX).as_millis(), 3_000);
+        backoff.reset();
+        assert_eq!(backoff.next_delay().as_millis(), 500);
+    }
+
+    #[test]
+    fn jitter_scales_delay_without_overflow() {
+        for (random, expected) in [(0.0, 500), (0.5, 1_000), (0.999, 1_499)] {
+            assert_eq!(jitter(Duration::from_secs(1), random), Duration::from_millis(expected));
+        }
+        assert_eq!(jitter(Duration::MAX, 0.9), Duration::MAX);
+    }
+}
