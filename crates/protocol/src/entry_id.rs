@@ -81,6 +81,13 @@ impl<'de> Deserialize<'de> for EntryId {
     }
 }
 
+#[cfg(feature = "redis")]
+impl redis::ToRedisArgs for EntryId {
+    fn write_redis_args<W: ?Sized + redis::RedisWrite>(&self, out: &mut W) {
+        out.write_arg_fmt(self);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

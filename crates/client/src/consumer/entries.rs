@@ -1,7 +1,8 @@
 //! Stream entries, and parsers for replies to Redis stream commands.
 
-use ::redis::{RedisWrite, ToRedisArgs, Value};
+use ::redis::Value;
 use rsc_protocol::envelope;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{RedisClientError, text, unexpected};
 
 /// Estimates of the memory that a buffered message and each of its fields need beyond their data.
@@ -15,7 +16,7 @@ pub(crate) type Field = (Vec<u8>, Vec<u8>);
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) id: String,
-    pub(crate) position: MessageId,
+    pub(crate) position: EntryId,
     /// The reserved fields (protocol: "Message envelope").
     pub(crate) envelope: Vec<Field>,
     /// The application's fields.
@@ -25,10 +26,10 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn new(id: String, mut fields: Vec<Field>) -> Self {
+    pub(crate) fn new(position: EntryId, mut fields: Vec<Field>) -> Self {
         let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
         let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Entry { position: MessageId::parse(&id), id, envelope, fields, size: data + ENTRY_OVERHEAD }
+        Entry { id: position.to_string(), position, envelope, fields, size: data + ENTRY_OVERHEAD }
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.
@@ -48,40 +49,16 @@ pub(crate) fn find_field<'a>(fields: &'a [Field], name: &str) -> Option<&'a [u8]
     fields.iter().rev().find(|(field, _)| field == name.as_bytes()).map(|(_, value)| value.as_slice())
 }
 
-/// A stream entry ID, ordered numerically.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct MessageId(u64, u64);
-
-impl MessageId {
-    /// Parses an ID. Invalid parts are read as 0.
-    pub(crate) fn parse(id: &str) -> Self {
-        let (millis, number) = id.split_once('-').unwrap_or((id, "0"));
-        MessageId(millis.parse().unwrap_or_default(), number.parse().unwrap_or_default())
-    }
-
-    /// Returns the start of the range after this ID. Redis rejects such a range after the highest
-    /// possible ID, so that range contains the ID itself.
-    pub(crate) fn range_after(self) -> String {
-        if self == MessageId(u64::MAX, u64::MAX) { self.to_string() } else { format!("({self}") }
-    }
-}
-
-impl std::fmt::Display for MessageId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}", self.0, self.1)
-    }
-}
-
-impl ToRedisArgs for MessageId {
-    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
-        out.write_arg_fmt(self);
-    }
+/// Returns the start of the range after `id`. Redis rejects such a range after the highest possible
+/// ID, so that range contains the ID itself.
+pub(crate) fn range_after(id: EntryId) -> String {
+    if id == EntryId::MAX { id.to_string() } else { format!("({id}") }
 }
 
 /// One row of `XINFO GROUPS`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct GroupInfo {
-    pub(crate) last_delivered: MessageId,
+    pub(crate) last_delivered: EntryId,
     /// The number of undelivered messages, if Redis knows it.
     pub(crate) lag: Option<u64>,
 }
@@ -89,7 +66,7 @@ pub(crate) struct GroupInfo {
 /// One row of `XPENDING`.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingEntry {
-    pub(crate) id: MessageId,
+    pub(crate) id: EntryId,
     /// Empty after `XNACK`.
     pub(crate) consumer: String,
     /// Milliseconds since the last delivery; negative after `XNACK`.
@@ -137,7 +114,7 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
         fields.push((bytes(name)?, bytes(value)?));
     }
-    Ok(Some(Entry::new(text(id)?, fields)))
+    Ok(Some(Entry::new(entry_id(id)?, fields)))
 }
 
 /// Parses the extended form of an `XPENDING` reply.
@@ -146,7 +123,7 @@ pub(crate) fn parse_pending(reply: Value) -> Result<Vec<PendingEntry>, RedisClie
         let [id, consumer, idle, count]: [Value; 4] =
             sequence(row)?.try_into().map_err(|_| unexpected("expected four elements in an XPENDING row"))?;
         Ok(PendingEntry {
-            id: MessageId::parse(&text(id)?),
+            id: entry_id(id)?,
             consumer: text(consumer)?,
             idle: integer(&idle)?,
             count: u64::try_from(integer(&count)?).unwrap_or_default(),
@@ -181,7 +158,7 @@ pub(crate) fn parse_group(reply: Value, group: &str) -> Result<Option<GroupInfo>
         for (field, value) in pairs(row)? {
             match field.as_str() {
                 "name" => name = text(value)?,
-                "last-delivered-id" => found.last_delivered = MessageId::parse(&text(value)?),
+                "last-delivered-id" => found.last_delivered = entry_id(value)?,
                 "lag" => found.lag = integer(&value).ok().and_then(|lag| u64::try_from(lag).ok()),
                 _ => {}
             }
@@ -205,6 +182,10 @@ fn pairs(value: Value) -> Result<Vec<(String, Value)>, RedisClientError> {
 
 fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
     value.into_sequence().map_err(|_| unexpected("expected an array"))
+}
+
+fn entry_id(value: Value) -> Result<EntryId, RedisClientError> {
+    text(value)?.parse().map_err(|_| unexpected("expected an entry ID"))
 }
 
 fn integer(value: &Value) -> Result<i64, RedisClientError> {

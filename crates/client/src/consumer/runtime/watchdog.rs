@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{join, select_ok};
 use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, ErrorDetail, RedisClientError, ServerError};
 use tokio::time::sleep;
 
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
-use crate::consumer::entries::MessageId;
 use crate::consumer::shard::buffer::Disposition;
 use crate::consumer::shard::{acks, claims, reader};
 
@@ -137,7 +137,7 @@ fn explain(failure: CommandError) -> RedisClientError {
 
 /// Sends each essential command, on its usual connection, in a form that affects no message.
 async fn probe(context: &Context, key: &str, timeout: Duration) -> Result<(), CommandError> {
-    let no_message = MessageId::default();
+    let no_message = EntryId::MIN;
     let mut pending = claims::command("XPENDING", context, key);
     pending.arg("-").arg("+").arg(1);
     let reads = [reader::read_command(context, key, 1, END_OF_HISTORY), pending];

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ::redis::Cmd;
 use rsc_protocol::backoff::Backoff;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::CommandError;
 use tokio::time::{sleep, timeout};
 
@@ -17,7 +18,6 @@ use super::claims::{self, describe_failure, is_shard_missing};
 use super::fence;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
-use crate::consumer::entries::MessageId;
 use crate::consumer::options::{AckMode, FailureMode};
 
 const MAX_ACK_BATCH: usize = 512;
@@ -60,14 +60,14 @@ async fn acknowledge(session: &ShardSession) {
     }
 }
 
-fn ids_with(batch: &[(MessageId, Disposition)], wanted: Disposition) -> Vec<MessageId> {
+fn ids_with(batch: &[(EntryId, Disposition)], wanted: Disposition) -> Vec<EntryId> {
     batch.iter().filter(|(_, disposition)| *disposition == wanted).map(|(id, _)| *id).collect()
 }
 
 /// Retries until Redis gives a final reply, and returns whether the command succeeded.
 ///
 /// Retrying is safe because acknowledgements are idempotent.
-async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[MessageId]) -> bool {
+async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[EntryId]) -> bool {
     let (context, stream) = (&session.context, session.key());
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while !ids.is_empty() {
@@ -121,7 +121,7 @@ pub(crate) fn report_unacknowledged(session: &ShardSession, messages: usize, rea
 }
 
 /// Builds the command that applies `disposition` to messages of the shard `key`.
-pub(crate) fn command(context: &Context, key: &str, disposition: Disposition, ids: &[MessageId]) -> Cmd {
+pub(crate) fn command(context: &Context, key: &str, disposition: Disposition, ids: &[EntryId]) -> Cmd {
     let (name, condition) = match disposition {
         Disposition::Ack if context.use_xackdel.load(Ordering::Relaxed) => ("XACKDEL", Some("ACKED")),
         Disposition::Ack => ("XACK", None),

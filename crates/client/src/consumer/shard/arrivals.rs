@@ -9,13 +9,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::CommandError;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consumer::context::Context;
-use crate::consumer::entries::{self, MessageId};
+use crate::consumer::entries;
 
 /// `BLOCK 0` would block forever.
 const MIN_BLOCK: Duration = Duration::from_millis(1);
@@ -40,7 +41,7 @@ pub(super) struct Subscription {
 #[derive(Clone, Copy, Default)]
 struct Interest {
     /// The ID after which the reader expects messages. The watcher clears it when one arrives.
-    after: Option<MessageId>,
+    after: Option<EntryId>,
     /// Whether the current `XREAD` includes the shard.
     is_watched: bool,
 }
@@ -84,7 +85,7 @@ impl Subscription {
     /// Waits for a message after `after`, and returns whether the watcher saw one.
     ///
     /// Waits for at most `max`, or only for `poll` while the shard is not being watched.
-    pub(super) async fn wait(&self, after: MessageId, poll: Duration, max: Duration) -> bool {
+    pub(super) async fn wait(&self, after: EntryId, poll: Duration, max: Duration) -> bool {
         self.interest.send_modify(|interest| interest.after = Some(after));
         self.task.watcher.changed.notify_one();
         let mut interest = self.interest.subscribe();
@@ -149,7 +150,7 @@ impl Watcher {
     }
 
     /// Marks the shards that expect messages as watched. Returns them, and whether that is all.
-    fn watch_idle_shards(&self) -> (Vec<(String, MessageId)>, bool) {
+    fn watch_idle_shards(&self) -> (Vec<(String, EntryId)>, bool) {
         let (shards, mut idle) = (self.shards.lock(), Vec::new());
         for (key, interest) in &*shards {
             // No reader waits for this change.
@@ -169,7 +170,7 @@ impl Watcher {
         }
     }
 
-    fn wake(&self, key: &str, id: MessageId) {
+    fn wake(&self, key: &str, id: EntryId) {
         let Some(interest) = self.shards.lock().get(key).cloned() else { return };
         interest.send_modify(|interest| {
             // The reader may have read the message since the command was sent.
@@ -182,12 +183,12 @@ impl Watcher {
     /// Returns the first new message of each shard that has one.
     async fn read(
         &self,
-        shards: &[(String, MessageId)],
+        shards: &[(String, EntryId)],
         block: Duration,
-    ) -> Result<Vec<(String, MessageId)>, CommandError> {
+    ) -> Result<Vec<(String, EntryId)>, CommandError> {
         let mut command = redis::cmd("XREAD");
         command.arg("COUNT").arg(1).arg("BLOCK").arg(block.as_millis().to_string()).arg("STREAMS");
-        let (keys, ids): (Vec<&str>, Vec<MessageId>) =
+        let (keys, ids): (Vec<&str>, Vec<EntryId>) =
             shards.iter().map(|(key, id)| (key.as_str(), *id)).unzip();
         command.arg(keys).arg(ids);
         let reply = self.context.redis.blocking(&self.key, &command, block).await?;

@@ -12,7 +12,9 @@ use std::time::Duration;
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
 
-use crate::consumer::entries::{Entry, MessageId};
+use rsc_protocol::monitoring::EntryId;
+
+use crate::consumer::entries::Entry;
 
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
@@ -75,7 +77,7 @@ struct Lane {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Settled {
     /// The messages that left the buffer, in order.
-    pub(crate) finished: Vec<(MessageId, Disposition)>,
+    pub(crate) finished: Vec<(EntryId, Disposition)>,
     /// If set, the lane is blocked until [`Buffer::retry`] is called after this delay.
     pub(crate) retry_after: Option<Duration>,
 }
@@ -85,7 +87,7 @@ pub(crate) struct Settled {
 pub(crate) struct Buffer {
     lanes: HashMap<LaneId, Lane>,
     /// The lanes whose first message can be handed out, oldest message first.
-    ready: BinaryHeap<Reverse<(MessageId, LaneId)>>,
+    ready: BinaryHeap<Reverse<(EntryId, LaneId)>>,
     /// Messages that cannot enter a lane until the current lanes are empty.
     waiting: VecDeque<(LaneId, Slot)>,
     bytes: usize,
@@ -194,7 +196,7 @@ impl Buffer {
     }
 
     /// Returns the messages that were handed out by `deadline` and are still unsettled, each once.
-    pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<MessageId> {
+    pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<EntryId> {
         let slow = |lane: &mut Lane| {
             lane.taken_at.take_if(|taken_at| *taken_at <= deadline)?;
             Some(lane.slots.front()?.entry.position)
@@ -226,7 +228,7 @@ mod tests {
         let mut buffer = Buffer::default();
         for (number, key) in keys.bytes().enumerate() {
             let slot = Slot {
-                entry: Arc::new(Entry::new(format!("{number}-0"), Vec::new())),
+                entry: Arc::new(Entry::new(EntryId { milliseconds: number as u64, sequence: 0 }, Vec::new())),
                 attempts: 0,
                 stored_count: StoredCount::Exact,
                 failure: None,
@@ -286,7 +288,7 @@ mod tests {
         assert_eq!(settle(&mut buffer, &run[1], Disposition::Retry(Duration::ZERO)), Settled::default());
         take(&mut buffer, 3, &[]);
         let settled = settle(&mut buffer, &run[0], Disposition::Ack);
-        assert_eq!(settled.finished, [(MessageId::parse("0-0"), Disposition::Ack)]);
+        assert_eq!(settled.finished, [(EntryId::MIN, Disposition::Ack)]);
         take(&mut buffer, 3, &[1, 2, 3]);
     }
 }

@@ -13,12 +13,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::buffer::{Slot, StoredCount};
 use super::session::ShardSession;
 use crate::consumer::context::Context;
-use crate::consumer::entries::{self, Entry, MessageId, PendingEntry};
+use crate::consumer::entries::{self, Entry, PendingEntry};
 use crate::consumer::options::FailureMode;
 
 /// The number of rows per `XPENDING` call.
@@ -37,7 +38,7 @@ return 1";
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PendingScan {
     /// The last ID that the scan has covered.
-    pub(super) after: MessageId,
+    pub(super) after: EntryId,
     min_idle: Duration,
 }
 
@@ -49,7 +50,7 @@ impl PendingScan {
 
     /// Scans messages that have been idle for at least `min_idle`.
     pub(super) fn idle(min_idle: Duration) -> Self {
-        PendingScan { after: MessageId::default(), min_idle }
+        PendingScan { after: EntryId::MIN, min_idle }
     }
 
     /// A full scan must complete before new messages are read, to preserve shard order.
@@ -64,7 +65,7 @@ impl PendingScan {
         &mut self,
         session: &ShardSession,
         max: usize,
-        before: Option<MessageId>,
+        before: Option<EntryId>,
     ) -> Result<(Vec<PendingEntry>, bool), CommandError> {
         let min_idle_ms = i64::try_from(self.min_idle.as_millis()).unwrap_or(i64::MAX);
         let mut query = command("XPENDING", &session.context, session.key());
@@ -73,7 +74,7 @@ impl PendingScan {
             query.arg("IDLE").arg(min_idle_ms);
         }
         query
-            .arg(self.after.range_after())
+            .arg(entries::range_after(self.after))
             .arg(before.map_or("+".to_owned(), |id| format!("({id}")))
             .arg(PAGE_SIZE);
         let rows = entries::parse_pending(send(session, &query).await?).map_err(CommandError::Unknown)?;
@@ -145,8 +146,8 @@ pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Resu
 /// Acknowledges pending entries whose messages were deleted. Redis 7 does this itself.
 ///
 /// Each deletion is confirmed with `XRANGE`, because `XCLAIM` can omit a message for other reasons.
-async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<(), CommandError> {
-    let query = |id: &MessageId| ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
+async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> Result<(), CommandError> {
+    let query = |id: &EntryId| ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let queries: Vec<Cmd> = missing.iter().map(query).collect();
     let mut deleted = Vec::new();
     for (id, found) in missing.iter().zip(pipeline(session, ConnectionRole::Bulk, &queries).await) {
@@ -167,7 +168,7 @@ async fn ack_deleted(session: &ShardSession, missing: &[MessageId]) -> Result<()
 }
 
 /// Returns whether Redis confirms that a message was deleted or is not pending.
-pub(super) async fn is_no_longer_pending(session: &ShardSession, id: MessageId) -> bool {
+pub(super) async fn is_no_longer_pending(session: &ShardSession, id: EntryId) -> bool {
     let pending = command("XPENDING", &session.context, session.key()).arg(id).arg(id).arg(1).clone();
     let message = ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let replies = pipeline(session, ConnectionRole::Bulk, &[pending, message]).await;
@@ -179,7 +180,7 @@ pub(super) async fn is_no_longer_pending(session: &ShardSession, id: MessageId) 
 /// The count is set rather than incremented, so repeating the call cannot inflate it.
 pub(crate) async fn store_attempts(
     session: &ShardSession,
-    attempts: impl Iterator<Item = (MessageId, u64)>,
+    attempts: impl Iterator<Item = (EntryId, u64)>,
 ) -> Result<(), CommandError> {
     let offset = count_offset(&session.context);
     let counts = attempts.map(|(id, attempts)| (id, attempts.saturating_add(offset)));
@@ -208,13 +209,13 @@ pub(super) async fn release(session: &ShardSession, slots: Vec<Slot>) {
 pub(crate) fn claim_commands(
     context: &Context,
     key: &str,
-    counts: impl Iterator<Item = (MessageId, u64)>,
+    counts: impl Iterator<Item = (EntryId, u64)>,
 ) -> Vec<Cmd> {
-    let mut by_count: BTreeMap<u64, Vec<MessageId>> = BTreeMap::new();
+    let mut by_count: BTreeMap<u64, Vec<EntryId>> = BTreeMap::new();
     for (id, count) in counts {
         by_count.entry(count.min(i64::MAX.unsigned_abs())).or_default().push(id);
     }
-    let claim = |(count, ids): (u64, Vec<MessageId>)| {
+    let claim = |(count, ids): (u64, Vec<EntryId>)| {
         let mut claim = command("XCLAIM", context, key);
         claim.arg(&context.consumer_name).arg(0).arg(ids).arg("RETRYCOUNT").arg(count);
         claim

@@ -5,6 +5,7 @@ use std::time::Duration;
 use ::redis::{Cmd, Value};
 use rsc_protocol::backoff::{Backoff, jitter};
 use rsc_protocol::keys::fence_key;
+use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::arrivals::{Arrivals, Subscription};
@@ -13,7 +14,7 @@ use super::claims::{self, PendingScan};
 use super::fence;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
-use crate::consumer::entries::{self, MessageId};
+use crate::consumer::entries;
 use crate::consumer::lease::Phase;
 
 /// A read must be sent this long before the lease ends. A later delivery could be missed by the
@@ -60,18 +61,18 @@ pub(crate) struct Reader<'a> {
     /// The time of the next redelivery scan.
     redeliver_at: Duration,
     /// All pending messages up to this ID were read by us or seen in a full scan.
-    known_up_to: MessageId,
+    known_up_to: EntryId,
     cursor: Cursor,
     /// The first message that waits for the watermark, and its epoch. It and all later messages stay
     /// in Redis, where they use no buffer space (protocol: "Ordered streams").
-    waiting: Option<(MessageId, u64)>,
+    waiting: Option<(EntryId, u64)>,
 }
 
 /// The group's last delivered ID, after which new messages arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cursor {
     Unknown,
-    At(MessageId),
+    At(EntryId),
     /// `XINFO` is denied or disabled, so the next message has to be found by polling.
     Unavailable,
 }
@@ -91,7 +92,7 @@ impl<'a> Reader<'a> {
             expects_messages: true,
             last_error_kind: None,
             redeliver_at: context.clock.now().saturating_add(context.options.redeliver_after),
-            known_up_to: MessageId::default(),
+            known_up_to: EntryId::MIN,
             cursor: Cursor::Unknown,
             waiting: None,
         }
@@ -216,7 +217,7 @@ impl<'a> Reader<'a> {
         let session = self.session;
         let (context, stream) = (&session.context, session.key());
         let mut query = claims::command("XPENDING", context, stream);
-        query.arg(self.known_up_to.range_after()).arg("+").arg(1);
+        query.arg(entries::range_after(self.known_up_to)).arg("+").arg(1);
         let commands = [read_command(context, stream, count, ">"), query];
         let send_within = || session.lease.remaining().saturating_sub(LEASE_MARGIN);
         let mut replies =
@@ -302,7 +303,7 @@ impl<'a> Reader<'a> {
     ///
     /// Stops waiting if message `id` was deleted or is no longer pending. The watermark then follows
     /// another message of the shard, which may have a lower epoch.
-    async fn wait_for_watermark(&mut self, id: MessageId, epoch: u64) {
+    async fn wait_for_watermark(&mut self, id: EntryId, epoch: u64) {
         let session = self.session;
         let until_scan = self.redeliver_at.saturating_sub(session.context.clock.now());
         let max = if self.scan.is_some() { Duration::ZERO } else { until_scan.min(MAX_IDLE) };

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{AssignedShard, envelope};
 use tokio::sync::{Notify, watch};
 
@@ -14,7 +15,6 @@ use super::buffer::{Buffer, Disposition, LaneId, Settled, Slot};
 use super::fence::Owner;
 use super::ready::{BatchLimits, ReadyQueue};
 use crate::consumer::context::Context;
-use crate::consumer::entries::MessageId;
 use crate::consumer::lease::{Phase, ShardLease};
 use crate::consumer::options::Order;
 
@@ -40,11 +40,11 @@ struct State {
     /// Whether the session is in the ready queue.
     is_queued: bool,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
-    finished: Vec<(MessageId, Disposition)>,
+    finished: Vec<(EntryId, Disposition)>,
     /// All messages in `buffer` and `finished`.
-    in_flight: HashSet<MessageId>,
+    in_flight: HashSet<EntryId>,
     /// The earliest redelivery time of each message that was left pending.
-    retry_at: HashMap<MessageId, Duration>,
+    retry_at: HashMap<EntryId, Duration>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
     message_size: usize,
     progress: Progress,
@@ -53,8 +53,8 @@ struct State {
 /// A session's progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
-    pub(crate) last_delivered: Option<MessageId>,
-    pub(crate) last_acknowledged: Option<MessageId>,
+    pub(crate) last_delivered: Option<EntryId>,
+    pub(crate) last_acknowledged: Option<EntryId>,
     /// The time of the last successful read, including empty reads.
     pub(crate) read_at: Duration,
     /// The last time a message was handed out or settled.
@@ -244,7 +244,7 @@ impl ShardSession {
     }
 
     /// Returns whether a pending message is neither in flight nor waiting for `redeliver_after`.
-    pub(super) fn may_claim(&self, id: MessageId) -> bool {
+    pub(super) fn may_claim(&self, id: EntryId) -> bool {
         let (state, now) = (self.state.lock(), self.context.clock.now());
         !state.in_flight.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
     }
@@ -324,12 +324,12 @@ impl ShardSession {
     }
 
     /// Returns the first `max` finished messages, which stay in flight until [`Self::acknowledged`].
-    pub(super) fn unacknowledged(&self, max: usize) -> Vec<(MessageId, Disposition)> {
+    pub(super) fn unacknowledged(&self, max: usize) -> Vec<(EntryId, Disposition)> {
         self.state.lock().finished.iter().take(max).copied().collect()
     }
 
     /// Removes the first `count` finished messages. `last` is the highest ID acknowledged, if any.
-    pub(super) fn acknowledged(&self, count: usize, last: Option<MessageId>) {
+    pub(super) fn acknowledged(&self, count: usize, last: Option<EntryId>) {
         self.update(|state| {
             for (id, _) in state.finished.drain(..count) {
                 state.in_flight.remove(&id);
@@ -348,7 +348,7 @@ impl ShardSession {
     }
 
     /// See [`Buffer::take_slow`].
-    pub(crate) fn take_slow(&self, deadline: Duration) -> Vec<MessageId> {
+    pub(crate) fn take_slow(&self, deadline: Duration) -> Vec<EntryId> {
         self.state.lock().buffer.take_slow(deadline)
     }
 
@@ -360,7 +360,7 @@ impl ShardSession {
 
 impl State {
     /// Delays the redelivery of a message that is left pending.
-    fn back_off(&mut self, id: MessageId, now: Duration, delay: Duration) {
+    fn back_off(&mut self, id: EntryId, now: Duration, delay: Duration) {
         if self.retry_at.len() >= MAX_TRACKED_FAILURES {
             self.retry_at.retain(|_, until| now < *until);
         }
