@@ -10,7 +10,9 @@ mod consumer;
 mod jitter;
 mod producer;
 
-pub use consumer::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+pub use consumer::{
+    Action, Admission, ConsumerState, Event, Identity, Settings, ShardState, Termination, Watermarks,
+};
 pub use producer::{
     Batch, BatchOutcome, ProducerAction, ProducerEvent, ProducerSettings, ProducerState, RouteError,
     Submission,

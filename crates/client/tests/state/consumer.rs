@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{
+    Action, Admission, ConsumerState, Event, Identity, Settings, ShardState, Termination,
+};
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 use rsc_protocol::{
     AssignedShard, Assignment, CapacityReport, Epoch, FencingToken, HeartbeatEpoch, HeartbeatRequest,
     HeartbeatResponse, MetadataVersion, RevokingState, Status,
@@ -502,4 +506,33 @@ fn remaining_lease_caps_long_backoff() {
     let _ = consumer.handle(at(0.1), respond(&join, Status::Ok, 5, 10, &[1]));
     let attempts = retry_times(&mut consumer, 15.0);
     assert!(attempts.len() >= 4, "{attempts:?}");
+}
+
+#[test]
+fn key_watermark_lasts_until_the_next_response_and_holds_only_its_keys() {
+    let mut consumer = consumer();
+    let mut heartbeat = |second, key_watermark| {
+        let request = sent(&consumer.handle(at(second), Event::Tick)).unwrap();
+        let Event::Response(mut response) = respond(&request, Status::Ok, 1, 1, &[0]) else { unreachable!() };
+        response.watermark = Some(10);
+        response.key_watermark = key_watermark;
+        let _ = consumer.handle(at(second), Event::Response(response));
+        consumer.watermarks().clone()
+    };
+    let held = |key: &str, epoch| HeldKey { key_hash: key_hash(key.as_bytes()), epoch };
+    let held_keys = vec![held("held", 30), held("stale", 5), held("held", 20)];
+    let watermarks = heartbeat(0.0, Some(KeyWatermark { epoch: 40, held_keys }));
+    for (key, epoch, expected) in [
+        (Some("free"), 40, Admission::Start),
+        (Some("free"), 41, Admission::ShardWaits),
+        (Some("held"), 20, Admission::Start),
+        (Some("held"), 21, Admission::KeyHeld),
+        (Some("held"), 41, Admission::ShardWaits),
+        (Some("stale"), 10, Admission::Start),
+        (None, 10, Admission::Start),
+        (None, 11, Admission::ShardWaits),
+    ] {
+        assert_eq!(watermarks.admit(key.map(str::as_bytes), epoch), expected, "{key:?} at {epoch}");
+    }
+    assert_eq!(heartbeat(3.0, None).admit(Some(b"free"), 11), Admission::ShardWaits);
 }

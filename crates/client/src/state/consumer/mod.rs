@@ -10,6 +10,7 @@ mod lease;
 mod long_poll;
 mod requests;
 mod shards;
+mod watermarks;
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use self::long_poll::LongPoll;
 use self::requests::{InFlight, RequestTracker};
 pub use self::shards::ShardState;
 use self::shards::{Changes, Shards};
+pub use self::watermarks::{Admission, Watermarks};
 use super::jitter::Jitter;
 
 /// The identity that a member sends in its heartbeats.
@@ -148,8 +150,8 @@ pub struct ConsumerState {
     epoch: HeartbeatEpoch,
     version: MetadataVersion,
     token: String,
-    watermark: Option<u64>,
-    /// The assigned shards of the response that `watermark` came from.
+    watermarks: Watermarks,
+    /// The assigned shards of the response that `watermarks` came from.
     assigned: Vec<AssignedShard>,
     /// The highest epoch that a message has waited with.
     awaited_epoch: u64,
@@ -183,7 +185,7 @@ impl ConsumerState {
             epoch: HeartbeatEpoch::JOIN,
             version: MetadataVersion(0),
             token: String::new(),
-            watermark: None,
+            watermarks: Watermarks::default(),
             assigned: Vec::new(),
             awaited_epoch: 0,
             capacity,
@@ -264,13 +266,19 @@ impl ConsumerState {
     /// Returns the highest `rsc-epoch` that may be processed, or `None` if there is no limit.
     #[must_use]
     pub fn watermark(&self) -> Option<u64> {
-        self.watermark
+        self.watermarks.plain()
+    }
+
+    /// Returns the watermark and its exceptions, from the last response that renewed the lease.
+    #[must_use]
+    pub fn watermarks(&self) -> &Watermarks {
+        &self.watermarks
     }
 
     /// Returns the assigned shards with their newest fencing tokens.
     ///
     /// A token also rises while its shard stays with the member. Adopt the tokens before the
-    /// [watermark](Self::watermark).
+    /// [watermarks](Self::watermarks).
     #[must_use]
     pub fn assigned_shards(&self) -> &[AssignedShard] {
         &self.assigned
@@ -369,7 +377,7 @@ impl ConsumerState {
         }
         self.version = response.metadata_version;
         self.token.clone_from(&response.metadata_token);
-        self.watermark = response.watermark;
+        self.watermarks = Watermarks::new(response.watermark, response.key_watermark.clone());
         self.assigned.clone_from(&response.assignment.assigned_shards);
         if response.member_epoch > HeartbeatEpoch::JOIN {
             self.epoch = response.member_epoch;
@@ -392,7 +400,7 @@ impl ConsumerState {
         changes: &Changes,
     ) {
         let changed = self.long_poll.handoffs_changed(&response.assignment)
-            || request.watermark != response.watermark
+            || request.watermarks != self.watermarks
             || !changes.started.is_empty()
             || !changes.drained.is_empty();
         let long_poll = !self.long_poll.max_wait(now, self.interval).is_zero();
@@ -493,7 +501,7 @@ impl ConsumerState {
                 sent_at: now,
                 epoch: request.member_epoch,
                 reported: self.shards.drained(),
-                watermark: self.watermark,
+                watermarks: self.watermarks.clone(),
                 wait: Duration::from_millis(request.wait_ms.unwrap_or_default()),
             });
             actions.push(Action::Send(Box::new(request)));
@@ -527,7 +535,7 @@ impl ConsumerState {
             metadata_token: (!self.token.is_empty()).then(|| self.token.clone()),
             sequence: Some(self.sequence),
             wait_ms: long_poll.then(|| u64::try_from(wait.as_millis()).unwrap_or_default()),
-            watermark: Some(self.watermark.unwrap_or(0)),
+            watermark: Some(self.watermark().unwrap_or(0)),
         }
     }
 }

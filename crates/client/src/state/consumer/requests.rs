@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use rsc_protocol::HeartbeatEpoch;
 
+use super::Watermarks;
+
 /// A heartbeat awaiting its response.
 #[derive(Clone, Debug)]
 pub(crate) struct InFlight {
@@ -16,8 +18,8 @@ pub(crate) struct InFlight {
     pub(crate) reported: BTreeSet<u32>,
     /// The requested long-poll duration.
     pub(crate) wait: Duration,
-    /// The watermark that the member had when it sent the request.
-    pub(crate) watermark: Option<u64>,
+    /// The watermarks that the member had when it sent the request.
+    pub(crate) watermarks: Watermarks,
 }
 
 impl InFlight {
