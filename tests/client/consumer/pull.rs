@@ -1,8 +1,8 @@
 //! The pull API.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use rsc_client::consumer::{Delivery, Permanent, Receiver};
+use rsc_client::consumer::{Declined, Delivery, Permanent, Receiver};
 use rsc_testkit::{Proxy, wait_until};
 
 use crate::support::{
@@ -91,4 +91,25 @@ async fn ack_fails_after_the_shard_is_lost() {
     network.set_partitioned(false);
     assert_eq!(delivery.ack().unwrap_err().stream_key, "orders:0");
     receive(&receiver, &[(0, 2)]).await.remove(0).ack().unwrap();
+}
+
+#[tokio::test]
+async fn declined_message_waits_uncounted_and_delays_only_its_key() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a", "a", "b"]).await;
+    let subscribe =
+        async |id| consumer_builder(&daemon, &redis, &log, id).max_deliveries(1).subscribe().await.unwrap();
+    let receiver = subscribe("a").await;
+    let mut first = receive(&receiver, &[(0, 1), (2, 1)]).await;
+    let declined_at = Instant::now();
+    first.remove(0).fail(Declined::after(ms(400)));
+    first.remove(0).ack().unwrap();
+    let again = receive(&receiver, &[(0, 1)]).await.remove(0);
+    assert!(declined_at.elapsed() >= ms(400));
+    again.fail(Declined::after(Duration::MAX));
+    assert_eq!(receiver.consumer().stop().await.drained, [0]);
+
+    let receiver = subscribe("b").await;
+    receive(&receiver, &[(0, 1)]).await.remove(0).ack().unwrap();
+    receive(&receiver, &[(1, 1)]).await.remove(0).ack().unwrap();
 }

@@ -11,6 +11,7 @@ use thiserror::Error;
 
 use super::entries::{Entry, find_field};
 use super::lease::ShardLease;
+use crate::clock::MAX_DURATION;
 
 /// A type-erased handler error.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -35,10 +36,35 @@ impl Permanent {
 
 /// A handler error that has the message delivered again without counting a delivery.
 ///
-/// Return it when the handler did not start on the message, for example during shutdown.
+/// Return `Declined` when the handler did not start on the message, for example during shutdown, or
+/// [`Declined::after`] to choose when it comes back. Later messages with the same key wait, in every
+/// [`FailureMode`](super::FailureMode), and the handler is free for other keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("the handler declined the message")]
-pub struct Declined;
+pub struct Declined {
+    delay: Duration,
+}
+
+/// Declines a message for 100 ms.
+#[expect(non_upper_case_globals, reason = "it is used like a unit struct")]
+pub const Declined: Declined = Declined { delay: Duration::from_millis(100) };
+
+impl Declined {
+    /// Declines a message for `delay`, which is limited to between 1 ms and ten years.
+    ///
+    /// The delay does not hold up a handoff or a shutdown. It is not stored in Redis, so the shard's
+    /// next owner delivers the message immediately.
+    #[must_use]
+    pub fn after(delay: Duration) -> Self {
+        Declined { delay: delay.clamp(Duration::from_millis(1), MAX_DURATION) }
+    }
+
+    /// Returns the time until the message is delivered again.
+    #[must_use]
+    pub fn delay(&self) -> Duration {
+        self.delay
+    }
+}
 
 /// An error decoding a message field.
 #[derive(Debug, Error)]

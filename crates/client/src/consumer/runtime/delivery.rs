@@ -217,13 +217,14 @@ impl Attempt {
         };
         self.record_outcome(outcome);
         // An interrupted handler may have done part of its work.
-        if !error.is::<Declined>() {
+        let declined = error.downcast_ref::<Declined>();
+        if declined.is_none() {
             self.count_and_isolate();
         }
         if outcome == HandlerOutcome::Cancelled {
             let (stream, id) = (self.taken.session.key(), &self.taken.slot.entry.id);
             tracing::debug!(stream, id, reason = %error, "message not handled; it stays pending");
-            return self.settle(Disposition::Retry(REQUEUE_DELAY));
+            return self.settle(Disposition::Retry(declined.map_or(REQUEUE_DELAY, Declined::delay)));
         }
         let text: Arc<str> = error_chain(error).into();
         let Taken { session, slot, .. } = &mut self.taken;
