@@ -145,8 +145,12 @@ impl Group {
     }
 
     fn report_invalid_targets(&self, findings: &mut Findings) {
-        let assignable: Vec<&String> =
-            self.members.iter().filter(|(_, m)| m.state.is_assignable()).map(|(id, _)| id).collect();
+        let assignable: Vec<&String> = self
+            .members
+            .iter()
+            .filter(|(_, member)| member.state.is_assignable())
+            .map(|(id, _)| id)
+            .collect();
         findings.require(self.targets.keys().collect::<Vec<_>>() == assignable, "legal-target", || {
             let without = assignable.iter().filter(|id| !self.targets.contains_key(**id));
             let unassignable = self.targets.keys().filter(|id| !assignable.contains(id));
@@ -189,7 +193,8 @@ impl Group {
             format!("unfinished migrations: {}; active migration: {}", listed(&running), listed(&active))
         });
         for migration in self.migrations.values() {
-            let (id, draining) = (&migration.resharding_id, migration.draining());
+            let id = &migration.resharding_id;
+            let draining = migration.draining();
             let both = draining.iter().find(|shard| migration.retired.contains(*shard));
             findings.require(both.is_none(), "drained-or-read", || {
                 format!("{id}: shard {} is both retired and draining", listed(both))
@@ -288,8 +293,8 @@ pub fn validate_transition(before: &Group, after: &Group, now: Timestamp) -> Vec
         findings.require(later.lease.member_epoch >= member.lease.member_epoch, "epoch-monotonic", || {
             format!("{id}: {} after {}", later.lease.member_epoch, member.lease.member_epoch)
         });
-        let (lease, lease_before) =
-            (later.lease.member_lease_expires_at, member.lease.member_lease_expires_at);
+        let lease = later.lease.member_lease_expires_at;
+        let lease_before = member.lease.member_lease_expires_at;
         findings.require(
             lease >= lease_before || after.clock_resets != before.clock_resets,
             "lease-monotonic",

@@ -96,12 +96,13 @@ pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Change
     let mut write_id = cached.write_id.as_str();
     for live_revision in (1..=writes).map(|step| cached.live_revision + step) {
         let mut lines = std::str::from_utf8(fields.get(&slot(live_revision))?).ok()?.split('\n');
-        let own = lines.next()?;
-        if lines.next()? != write_id {
+        let entry_write_id = lines.next()?;
+        let previous_write_id = lines.next()?;
+        if previous_write_id != write_id {
             return None;
         }
         names.extend(lines);
-        write_id = own;
+        write_id = entry_write_id;
     }
     if write_id != now.write_id {
         return None;
@@ -109,7 +110,9 @@ pub fn changes_since(fields: &RawFields, cached: &StoreVersion) -> Option<Change
     let mut changes = Changes::default();
     for name in names {
         match fields.get(name) {
-            Some(value) => drop(changes.fields.insert(name.to_owned(), value.clone())),
+            Some(value) => {
+                changes.fields.insert(name.to_owned(), value.clone());
+            }
             None => changes.removed.push(name.to_owned()),
         }
     }
@@ -136,6 +139,7 @@ impl Loaded {
             text.parse::<u64>().ok().filter(|number| *number <= max)
         };
         let store_version = load::read_version(fields).ok()?;
+        // Leave unsupported or damaged values to a full load, which reports them.
         number_up_to("schemaVersion", self.group.schema_version())?;
         number_up_to("layoutVersion", LAYOUT_VERSION)?;
         number_up_to("liveRevision", MAX_COUNTER)?;
@@ -159,20 +163,22 @@ impl Loaded {
                     && !fields.contains_key(&format!("{MEMBER_FIELD_PREFIX}{id}"))
             })
         };
+        // A member has lost its lease field without being changed itself.
         if removed.iter().any(is_member_lease) {
             return None;
         }
         let invalid = load::merge_leases(&mut self.group, fields, settings);
         // A full load replaces the lease data that a live member has lost.
-        if removed.iter().filter_map(lease_member_id).chain(invalid.clone()).any(|id| self.group.is_live(&id))
-        {
+        let mut without_lease = removed.iter().filter_map(lease_member_id).chain(invalid.clone());
+        if without_lease.any(|id| self.group.is_live(&id)) {
             return None;
         }
         self.invalid_leases.retain(|id| !ids.contains(id));
         self.invalid_leases.extend(invalid);
         self.invalid_leases.sort_unstable();
         self.store_version = store_version;
-        // The other instance has set the `routing` field, or would outdate it again.
+        // This instance need not repair the `routing` field. A current coordinator has set it with
+        // its write, and an older one would make it stale again with its next write.
         self.unrouted_snapshot_len = None;
         Some(ids)
     }

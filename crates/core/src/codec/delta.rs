@@ -53,6 +53,7 @@ pub(crate) fn is_large(members: usize, settings: PartialWrites) -> bool {
     settings.from_members > 0 && members >= settings.from_members
 }
 
+/// Encodes a change as a partial write. Returns `None` if a full write is needed or cheaper.
 fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrites) -> Option<WriteKind> {
     let group = modified.group;
     // The snapshot names the schema version, so a new one needs a full write.
@@ -60,7 +61,8 @@ fn encode_delta(before: &Loaded, modified: &Modified<'_>, settings: PartialWrite
         return None;
     }
     let empty = Delta::new(before.store_version.revision);
-    let (former, existing) = (&before.group, before.delta.as_ref().unwrap_or(&empty));
+    let former = &before.group;
+    let existing = before.delta.as_ref().unwrap_or(&empty);
     let changed = changed_members(former, modified);
     let mut delta = Delta { checksum: existing.checksum, ..Delta::default() };
     let mut fields = existing.members.len();
@@ -121,7 +123,8 @@ fn differing<'m, K: Ord + 'm, V: 'm, M: IntoIterator<Item = (&'m K, &'m V)>>(
     current: M,
     is_same: impl Fn(&K, &V, &V) -> bool,
 ) -> Vec<&'m K> {
-    let (mut before, mut current) = (before.into_iter().peekable(), current.into_iter().peekable());
+    let mut before = before.into_iter().peekable();
+    let mut current = current.into_iter().peekable();
     let mut found = Vec::new();
     loop {
         let order = match (before.peek(), current.peek()) {
@@ -165,7 +168,7 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
         lease,
         unknown,
     } = before;
-    let order = |lease: &LeaseState| {
+    let merged_by_maximum = |lease: &LeaseState| {
         [
             lease.member_epoch.0,
             lease.confirmed_member_epoch.0,
@@ -174,8 +177,9 @@ fn differs_only_in_lease(before: &Member, after: &Member) -> bool {
             u64::try_from(lease.member_lease_expires_at.as_millis()).unwrap_or(0),
         ]
     };
-    let grows = order(lease).iter().zip(order(&after.lease)).all(|(before, after)| *before <= after);
-    grows
+    let mut pairs = merged_by_maximum(lease).into_iter().zip(merged_by_maximum(&after.lease));
+    let nothing_decreases = pairs.all(|(before, after)| before <= after);
+    nothing_decreases
         && *join_metadata_version == after.join_metadata_version
         && *state == after.state
         && *current == after.current
@@ -215,10 +219,12 @@ pub(crate) fn apply_delta(
     delta.tokens = stored.token_shards();
     let current = stored.into_group(group.key.clone(), settings)?;
     let mut former = std::mem::replace(group, current);
-    (group.members, group.targets) = (former.members, former.targets);
+    group.members = former.members;
+    group.targets = former.targets;
     former.fencing_tokens.extend(group.fencing_tokens.drain());
     group.fencing_tokens = former.fencing_tokens;
-    let (mut changes, mut targets) = (Vec::new(), Vec::new());
+    let mut changes = Vec::new();
+    let mut targets = Vec::new();
     for (field, value) in fields.range(MEMBER_FIELD_PREFIX.to_owned()..) {
         let Some(id) = field.strip_prefix(MEMBER_FIELD_PREFIX) else { break };
         let found: MemberField = parse_field(field, value)?;
@@ -260,15 +266,21 @@ pub fn catch_up<'w>(
 ) -> Option<Group> {
     let current = &cached.group;
     for id in renewed {
-        if let (Some(total), Some(current)) = (former.members.get_mut(id), current.members.get(id)) {
-            total.lease.clone_from(&current.lease);
+        if let Some(outdated) = former.members.get_mut(id)
+            && let Some(member) = current.members.get(id)
+        {
+            outdated.lease.clone_from(&member.lease);
         }
     }
     if former.store_revision == current.store_revision {
         former.updated_at = current.updated_at;
         return Some(former);
     }
-    let delta = cached.delta.as_ref().filter(|it| it.checksum.aggregate_revision <= former.store_revision)?;
+    let delta = cached.delta.as_ref()?;
+    if delta.checksum.aggregate_revision > former.store_revision {
+        // The snapshot is newer than `former`, so the delta does not list every change.
+        return None;
+    }
     let Group { mut members, mut targets, mut fencing_tokens, store_revision, .. } = former;
     let written = delta.members.iter().filter(|(_, revision)| **revision > store_revision);
     members.apply(written.clone().map(|(id, _)| (id.clone(), current.members.get(id).cloned())));

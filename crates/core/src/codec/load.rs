@@ -109,8 +109,10 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         delta = Some(delta::apply_delta(&mut group, None, fields, settings)?);
     }
     if group.store_revision != store_version.revision {
-        let (revision, store_revision) = (store_version.revision, group.store_revision);
-        return Err(LoadError::RevisionMismatch { revision, store_revision });
+        return Err(LoadError::RevisionMismatch {
+            revision: store_version.revision,
+            store_revision: group.store_revision,
+        });
     }
     merge_updated_at(&mut group, fields)?;
     let mut invalid_leases = merge_leases(&mut group, fields, settings);
@@ -125,8 +127,8 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         assume_longest_leases(&mut group, &invalid_leases, settings);
     }
     merge_acknowledgements(&mut group);
-    let unrouted_snapshot_len =
-        Some(snapshot.len()).filter(|len| current_routing(fields, Some(*len as u64)).is_none());
+    let has_current_routing = current_routing(fields, Some(snapshot.len() as u64)).is_some();
+    let unrouted_snapshot_len = (!has_current_routing).then_some(snapshot.len());
     Ok(Loaded { group, store_version, invalid_leases, delta, unrouted_snapshot_len })
 }
 
@@ -150,8 +152,10 @@ struct Header {
     ordering: Option<IgnoredAny>,
 }
 
+/// Checks that the stored metadata belongs to `group`.
 fn check_group_key(group: &GroupKey, header: &Header) -> Result<(), LoadError> {
-    let (stream_prefix, consumer_group) = (header.stream_prefix.clone(), header.consumer_group.clone());
+    let stream_prefix = header.stream_prefix.clone();
+    let consumer_group = header.consumer_group.clone();
     if stream_prefix == group.stream_prefix() && consumer_group == group.consumer_group() {
         return Ok(());
     }
@@ -174,7 +178,8 @@ pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields, settings: &Set
         millis(group.longest_lease_ms(settings).saturating_add(settings.stale_member_retention_ms));
     let updated_at = group.updated_at;
     let is_intact = |lease: &LeaseState| {
-        let (heartbeat, expiry) = (lease.last_heartbeat_at, lease.member_lease_expires_at);
+        let heartbeat = lease.last_heartbeat_at;
+        let expiry = lease.member_lease_expires_at;
         // Invalid epochs would make the next snapshot unreadable, or mask later lease writes.
         lease.confirmed_member_epoch <= lease.member_epoch
             && lease.member_epoch.0 <= MAX_COUNTER
@@ -218,9 +223,11 @@ fn merge_acknowledgements(group: &mut Group) {
     }
 }
 
+/// Merges the lease field `found` into the lease state that the snapshot or delta has `stored`.
 fn merge_lease(stored: &mut LeaseState, found: LeaseState) {
     let lease = stored.member_lease_expires_at.max(found.member_lease_expires_at);
     if found.member_epoch < stored.confirmed_member_epoch {
+        // An earlier incarnation wrote the field.
         stored.member_lease_expires_at = lease;
         return;
     }

@@ -123,6 +123,7 @@ impl StoredMember {
         Ok(())
     }
 
+    /// Decodes the member, deriving the fields that other implementations do not store.
     pub(crate) fn into_member(self, group: &Group, settings: &Settings) -> Member {
         let ttl = self.member_lease_ttl_ms.unwrap_or(settings.member_lease_ttl_ms);
         let last_heartbeat_at = self.last_heartbeat_at.unwrap_or(group.updated_at);
@@ -172,7 +173,8 @@ impl StoredMember {
                 member_epoch: self.member_epoch,
                 confirmed_member_epoch: self
                     .confirmed_member_epoch
-                    .map_or(self.member_epoch, |it| it.min(self.member_epoch)),
+                    .unwrap_or(self.member_epoch)
+                    .min(self.member_epoch),
                 ..LeaseState::default()
             },
             unknown: self.unknown,

@@ -53,47 +53,58 @@ pub(crate) fn decode_migrations(
         .migrations
         .values()
         .filter(|other| active.as_ref() != Some(&other.resharding_id) && !other.never_started());
-    let newest = others.map(|other| (other.created_at, other.resharding_id.clone())).max();
-    let (count, updated_at, lease) = (group.shard_count, group.updated_at, group.max_routing_cache_ttl_ms);
+    let newest_other = others.map(|other| (other.created_at, other.resharding_id.clone())).max();
+    let count = group.shard_count;
     for (id, migration) in &mut group.migrations {
         let is_running = active.as_ref() == Some(id);
-        if migration.draining.is_none() {
-            fill_defaults(migration, updated_at, lease);
-            if is_running {
-                // The newest migration wins, so the running one must be the newest.
-                if let Some((created_at, other)) = &newest
-                    && (*created_at, other) > (migration.created_at, id)
-                {
-                    migration.created_at = created_at.plus(1);
-                }
-                align_state_with_count(migration, count);
-                migration.draining = Some(undrained_shards(migration, count, &beyond));
+        let is_foreign = migration.draining.is_none();
+        if is_foreign {
+            fill_defaults(migration, group.updated_at, group.max_routing_cache_ttl_ms);
+        }
+        if is_foreign && is_running {
+            // The newest migration wins, so the running one must be the newest.
+            if let Some((created_at, other)) = &newest_other
+                && (*created_at, other) > (migration.created_at, id)
+            {
+                migration.created_at = created_at.plus(1);
             }
+            align_state_with_count(migration, count);
+            migration.draining = Some(undrained_shards(migration, count, &beyond));
         }
         if is_running {
-            // Marked finished but still active: keep the count and check its shards again.
-            if migration.state == MigrationState::Deprecated {
-                migration.state = MigrationState::Draining;
-            } else if migration.state == MigrationState::RolledBack {
-                (migration.state, migration.count_restored) = (MigrationState::RollingBack, true);
-            }
-            let routed = ShardSet::from(0..count);
-            migration.draining = Some(migration.draining().minus(&routed));
-            migration.retired = migration.retired.minus(migration.draining()).minus(&routed);
+            normalise_running(migration, count);
         } else {
-            // Another implementation may have abandoned it.
-            if !migration.state.is_terminal() {
-                migration.state = MigrationState::Deprecated;
-            }
-            // Its shards are no longer read, but the final drain check must still cover them.
-            let removed = migration.removed();
-            migration.retired = removed;
-            migration.draining = Some(ShardSet::new());
+            normalise_finished(migration);
         }
     }
     Ok(())
 }
 
+/// Makes the running migration consistent with the group's shard `count`.
+fn normalise_running(migration: &mut Migration, count: u32) {
+    // It is marked finished but is still active, so keep the count and check its shards again.
+    if migration.state == MigrationState::Deprecated {
+        migration.state = MigrationState::Draining;
+    } else if migration.state == MigrationState::RolledBack {
+        migration.state = MigrationState::RollingBack;
+        migration.count_restored = true;
+    }
+    let routed = ShardSet::from(0..count);
+    migration.draining = Some(migration.draining().minus(&routed));
+    migration.retired = migration.retired.minus(migration.draining()).minus(&routed);
+}
+
+/// Marks a migration that is not running as finished. Another implementation may have abandoned it.
+fn normalise_finished(migration: &mut Migration) {
+    if !migration.state.is_terminal() {
+        migration.state = MigrationState::Deprecated;
+    }
+    // Its shards are no longer read, but the final drain check must still cover them.
+    migration.retired = migration.removed();
+    migration.draining = Some(ShardSet::new());
+}
+
+/// Rejects a migration with an invalid layout, or with a shard or count beyond `bound`.
 fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadError> {
     if let Some(layout) = migration.layouts.iter().find(|layout| !layout.is_valid()) {
         return Err(out_of_range("layouts", layout.epoch));
@@ -101,9 +112,10 @@ fn check_bounds(id: &str, migration: &Migration, bound: u32) -> Result<(), LoadE
     let count = migration.from_shard_count.max(migration.to_shard_count);
     let removed = migration.removed();
     let found = if count > bound { Some(count) } else { removed.last().filter(|shard| *shard >= bound) };
-    found.map_or(Ok(()), |found| {
-        Err(LoadError::MigrationOutOfRange { resharding_id: id.to_owned(), value: found })
-    })
+    match found {
+        Some(value) => Err(LoadError::MigrationOutOfRange { resharding_id: id.to_owned(), value }),
+        None => Ok(()),
+    }
 }
 
 fn newest_unfinished(group: &Group) -> Option<String> {

@@ -69,6 +69,10 @@ impl Write {
             WriteKind::Partial { .. } => (true, false),
             WriteKind::LeaseOnly => (delta.is_some(), false),
         };
+        let obsolete_fields = match delta {
+            Some(delta) if clears_delta => delta.fields().collect(),
+            _ => Vec::new(),
+        };
         let snapshot_len = match &kind {
             WriteKind::Full { snapshot, .. } => Some(snapshot.len()),
             _ => before.and_then(|before| before.unrouted_snapshot_len),
@@ -78,7 +82,7 @@ impl Write {
             snapshot_len,
             leases: Vec::new(),
             removed_leases: Vec::new(),
-            obsolete_fields: delta.filter(|_| clears_delta).into_iter().flat_map(Delta::fields).collect(),
+            obsolete_fields,
             in_changelog: false,
             schema: SCHEMA_VERSION,
             layout: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
@@ -185,12 +189,18 @@ impl Loaded {
         write: Option<&Write>,
     ) -> Group {
         if let Some(write) = write {
-            self.unrouted_snapshot_len.take_if(|_| write.routing.is_some());
+            if write.routing.is_some() {
+                self.unrouted_snapshot_len = None;
+            }
+            // The lease fields that were just written are valid again.
             self.invalid_leases.retain(|id| write.leases.binary_search_by_key(&id, |(id, _)| id).is_err());
         }
         match write.map(|write| &write.kind) {
             None | Some(WriteKind::LeaseOnly) => {}
-            Some(WriteKind::Full { .. }) => (self.invalid_leases, self.delta) = (Vec::new(), None),
+            Some(WriteKind::Full { .. }) => {
+                self.invalid_leases = Vec::new();
+                self.delta = None;
+            }
             Some(WriteKind::Partial { delta, .. }) => {
                 self.invalid_leases = Vec::new();
                 self.delta.get_or_insert_default().add(delta);

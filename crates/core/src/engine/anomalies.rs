@@ -19,18 +19,22 @@ const MAX_WARNING_SHARDS: usize = 64;
 const MAX_TRACKED: usize = 256;
 
 impl Warning {
+    /// Returns whether both warnings describe the same misbehaviour of the same consumer.
     fn same_source(&self, other: &Warning) -> bool {
-        // Recognise a client that changes its member id by its instance id or its shards.
-        let is_renamed = || {
-            (self.instance_id.is_some()
-                && self.instance_id == other.instance_id
-                && self.shards.iter().any(|it| other.shards.contains(it)))
-                || (!self.shards.is_empty() && self.shards == other.shards)
-        };
-        self.kind == other.kind
-            && (self.member_id == other.member_id || (self.kind == WarningKind::FencedAgain && is_renamed()))
+        if self.kind != other.kind {
+            return false;
+        }
+        self.member_id == other.member_id || (self.kind == WarningKind::FencedAgain && self.is_renamed(other))
     }
 
+    /// Recognises a client that changes its member id by its instance id or its shards.
+    fn is_renamed(&self, other: &Warning) -> bool {
+        let same_instance = self.instance_id.is_some() && self.instance_id == other.instance_id;
+        let shares_a_shard = self.shards.iter().any(|shard| other.shards.contains(shard));
+        shares_a_shard && (same_instance || self.shards == other.shards)
+    }
+
+    /// Returns whether `stored` has room for another warning of this kind.
     fn fits_in(&self, stored: &[Warning]) -> bool {
         stored.iter().filter(|other| other.kind == self.kind).count() < MAX_WARNINGS_PER_KIND
     }
@@ -47,7 +51,8 @@ impl Warning {
         self.fits_in(&group.warnings)
             && match self.kind {
                 WarningKind::FencedAgain | WarningKind::NeverDrains => {
-                    self.times >= 2 + u64::from(self.has_other_ids)
+                    let required_times = if self.has_other_ids { 3 } else { 2 };
+                    self.times >= required_times
                 }
                 // A client whose responses are lost may legitimately read until its holds expire.
                 WarningKind::Zombie => {
@@ -102,8 +107,9 @@ impl AnomalyTracker {
             }
             if self.seen.len() >= MAX_TRACKED {
                 // Evict zombies first: any sender can create those entries without joining.
-                self.seen
-                    .remove(self.seen.iter().position(|(_, it)| it.kind == WarningKind::Zombie).unwrap_or(0));
+                let oldest_zombie =
+                    self.seen.iter().position(|(_, warning)| warning.kind == WarningKind::Zombie);
+                self.seen.remove(oldest_zombie.unwrap_or(0));
             }
             self.seen.push((epoch, seen));
         }
@@ -164,7 +170,8 @@ pub(crate) fn record(txn: &mut GroupTxn<'_>, warnings: &[Warning]) {
             existing.merge(warning.clone());
         } else if warning.fits_in(stored) {
             stored.push(warning.clone());
-            let (member_id, message) = (warning.member_id.clone(), warning.message(&txn.group));
+            let member_id = warning.member_id.clone();
+            let message = warning.message(&txn.group);
             txn.emit(Transition::Warning { member_id, kind: warning.kind, message });
         } else {
             continue;
@@ -181,9 +188,8 @@ pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
 
 /// Clears the sender's zombie warning, since a join proves that it stopped reading.
 pub(crate) fn clear_zombie_warning(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
-    txn.group.warnings.retain(|it| {
-        it.kind != WarningKind::Zombie
-            || it.member_id != request.member_id
-            || it.instance_id != request.instance_id
-    });
+    let is_about_sender = |warning: &Warning| {
+        warning.member_id == request.member_id && warning.instance_id == request.instance_id
+    };
+    txn.group.warnings.retain(|warning| warning.kind != WarningKind::Zombie || !is_about_sender(warning));
 }

@@ -36,8 +36,9 @@ pub(crate) fn reset_if_behind(txn: &mut GroupTxn<'_>) {
     }
     group.correction_debt_until = None;
     reset.past([&mut group.updated_at]);
-    reset
-        .past(group.metadata_correction.iter_mut().flat_map(|it| [&mut it.requested_at, &mut it.updated_at]));
+    if let Some(correction) = &mut group.metadata_correction {
+        reset.past([&mut correction.requested_at, &mut correction.updated_at]);
+    }
     reset.past(group.correction_starters.iter_mut().map(|starter| &mut starter.started_at));
     reset.past(group.warnings.iter_mut().flat_map(|warning| [&mut warning.since, &mut warning.last]));
     reset.past(group.longest_lease.iter_mut().map(|longest| &mut longest.since));
@@ -67,7 +68,9 @@ impl Reset {
     /// Subtracting the offset instead would expire valid leases if only `last_write` is wrong.
     fn deadline<'t>(&self, deadlines: impl IntoIterator<Item = &'t mut Timestamp>, timeout: i64) {
         for deadline in deadlines {
-            *deadline = self.now.plus(timeout.max(deadline.since(self.last_write))).min(*deadline);
+            let remaining = deadline.since(self.last_write);
+            let latest = self.now.plus(timeout.max(remaining));
+            *deadline = latest.min(*deadline);
         }
     }
 

@@ -46,6 +46,7 @@ pub(crate) fn finish(
     Decision { group, write, replies, long_poll_responses, transitions, anomalies, stats }
 }
 
+/// Builds the write. `has_new_events` is false if the only events were repeated regrants.
 fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Write {
     let group = &txn.group;
     let leases =
@@ -68,15 +69,14 @@ fn build_write(txn: &GroupTxn<'_>, before: &Loaded, has_new_events: bool) -> Wri
     let add_history =
         (txn.version_bumped && has_new_events) || txn.transitions.iter().any(Transition::is_milestone);
     let is_large = |group: &Group| delta::is_large(group.members.len(), txn.context.settings.partial_writes);
+    let needs_routing = txn.metadata_changed || before.unrouted_snapshot_len.is_some();
     let mut write = Write {
         schema: group.schema_version(),
         in_changelog: is_large(group),
         leases: leases.collect(),
         removed_leases: removed.cloned().collect(),
         history: add_history.then(|| history_entry(group, &txn.transitions)),
-        routing: (txn.metadata_changed || before.unrouted_snapshot_len.is_some())
-            .then(|| encode_routing(group))
-            .flatten(),
+        routing: if needs_routing { encode_routing(group) } else { None },
         ..Write::new(kind, Some(before), group.updated_at)
     };
     if !write.in_changelog && (before.delta.is_some() || is_large(&before.group)) {

@@ -41,9 +41,12 @@ impl ControlChange {
         }
         match self {
             Self::Timing { lease_ms, rebalance_timeout_ms, reset } => {
-                let kept = |value: Option<u64>| value.filter(|_| !reset);
-                controls.member_lease_ttl_ms = lease_ms.or(kept(controls.member_lease_ttl_ms));
-                controls.rebalance_timeout_ms = rebalance_timeout_ms.or(kept(controls.rebalance_timeout_ms));
+                if *reset {
+                    controls.member_lease_ttl_ms = None;
+                    controls.rebalance_timeout_ms = None;
+                }
+                controls.member_lease_ttl_ms = lease_ms.or(controls.member_lease_ttl_ms);
+                controls.rebalance_timeout_ms = rebalance_timeout_ms.or(controls.rebalance_timeout_ms);
                 check_timing(controls, defaults)?;
             }
             Self::Pause(pause) => {
@@ -63,8 +66,11 @@ impl ControlChange {
                 for pause in controls.pauses.iter_mut().filter(|pause| pause.shards.is_none()) {
                     pause.resumed.extend(shards.iter());
                 }
+                // A pause of the whole group ends once all of its shards have been resumed.
                 let read_set = group.read_set();
-                controls.pauses.retain(|it| it.shards.is_some() || read_set.iter().any(|at| it.covers(at)));
+                controls.pauses.retain(|pause| {
+                    pause.shards.is_some() || read_set.iter().any(|shard| pause.covers(shard))
+                });
             }
             Self::StartSeek(seek) => match (&controls.seek, &group.active_resharding_id) {
                 (Some(running), _) if running.seek_id == seek.seek_id => {}
@@ -88,8 +94,13 @@ impl ControlChange {
                     seek.moved_at.get_or_insert(now);
                 }
             }
-            // After lost writes, the stored seek may have allowed moves for longer than this one.
-            Self::FinishSeek(seek) => drop(controls.seek.take_if(|it| it == seek && it.moved_at.is_some())),
+            Self::FinishSeek(seek) => {
+                // The whole seek must match. After lost writes, the stored one may have a later
+                // `moved_at`, and its cursor moves may still be under way.
+                if controls.seek.as_ref() == Some(seek) && seek.moved_at.is_some() {
+                    controls.seek = None;
+                }
+            }
         }
         Ok(())
     }
@@ -130,6 +141,7 @@ fn check_shards(group: &Group, shards: &ShardSet) -> Result<(), ControlError> {
     if unknown.is_empty() { Ok(()) } else { Err(ControlError::UnknownShards(unknown)) }
 }
 
+/// Applies `change` to the group, together with its effects on ordering and on the members.
 pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<(), CommandError> {
     let controls = change.preview(&txn.group, txn.defaults, txn.now)?;
     if controls == txn.group.controls {
@@ -154,7 +166,8 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<()
 
 /// Ends pauses whose time is up, and those of removed shards, which a scale-out must not inherit.
 pub(crate) fn end_pauses(txn: &mut GroupTxn<'_>) {
-    let (group, now) = (&txn.group, txn.now);
+    let group = &txn.group;
+    let now = txn.now;
     let is_removed = |shard| group.active_resharding_id.is_none() && !group.read_set().contains(shard);
     let mut last_shards = group.controls.pauses.iter().filter_map(|pause| pause.shards.as_ref()?.last());
     if pause_ends(&group.controls).any(|until| until <= now) || last_shards.any(is_removed) {
@@ -165,6 +178,7 @@ pub(crate) fn end_pauses(txn: &mut GroupTxn<'_>) {
     }
 }
 
+/// Stores `controls`, and reassigns the shards if that pauses or resumes any.
 fn replace(txn: &mut GroupTxn<'_>, controls: Controls, message: String) {
     let paused = txn.group.paused_shards();
     txn.group.controls = controls;

@@ -128,13 +128,15 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
     }
     let shard_count = txn.group.shard_count;
     let running = txn.group.active_resharding_id.as_ref().and_then(|id| txn.group.migrations.get_mut(id));
+    let Some(migration) = running else { return };
     // In `DRAINING`, the wait has already completed.
-    let waiting = running
-        .filter(|it| matches!(it.state, MigrationState::Active | MigrationState::RollingBack))
-        .filter(|it| it.activated_at.is_some_and(predates_jump));
-    let Some(migration) = waiting else { return };
+    let is_waiting = matches!(migration.state, MigrationState::Active | MigrationState::RollingBack);
+    if !is_waiting || !migration.activated_at.is_some_and(predates_jump) {
+        return;
+    }
     migration.activated_at = Some(now);
-    let (resharding_id, state) = (migration.resharding_id.clone(), migration.state);
+    let resharding_id = migration.resharding_id.clone();
+    let state = migration.state;
     txn.emit(Transition::MigrationStep { resharding_id, step: RESTART_WAIT_STEP, state, shard_count });
     txn.bump_version();
 }
@@ -145,8 +147,10 @@ fn restart_routing_lease_waits(txn: &mut GroupTxn<'_>) {
 /// issuing longer leases: first lower the cap, which all instances obey, then lower the maximum
 /// once those leases have expired.
 fn update_routing_lease(txn: &mut GroupTxn<'_>) {
-    let (configured, now) = (txn.context.settings.routing_cache_ttl_ms, txn.now);
-    let (cap, longest) = (txn.group.routing_cap_ms(), txn.group.max_routing_cache_ttl_ms);
+    let configured = txn.context.settings.routing_cache_ttl_ms;
+    let now = txn.now;
+    let cap = txn.group.routing_cap_ms();
+    let longest = txn.group.max_routing_cache_ttl_ms;
     // The instance that raised the cap may still be running and would raise it again.
     let cap_age = txn.group.routing_cap.map(|cap| now.since(cap.since));
     let may_lower =

@@ -20,7 +20,8 @@ pub(crate) fn set(
 ) {
     let Some(member) = txn.member(id) else { return };
     let mut until = member.lease.member_lease_expires_at;
-    let (instance_id, sequence) = (member.instance_id.clone(), member.lease.sequence.max(sequence));
+    let instance_id = member.instance_id.clone();
+    let sequence = member.lease.sequence.max(sequence);
     if until <= txn.now && !txn.context.may_expire {
         // Expiry is suspended, so the stored lease may be missing its latest renewals.
         until = txn.now.plus(txn.longest_lease());
@@ -53,12 +54,13 @@ pub(crate) fn set(
     });
     for shard_index in shards.iter() {
         // If either hold has no sequence, the merged hold cannot be lifted early.
-        let (before, held_until) = held_before.get(&shard_index).copied().unwrap_or((sequence, until));
+        let (earlier_sequence, held_until) =
+            held_before.get(&shard_index).copied().unwrap_or((sequence, until));
         txn.group.holds.push(Hold {
             shard_index,
             member_id: id.to_owned(),
             instance_id: instance_id.clone(),
-            sequence: before.zip(sequence).map(|(before, now)| before.max(now)),
+            sequence: earlier_sequence.zip(sequence).map(|(earlier, current)| earlier.max(current)),
             cause,
             until: until.max(held_until),
             since: txn.now,
@@ -97,10 +99,11 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     }
 }
 
+/// Removes the holds that are no longer in force.
 pub(crate) fn remove_expired(txn: &mut GroupTxn<'_>) {
-    let ended: Vec<bool> =
-        txn.group.holds.iter().map(|hold| !txn.group.is_hold_active(hold, txn.now)).collect();
-    txn.metadata_changed |= ended.contains(&true);
-    let mut ended = ended.into_iter();
-    txn.group.holds.retain(|_| !ended.next().unwrap_or(false));
+    let active = txn.group.holds.iter().filter(|hold| txn.group.is_hold_active(hold, txn.now));
+    if active.clone().count() < txn.group.holds.len() {
+        txn.group.holds = active.cloned().collect();
+        txn.metadata_changed = true;
+    }
 }

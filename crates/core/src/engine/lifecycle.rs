@@ -48,7 +48,8 @@ impl Creation {
         if let Some(longest) = &mut group.longest_lease {
             longest.ttl_ms = group.controls.member_lease_ttl_ms.unwrap_or(longest.ttl_ms);
         }
-        let (schema, routing) = (group.schema_version(), encode_routing(&group));
+        let schema = group.schema_version();
+        let routing = encode_routing(&group);
         let write = Write { kind: full_write(&group), schema, routing, ..self.write };
         Creation { group, write }
     }
@@ -103,7 +104,8 @@ pub fn create_in_stream(
     let longest_ttl_ms =
         others.iter().map(|other| other.max_routing_cache_ttl_ms).fold(cache_ttl_ms, u64::max);
     let latest = now.plus(millis(settings.member_lease_ttl_ms.max(MAX_TOMBSTONE_LEAD_MS)));
-    let (deleted_at, reading_until) = (previous.deleted_at.min(latest), previous.reading_until.min(latest));
+    let deleted_at = previous.deleted_at.min(latest);
+    let reading_until = previous.reading_until.min(latest);
     let group = Group {
         key: key.clone(),
         store_revision: previous.store_revision + 1,
@@ -167,7 +169,7 @@ pub fn delete(
     if group.is_correcting() && !(force && correction::limits::is_repeated(group)) {
         return Err(CommandError::DeleteDuringCorrection { group: group.key.clone() });
     }
-    if let Some(id) = group.active_resharding_id.as_ref().filter(|_| !force) {
+    if !force && let Some(id) = &group.active_resharding_id {
         return Err(CommandError::DeleteDuringMigration {
             group: group.key.clone(),
             resharding_id: id.clone(),
@@ -181,8 +183,10 @@ pub fn delete(
     // A recreated group must also outwait the cursor moves of a seek.
     let moves_until = group.controls.seek.as_ref().map(|_| now.plus(millis(2 * CURSOR_MOVE_WINDOW_MS)));
     // During a correction, a client that Redis has forgotten may still be reading.
-    let longest_lease = group.longest_lease.filter(|_| group.is_correcting());
-    let forgotten_until = longest_lease.map(|longest| now.plus(millis(longest.ttl_ms)));
+    let forgotten_until = match group.longest_lease {
+        Some(longest) if group.is_correcting() => Some(now.plus(millis(longest.ttl_ms))),
+        _ => None,
+    };
     Ok(Tombstone {
         stream_prefix: group.key.stream_prefix().to_owned(),
         consumer_group: group.key.consumer_group().to_owned(),
@@ -219,7 +223,8 @@ pub fn restore(loaded: Loaded, now: Timestamp, observed_metadata_version: Metada
     let mut txn = GroupTxn::new(loaded.group.clone(), &context);
     txn.emit(Transition::Restored {});
     if let Some(seek) = txn.group.controls.seek.as_mut().filter(|seek| seek.moved_at.is_none()) {
-        (seek.cancelled, seek.moved_at) = (true, Some(now));
+        seek.cancelled = true;
+        seek.moved_at = Some(now);
         txn.emit(Transition::ControlsChanged { message: "cancelled the seek".to_owned() });
     }
     correction::start_for_known_loss(&mut txn, observed_metadata_version);

@@ -52,7 +52,7 @@ impl ParkedHeartbeat {
         if owned != assigned || has_outdated_watermark(request, group) {
             return None;
         }
-        let to_set = |shards: &[ShardRef]| shards.iter().map(|it| it.shard_index).collect();
+        let to_set = |shards: &[ShardRef]| shards.iter().map(|shard| shard.shard_index).collect();
         let view = MemberView {
             assigned,
             pending: to_set(&response.assignment.pending_shards),
@@ -88,10 +88,11 @@ impl LongPolls {
     /// Parks a heartbeat and returns the member's previous one.
     pub fn insert(&mut self, parked: ParkedHeartbeat) -> Option<ParkedHeartbeat> {
         let id = &parked.request.member_id;
-        match parked.view.pending.is_empty() {
-            true => self.always_checked.remove(id),
-            false => self.always_checked.insert(id.clone()),
-        };
+        if parked.view.pending.is_empty() {
+            self.always_checked.remove(id);
+        } else {
+            self.always_checked.insert(id.clone());
+        }
         self.parked.insert(id.clone(), parked)
     }
 
@@ -158,6 +159,7 @@ pub(crate) fn complete_ready(
     candidates.into_iter().filter_map(|parked| try_complete(txn, parked, is_renewed(parked))).collect()
 }
 
+/// Returns the response to a parked heartbeat, or `None` if it keeps waiting.
 fn try_complete(
     txn: &mut GroupTxn<'_>,
     parked: &ParkedHeartbeat,

@@ -14,7 +14,8 @@ const MAX_STARTUP_WAIT_MS: u64 = 600_000;
 /// An instance with a longer lease raises the value again in its next transaction.
 pub(crate) fn update(txn: &mut GroupTxn<'_>, correction_pending: bool) {
     let settings = &txn.context.settings;
-    let (own, now) = (settings.member_lease_ttl_ms, txn.now);
+    let own = settings.member_lease_ttl_ms;
+    let now = txn.now;
     let in_use = |member: &Member| {
         let remaining = member.lease.member_lease_expires_at.since(now);
         member.lease.member_lease_ttl_ms.max(u64::try_from(remaining).unwrap_or(0))

@@ -244,6 +244,7 @@ fn reserve_bytes(txn: &mut GroupTxn<'_>, freed: usize, needed: usize) -> Option<
     None
 }
 
+/// Returns the request's sequence, which only has a meaning together with an `instanceId`.
 fn effective_sequence(request: &HeartbeatRequest) -> Option<u64> {
     request.instance_id.as_ref().and(request.sequence)
 }
@@ -253,7 +254,8 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     claims::freeze_holds(txn, &request.member_id);
     anomalies::clear_zombie_warning(txn, request);
     let epoch = txn.change_membership();
-    let (now, settings) = (txn.now, &txn.context.settings);
+    let now = txn.now;
+    let settings = &txn.context.settings;
     let ttl = issue_lease(txn, request.instance_id.is_some());
     let join_metadata_version = txn.group.metadata_version;
     let mut former = txn.member(&request.member_id).cloned();
@@ -311,6 +313,7 @@ fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     correction::acknowledge(txn, &request.member_id);
 }
 
+/// Drops a member's oldest incarnations, down to the limits on their number.
 fn prune_superseded(superseded: &mut Vec<Superseded>, txn: &GroupTxn<'_>) {
     let lease = millis(txn.context.settings.member_lease_ttl_ms);
     while superseded.len() > MIN_SUPERSEDED_KEPT {
@@ -343,7 +346,8 @@ pub(crate) fn busy_workers(request: &HeartbeatRequest) -> u32 {
 /// A client without an `instanceId` may ignore `assignmentLeaseMs` and keep reading for the
 /// coordinator's lease, so it never gets a shorter one.
 fn issue_lease(txn: &mut GroupTxn<'_>, has_instance_id: bool) -> u64 {
-    let (own, default) = (txn.context.settings.member_lease_ttl_ms, txn.defaults.member_lease_ttl_ms);
+    let own = txn.context.settings.member_lease_ttl_ms;
+    let default = txn.defaults.member_lease_ttl_ms;
     if has_instance_id || own >= default {
         return own;
     }
@@ -354,7 +358,8 @@ fn issue_lease(txn: &mut GroupTxn<'_>, has_instance_id: bool) -> u64 {
 /// Renews the member's lease, never shortening it.
 pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
     let has_instance_id = txn.member(id).is_some_and(|member| member.instance_id.is_some());
-    let (now, ttl) = (txn.now, issue_lease(txn, has_instance_id));
+    let now = txn.now;
+    let ttl = issue_lease(txn, has_instance_id);
     if let Some(member) = txn.touch(id) {
         member.lease.last_heartbeat_at = now;
         member.lease.member_lease_ttl_ms = ttl;
@@ -367,10 +372,12 @@ pub(crate) fn renew_lease(txn: &mut GroupTxn<'_>, id: &str) {
 pub(crate) fn record_heartbeat(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     renew_lease(txn, &request.member_id);
     let keeps_order = request.watermark.is_some();
-    let is_unchanged =
-        txn.member(&request.member_id).is_some_and(|it| it.has_heartbeat && it.keeps_order == keeps_order);
+    let is_unchanged = txn
+        .member(&request.member_id)
+        .is_some_and(|member| member.has_heartbeat && member.keeps_order == keeps_order);
     if let Some(member) = txn.touch(&request.member_id) {
-        (member.has_heartbeat, member.keeps_order) = (true, keeps_order);
+        member.has_heartbeat = true;
+        member.keeps_order = keeps_order;
         let lease = &mut member.lease;
         lease.sequence = lease.sequence.max(effective_sequence(request));
         lease.metadata_version = request.metadata_version;
@@ -412,7 +419,8 @@ pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outco
 }
 
 pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
-    let done = txn.member(id).is_some_and(|m| m.state == MemberState::Leaving && m.owns_nothing());
+    let done =
+        txn.member(id).is_some_and(|member| member.state == MemberState::Leaving && member.owns_nothing());
     if done {
         terminate(txn, id, MemberState::Expired, Termination::Left);
     }
@@ -423,7 +431,8 @@ pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, ca
     let held = txn.member(id).map(Member::ownership).unwrap_or_default();
     claims::freeze_holds(txn, id);
     let epoch = txn.change_membership();
-    let (now, target) = (txn.now, txn.group.target(id));
+    let now = txn.now;
+    let target = txn.group.target(id);
     if let Some(member) = txn.change(id) {
         if member.state != MemberState::Leaving {
             member.former_target = target;

@@ -49,7 +49,8 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
         cause: Box::new(cause),
     })?;
     if changed {
-        let (now, shard_count) = (txn.now, txn.group.shard_count);
+        let now = txn.now;
+        let shard_count = txn.group.shard_count;
         if let Some(migration) = txn.group.migrations.get_mut(id) {
             migration.updated_at = now;
             let state = migration.state;
@@ -92,8 +93,10 @@ fn is_older(migration: &Migration, spec: &MigrationSpec) -> bool {
     (migration.created_at, &migration.resharding_id) < (spec.created_at, &spec.resharding_id)
 }
 
+/// Adds the migration to the group and makes it the running one.
 fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Applied {
-    let (id, now) = (&spec.resharding_id, txn.now);
+    let id = &spec.resharding_id;
+    let now = txn.now;
     let running = txn.group.active_migration();
     if running.is_some_and(|running| running.resharding_id == *id) {
         return Ok(false);
@@ -172,7 +175,8 @@ fn set_count(
     if mutant!(RemovedShardsNotDrained) {
         draining = ShardSet::new();
     }
-    let (now, cache_lease_ms) = (txn.now, txn.group.max_routing_cache_ttl_ms);
+    let now = txn.now;
+    let cache_lease_ms = txn.group.max_routing_cache_ttl_ms;
     change(txn, id, |migration| {
         migration.activated_at = Some(now);
         migration.cache_lease_ms = cache_lease_ms;
@@ -181,7 +185,9 @@ fn set_count(
         migration.retired = ShardSet::new();
     });
     // An unordered group cannot replay removed shards, so the migration drains them.
-    if let Some(ordering) = txn.group.ordering.as_ref().filter(|_| layout.is_none()) {
+    if layout.is_none()
+        && let Some(ordering) = &txn.group.ordering
+    {
         let replaying = ordering.replaying.minus(&(0..count).into());
         change(txn, id, |migration| migration.draining.get_or_insert_default().extend(replaying.iter()));
     }
@@ -191,6 +197,7 @@ fn set_count(
     Ok(())
 }
 
+/// Publishes the new shard count.
 fn activate(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     let migration = find(txn, id)?;
     match migration.state {
@@ -247,6 +254,7 @@ fn is_draining(migration: &Migration) -> bool {
     }
 }
 
+/// Removes the drained `shards` from the read set.
 fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     let migration = find(txn, id)?;
     let count = txn.group.shard_count;
@@ -267,6 +275,7 @@ fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     Ok(true)
 }
 
+/// Returns `shards` to the read set. A finished migration runs again to drain them.
 fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     let migration = find(txn, id)?;
     let reads = txn.group.migration_read_set().to_set();
@@ -274,10 +283,8 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     if opened.is_empty() {
         return Ok(false);
     }
-    let (state, is_running) = (
-        migration.state,
-        txn.group.active_resharding_id.as_deref() == Some(migration.resharding_id.as_str()),
-    );
+    let state = migration.state;
+    let is_running = txn.group.active_resharding_id.as_deref() == Some(migration.resharding_id.as_str());
     if state.is_terminal() && !is_running {
         if let Some(other) = txn.group.active_resharding_id.clone() {
             return Err(StepError::OtherRunning(other));
@@ -332,6 +339,7 @@ fn begin_delete(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
+/// Completes the migration or its rollback, once no client can use a removed shard.
 fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     let migration = find(txn, id)?;
     let ends_as = match migration.state {
@@ -357,6 +365,7 @@ fn finish(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
+/// Starts a rollback, or cancels the migration if no producer can have seen the new count.
 fn roll_back(
     txn: &mut GroupTxn<'_>,
     id: &str,
@@ -413,6 +422,7 @@ fn roll_back(
     Ok(true)
 }
 
+/// Publishes the old shard count during a rollback.
 fn restore_count(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     let migration = find(txn, id)?;
     match migration.state {

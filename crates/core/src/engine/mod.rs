@@ -104,7 +104,12 @@ fn apply(txn: &mut GroupTxn<'_>, command: &Command) -> Outcome {
             longest_lease::raise(txn, *longest_lease_ms);
             correction::start_for_known_loss(txn, *observed_metadata_version);
         }
-        Command::Provisioned => txn.metadata_changed |= std::mem::take(&mut txn.group.provisioning_pending),
+        Command::Provisioned => {
+            if txn.group.provisioning_pending {
+                txn.group.provisioning_pending = false;
+                txn.metadata_changed = true;
+            }
+        }
         Command::Warn(warnings) => anomalies::record(txn, warnings),
         Command::Tick => {}
     }
@@ -148,16 +153,19 @@ fn build_replies(
         })
         .collect();
     replies.reverse();
-    let mut long_poll_responses = match long_polls.is_empty() {
-        true => Vec::new(),
-        false => long_poll::complete_ready(txn, long_polls, &responded),
+    let mut long_poll_responses = if long_polls.is_empty() {
+        Vec::new()
+    } else {
+        long_poll::complete_ready(txn, long_polls, &responded)
     };
     // Building a response can grant shards and bump the version, so set the versions last.
     let responses = replies.iter_mut().filter_map(|reply| match reply {
         Reply::Heartbeat(response) => Some(response.as_mut()),
         Reply::Evicted(_) | Reply::Rejected(_) | Reply::Done => None,
     });
-    for response in responses.chain(&mut long_poll_responses).filter(|it| it.status != Status::Retry) {
+    for response in
+        responses.chain(&mut long_poll_responses).filter(|response| response.status != Status::Retry)
+    {
         response::set_versions(txn, response);
         if matches!(response.status, Status::SyncMetadata | Status::RevokePending) {
             correction::record_response(txn, &response.member_id);

@@ -32,14 +32,20 @@ pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: Option<ShardLayout>) {
 
 /// Notes that all fences have reached `epoch`. Returns whether that changed the group.
 pub(crate) fn mark_fenced(txn: &mut GroupTxn<'_>, epoch: u64) -> bool {
-    let ordering = txn.group.ordering.as_mut().filter(|ordering| ordering.layout.epoch <= epoch);
-    ordering.is_some_and(|ordering| !std::mem::replace(&mut ordering.fenced, true))
+    let Some(ordering) = &mut txn.group.ordering else { return false };
+    if ordering.fenced || ordering.layout.epoch > epoch {
+        return false;
+    }
+    ordering.fenced = true;
+    true
 }
 
 /// Adds the removed shards among `shards` to the read set, until the group has finished them.
 pub(crate) fn replay(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     let removed = shards.minus(&txn.group.read_set().to_set());
-    if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !removed.is_empty()) {
+    if !removed.is_empty()
+        && let Some(ordering) = &mut txn.group.ordering
+    {
         ordering.replaying.extend(removed.iter());
         txn.change_read_set();
     }
@@ -64,12 +70,16 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
     if txn.group.is_correcting() {
         return reject(ControlError::Correcting);
     }
-    let is_current = |it: &KeyOrder| (it.layout, it.seeks) == (raise.layout, raise.seeks);
-    let would_raise = |it: &KeyOrder| is_current(it) && it.is_waiting() && it.watermark < raise.epoch;
+    let is_current = |ordering: &KeyOrder| ordering.layout == raise.layout && ordering.seeks == raise.seeks;
+    let would_raise = |ordering: &KeyOrder| {
+        is_current(ordering) && ordering.is_waiting() && ordering.watermark < raise.epoch
+    };
     if raise.is_override && !txn.group.ordering.as_ref().is_some_and(would_raise) {
         return reject(ControlError::NotWaiting);
     }
-    let Some(ordering) = txn.group.ordering.as_mut().filter(|it| is_current(it)) else { return Ok(()) };
+    let Some(ordering) = txn.group.ordering.as_mut().filter(|ordering| is_current(ordering)) else {
+        return Ok(());
+    };
     let watermark = raise.epoch.min(ordering.layout.epoch);
     let is_raised = watermark > ordering.watermark;
     ordering.watermark = ordering.watermark.max(watermark);

@@ -182,16 +182,21 @@ fn accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: Report) {
     let owned_before = member.ownership();
     member.granted.retain(|shard, grant| stays(*shard, grant));
     // A changed report is progress, so restart the tracking of unconfirmed grants.
-    member.unconfirmed = member.unconfirmed.filter(|_| member.current == report.owned);
+    if member.current != report.owned {
+        member.unconfirmed = None;
+    }
     member.reported_ownership |= reports_ownership;
     member.current = report.owned;
     member.revoking = report.draining;
     let released = owned_before.minus(&member.ownership());
     if !released.is_empty() {
-        if let Some(unconfirmed) = &mut member.unconfirmed
-            && std::mem::replace(&mut unconfirmed.logged, true)
-        {
-            txn.still_unconfirmed.insert(id.clone());
+        if let Some(unconfirmed) = &mut member.unconfirmed {
+            // The history shows only the first release of grants that the member never confirms.
+            let was_logged = unconfirmed.logged;
+            unconfirmed.logged = true;
+            if was_logged {
+                txn.still_unconfirmed.insert(id.clone());
+            }
         }
         txn.bump_version();
         txn.stats.releases += u64::try_from(released.len()).unwrap_or(u64::MAX);

@@ -77,6 +77,7 @@ pub(crate) struct MemberView {
     pub(crate) revoking: ShardSet,
 }
 
+/// A [`MemberView`] as a response carries it, with the fencing tokens of the assigned shards.
 pub(crate) struct Entitlement {
     pub(crate) assigned: Vec<AssignedShard>,
     pub(crate) pending: ShardSet,
@@ -90,7 +91,9 @@ fn plan_view(txn: &GroupTxn<'_>, id: &str) -> (MemberView, ShardSet) {
     };
     let target = txn.group.target(id);
     let revoking = member.iter_ownership().filter(|shard| !target.contains(*shard)).collect();
-    let (mut assigned, mut pending, mut granted) = (ShardSet::new(), ShardSet::new(), ShardSet::new());
+    let mut assigned = ShardSet::new();
+    let mut pending = ShardSet::new();
+    let mut granted = ShardSet::new();
     for shard in target.iter() {
         let grant = member.granted.get(&shard);
         let is_reading = member.current.contains(shard) && grant.is_none();
@@ -153,7 +156,8 @@ pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &Shard
         }
     }
     mark_revoked(txn, id, &assigned);
-    let (pending, revoking) = (target.minus(&assigned), owned.minus(&target));
+    let pending = target.minus(&assigned);
+    let revoking = owned.minus(&target);
     Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
@@ -213,7 +217,8 @@ pub(crate) fn update_members(txn: &mut GroupTxn<'_>) {
 
 /// Tracks since when each member has had grants that it does not report.
 fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
-    let (now, targets) = (txn.now, &txn.group.targets);
+    let now = txn.now;
+    let targets = &txn.group.targets;
     let track = |id: &String, member: &mut Member| {
         let is_unconfirmed =
             targets.get(id).is_some_and(|target| member.iter_unconfirmed(target).next().is_some());
@@ -221,7 +226,10 @@ fn track_unconfirmed_grants(txn: &mut GroupTxn<'_>) {
             .then(|| member.unconfirmed.unwrap_or(UnconfirmedGrants { since: now, logged: false }));
     };
     if txn.membership_changed {
-        return txn.group.members.iter_mut().for_each(|(id, member)| track(id, member));
+        for (id, member) in txn.group.members.iter_mut() {
+            track(id, member);
+        }
+        return;
     }
     for id in &txn.touched {
         if let Some(member) = txn.group.members.get_mut(id) {

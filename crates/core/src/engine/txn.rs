@@ -178,16 +178,12 @@ impl<'c> GroupTxn<'c> {
     pub(crate) fn drop_repeated_regrants(&mut self) -> bool {
         let all = self.transitions.len();
         for id in std::mem::take(&mut self.still_unconfirmed) {
-            let shards_of = |select: fn(&Transition) -> Option<(&String, &String)>| {
-                let mut found = self.transitions.iter().filter_map(select).filter(|(key, _)| **key == id);
-                found.next().map(|(_, shards)| shards.clone())
-            };
-            let released = shards_of(|event| match event {
-                Transition::Released { member_id, shards } => Some((member_id, shards)),
+            let released = self.transitions.iter().find_map(|event| match event {
+                Transition::Released { member_id, shards } if *member_id == id => Some(shards),
                 _ => None,
             });
-            let granted = shards_of(|event| match event {
-                Transition::Granted { member_id, shards } => Some((member_id, shards)),
+            let granted = self.transitions.iter().find_map(|event| match event {
+                Transition::Granted { member_id, shards } if *member_id == id => Some(shards),
                 _ => None,
             });
             if released == granted {

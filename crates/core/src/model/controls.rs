@@ -75,7 +75,9 @@ impl Group {
 
     /// Returns the lowest schema version whose rules cover this group.
     pub(crate) fn schema_version(&self) -> u64 {
-        if self.ordering.is_some() || self.active_migration().is_some_and(|it| !it.layouts.is_empty()) {
+        if self.ordering.is_some()
+            || self.active_migration().is_some_and(|migration| !migration.layouts.is_empty())
+        {
             ORDERED_SCHEMA_VERSION
         } else if self.controls.is_empty() {
             SCHEMA_VERSION

@@ -48,8 +48,10 @@ impl Group {
     /// guarantee.
     #[must_use]
     pub fn idle_until(&self, settings: &Settings) -> Option<Timestamp> {
-        let is_idle = !self.is_correcting() && !self.has_excess_terminated_members();
-        self.next_deadline(settings).filter(|_| is_idle)
+        if self.is_correcting() || self.has_excess_terminated_members() {
+            return None;
+        }
+        self.next_deadline(settings)
     }
 
     /// Updates an earlier [`Group::idle_until`] result by checking only the `changed` members.
@@ -101,17 +103,21 @@ impl Group {
             return Vec::new();
         };
         let grace_period_end = self.grace_period_end(correction, settings);
-        let unsynchronised = self.live_members().filter(|(_, member)| !member.has_synchronised(correction));
-        let claimed = self.holds.iter().filter_map(|hold| {
-            let member = self.lease_followed_by(hold)?;
-            Some(hold.since.plus(member.timeout_ms()))
-        });
-        Some(grace_period_end)
-            .filter(|end| *end > self.updated_at)
-            .into_iter()
-            .chain(unsynchronised.map(|(_, member)| correction.requested_at.plus(member.timeout_ms())))
-            .chain(claimed)
-            .collect()
+        let mut deadlines = Vec::new();
+        if grace_period_end > self.updated_at {
+            deadlines.push(grace_period_end);
+        }
+        for (_, member) in self.live_members() {
+            if !member.has_synchronised(correction) {
+                deadlines.push(correction.requested_at.plus(member.timeout_ms()));
+            }
+        }
+        for hold in &self.holds {
+            if let Some(member) = self.lease_followed_by(hold) {
+                deadlines.push(hold.since.plus(member.timeout_ms()));
+            }
+        }
+        deadlines
     }
 
     /// Returns when a starter entry expires, or `None` if it is only removed with its member.

@@ -238,7 +238,8 @@ impl Group {
     /// Builds the producer routing, limiting `cache_ttl_ms` to the routing cap.
     #[must_use]
     pub fn routing(&self, cache_ttl_ms: u64) -> ProducerRouting {
-        let (version, ttl_ms) = (self.metadata_version, cache_ttl_ms.min(self.routing_cap_ms()));
+        let version = self.metadata_version;
+        let ttl_ms = cache_ttl_ms.min(self.routing_cap_ms());
         ProducerRouting {
             layout: self.layout(),
             fenced: self.is_fenced(),
@@ -255,9 +256,8 @@ impl Group {
     /// Builds the group summary for the HTTP API.
     #[must_use]
     pub fn response(&self) -> GroupResponse {
-        let count = |members: &mut dyn Iterator<Item = (&String, usize)>| {
-            members.map(|(id, shards)| (id.clone(), shards)).collect::<BTreeMap<_, _>>()
-        };
+        let target_sizes = self.targets.iter().map(|(id, target)| (id.clone(), target.len()));
+        let current_sizes = self.live_members().map(|(id, member)| (id.clone(), member.current.len()));
         GroupResponse {
             stream_prefix: self.key.stream_prefix().to_owned(),
             consumer_group: self.key.consumer_group().to_owned(),
@@ -268,8 +268,8 @@ impl Group {
             shard_count: self.shard_count,
             ordered: self.ordering.is_some(),
             active_migration: self.active_resharding_id.clone(),
-            target_assignment_summary: count(&mut self.targets.iter().map(|(id, set)| (id, set.len()))),
-            current_assignment_summary: count(&mut self.live_members().map(|(id, m)| (id, m.current.len()))),
+            target_assignment_summary: target_sizes.collect(),
+            current_assignment_summary: current_sizes.collect(),
             metadata_token: self.metadata_token.clone(),
             store_revision: self.store_revision,
             live_members: self.live_members().count(),
@@ -297,10 +297,12 @@ impl Group {
 
     /// Returns whether the targets partition the unpaused shards among the assignable members.
     pub(crate) fn has_valid_targets(&self) -> bool {
-        let (read_set, paused) = (self.read_set(), self.paused_shards());
+        let read_set = self.read_set();
+        let paused = self.paused_shards();
         // Hot path: use a bitmap instead of a set.
         let mut seen = vec![false; read_set.end()];
-        let (mut members, mut shards) = (0, 0);
+        let mut members = 0;
+        let mut shards = 0;
         // Members and targets are both sorted by id.
         let mut targets = self.targets.iter();
         for (id, _) in self.members.iter().filter(|(_, member)| member.state.is_assignable()) {

@@ -33,8 +33,14 @@ impl KeyOrder {
     /// Returns the state of a new stream, whose fences its creation raises to `layout`.
     #[must_use]
     pub fn starting_at(layout: ShardLayout) -> Self {
-        let (watermark, first_epoch) = (layout.epoch, layout.epoch);
-        KeyOrder { layout, fenced: true, watermark, first_epoch, seeks: 0, replaying: ShardSet::new() }
+        KeyOrder {
+            layout,
+            fenced: true,
+            watermark: layout.epoch,
+            first_epoch: layout.epoch,
+            seeks: 0,
+            replaying: ShardSet::new(),
+        }
     }
 
     /// Returns the state of a group whose stream becomes ordered with `layout`.
@@ -60,9 +66,12 @@ impl KeyOrder {
     /// Returns the shards that hold back the watermark, or else those that are still being replayed.
     #[must_use]
     pub fn waiting_for(&self, fences: &BTreeMap<u32, ShardFence>) -> ShardSet {
-        let blocks = |shard: u32, fence: &ShardFence| match self.is_waiting() {
-            true => fence.finished_before().is_some_and(|epoch| epoch <= self.watermark),
-            false => self.replaying.contains(shard) && fence.oldest_epoch.is_some(),
+        let blocks = |shard: u32, fence: &ShardFence| {
+            if self.is_waiting() {
+                fence.finished_before().is_some_and(|epoch| epoch <= self.watermark)
+            } else {
+                self.replaying.contains(shard) && fence.oldest_epoch.is_some()
+            }
         };
         fences.iter().filter(|(shard, fence)| blocks(**shard, fence)).map(|(shard, _)| *shard).collect()
     }
@@ -99,8 +108,13 @@ impl KeyOrder {
     /// Returns a request that raises the watermark from this state to `epoch`.
     #[must_use]
     pub fn raise_to(&self, epoch: u64) -> WatermarkRaise {
-        let (layout, seeks) = (self.layout, self.seeks);
-        WatermarkRaise { epoch, replayed: ShardSet::new(), layout, seeks, is_override: false }
+        WatermarkRaise {
+            epoch,
+            replayed: ShardSet::new(),
+            layout: self.layout,
+            seeks: self.seeks,
+            is_override: false,
+        }
     }
 
     pub(crate) fn is_valid(&self) -> bool {
@@ -164,9 +178,13 @@ impl ShardFence {
     /// A stamp above the fence was copied from another stream, so the ID decides.
     #[must_use]
     pub fn epoch_of(&self, id: EntryId, stamp: Option<u64>) -> u64 {
-        let by_position =
-            || self.boundaries.iter().rev().find(|(_, last)| **last < id).map_or(0, |(epoch, _)| *epoch);
-        stamp.filter(|stamp| (1..=self.epoch()).contains(stamp)).unwrap_or_else(by_position)
+        if let Some(stamp) = stamp
+            && (1..=self.epoch()).contains(&stamp)
+        {
+            return stamp;
+        }
+        let last_boundary_before = self.boundaries.iter().rev().find(|(_, last_id)| **last_id < id);
+        last_boundary_before.map_or(0, |(epoch, _)| *epoch)
     }
 
     /// Returns the epoch below which the shard has no unacknowledged message and can get no new one.
@@ -222,7 +240,10 @@ impl Group {
     pub fn watermark_floor(&self) -> u64 {
         // Version 0.2.0 stored the epoch of a switch, which lets new messages overtake earlier ones.
         let was_switched = self.migrations.values().any(|migration| migration.spec().switches_ordering());
-        self.ordering.as_ref().filter(|_| !was_switched).map_or(0, |ordering| ordering.first_epoch)
+        match &self.ordering {
+            Some(ordering) if !was_switched => ordering.first_epoch,
+            _ => 0,
+        }
     }
 
     /// Returns the group's watermark, or `None` if its stream is not ordered.

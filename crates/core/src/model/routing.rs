@@ -56,7 +56,9 @@ impl Group {
     pub fn routing_state(&self) -> RoutingState {
         // Activation times cannot be compared, because the groups may be on different servers.
         let activated = self.migrations.values().filter(|migration| migration.activated_at.is_some());
-        let last_change = activated.map(|it| (it.created_at, &it.resharding_id, it.count_restored)).max();
+        let last_change = activated
+            .map(|migration| (migration.created_at, &migration.resharding_id, migration.count_restored))
+            .max();
         RoutingState {
             stream_prefix: self.key.stream_prefix().to_owned(),
             consumer_group: self.key.consumer_group().to_owned(),

@@ -86,8 +86,10 @@ impl Warning {
     #[must_use]
     pub fn message(&self, group: &Group) -> String {
         let Warning { member_id: id, since, last, times, .. } = self;
-        let instance =
-            self.instance_id.as_ref().map(|it| format!(" (instance id {it:?})")).unwrap_or_default();
+        let instance = match &self.instance_id {
+            Some(instance_id) => format!(" (instance id {instance_id:?})"),
+            None => String::new(),
+        };
         let hint = format!("Waiting or evicting will not help: stop its process{instance}");
         let shards = match self.more_shards {
             _ if self.shards.is_empty() => "nonexistent shards".to_owned(),
@@ -117,6 +119,7 @@ impl Warning {
         }
     }
 
+    /// Describes the members that own the reported shards, as a clause to append to the message.
     fn other_readers(&self, group: &Group) -> String {
         // A live member with the zombie's id is a different process.
         let others =

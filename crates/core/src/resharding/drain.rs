@@ -66,9 +66,8 @@ pub(crate) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &S
         return Plan::run(vec![Action::CheckDrained(unknown)]);
     }
     let is_empty = |shard: &u32| view.checks.get(shard).is_some_and(|checks| checks.is_empty);
-    let (empty, non_empty): (Vec<u32>, Vec<u32>) = to_check.iter().partition(is_empty);
-    let (empty, non_empty): (ShardSet, ShardSet) =
-        (empty.into_iter().collect(), non_empty.into_iter().collect());
+    let empty: ShardSet = to_check.iter().filter(is_empty).collect();
+    let non_empty = to_check.minus(&empty);
     let actions: Vec<Action> = provision_missing(view, to_check)
         .into_iter()
         .chain(reopen(view, latest, &non_empty))

@@ -21,13 +21,18 @@ pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let activated = assign_for_group(group, &none, &group.targets, &members, during.minus(&paused));
     let finished =
         assign_for_group(group, &none, &activated, &members, ShardSet::from(0..target).minus(&paused));
-    let (before, after, holders) = (owners(&group.targets), owners(&finished), group.owners());
+    let targets_before = owners(&group.targets);
+    let targets_after = owners(&finished);
+    let current_owners = group.owners();
     let moves = during.iter().filter_map(|shard_index| {
-        let (before, to) = (before.get(&shard_index), after.get(&shard_index));
+        let before = targets_before.get(&shard_index).copied();
+        let to = targets_after.get(&shard_index).copied();
         // During a handoff, the shard moves from its current owner, not its target.
-        let from = holders.get(&shard_index).or(before);
-        let owner = |id: Option<&&str>| id.map(|id| (*id).to_owned());
-        (before != to && from != to).then(|| ShardMove { shard_index, from: owner(from), to: owner(to) })
+        let from = current_owners.get(&shard_index).copied().or(before);
+        if before == to || from == to {
+            return None;
+        }
+        Some(ShardMove { shard_index, from: from.map(str::to_owned), to: to.map(str::to_owned) })
     });
     GroupPlan {
         consumer_group: group.key.consumer_group().to_owned(),

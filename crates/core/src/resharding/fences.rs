@@ -19,8 +19,9 @@ use crate::model::ordering::{Layouts, ShardFence};
 pub fn next_epoch(groups: &[Group], fences: &BTreeMap<u32, ShardFence>, now: Timestamp) -> u64 {
     let migrations = groups.iter().flat_map(|group| group.migrations.values());
     let known = migrations.flat_map(|migration| migration.layouts.iter()).chain(stored(groups, fences));
+    let now_ms = u64::try_from(now.as_millis()).unwrap_or(0).max(1);
     // The epoch after a known one may belong to its rollback.
-    known.map(|layout| layout.epoch + 2).fold(u64::try_from(now.as_millis()).unwrap_or(0).max(1), u64::max)
+    known.map(|layout| layout.epoch + 2).fold(now_ms, u64::max)
 }
 
 /// Returns the layouts of a migration from the groups' shard count to `count`.
@@ -73,9 +74,12 @@ impl NewestLayout {
         let published = view.groups.iter().filter_map(Group::layout).map(|layout| layout.epoch).max()?;
         let layout = stored(view.groups, view.fences).max_by_key(|layout| layout.epoch)?;
         let is_lost = layout.epoch > published && !latest.is_some_and(|latest| latest.covers(layout));
-        // Several layouts may have been lost.
-        let lost_counts = view.fences.values().filter(|_| is_lost).map(|fence| fence.max_shard_count);
-        Some(NewestLayout { layout, is_lost, shard_limit: lost_counts.fold(layout.shard_count, u32::max) })
+        let mut shard_limit = layout.shard_count;
+        if is_lost {
+            // Several layouts may have been lost, and an earlier one may have had more shards.
+            shard_limit = view.fences.values().map(|fence| fence.max_shard_count).fold(shard_limit, u32::max);
+        }
+        Some(NewestLayout { layout, is_lost, shard_limit })
     }
 
     /// Returns the action that reads the unknown fences and raises the lower ones.

@@ -102,6 +102,7 @@ fn plan_repair(
     Plan::run(view.groups.iter().map(prepare).collect())
 }
 
+/// Plans the first step that some group still lacks, so that all groups advance together.
 fn plan_forward(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     let missing = latest.prepare_missing(view.groups);
     if !missing.is_empty() {
@@ -146,6 +147,7 @@ fn wait_for_clients(latest: &LatestMigration, adjective: &str, due: Timestamp) -
     Plan::wait(format!("{clients} may use the {adjective} {setting} until {due}"), Some(due))
 }
 
+/// Plans a rollback: read the old shards again, restore the old count, then drain the added shards.
 fn plan_rollback(view: &StreamView<'_>, latest: &LatestMigration) -> Plan {
     let note = latest.rollback.clone().unwrap_or_else(|| RollbackNote {
         requested_by: "coordinator".to_owned(),

@@ -20,7 +20,8 @@ pub fn stream_routing(groups: &[RoutingState], cache_ttl_ms: u64) -> Option<Prod
     let state = provisioned
         .max_by_key(|group| (&group.last_change, Reverse((group.created_at, &group.consumer_group))))?;
     let key = GroupKey::new(&state.stream_prefix, &state.consumer_group).ok()?;
-    let (version, token) = (state.metadata_version, &state.metadata_token);
+    let version = state.metadata_version;
+    let token = &state.metadata_token;
     let routing = ProducerRouting::new(&key, state.shard_count, version, token, cache_ttl_ms);
     Some(ProducerRouting { layout: state.layout, fenced: state.fenced, ..routing })
 }

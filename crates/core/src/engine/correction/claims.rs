@@ -99,6 +99,7 @@ pub(crate) fn is_free_target(txn: &GroupTxn<'_>, id: &str, shard: u32) -> bool {
         && !is_on_hold_for_another()
 }
 
+/// Returns whether `hold` is a correction hold of the accepted incarnation of the live member `id`.
 pub(crate) fn is_own_correction_hold(txn: &GroupTxn<'_>, hold: &Hold, id: &str) -> bool {
     hold.follows_lease && hold.member_id == id && txn.member(id).is_some_and(Member::is_live)
 }
@@ -139,18 +140,14 @@ pub(crate) fn lift_own_holds_on(txn: &mut GroupTxn<'_>, id: &str, shards: &Shard
 
 /// Lifts the member's correction holds, except those on `still_claimed`.
 pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_claimed: &ShardSet) {
-    let keep: Vec<bool> = txn
-        .group
-        .holds
-        .iter()
-        .map(|hold| !is_own_correction_hold(txn, hold, id) || still_claimed.contains(hold.shard_index))
-        .collect();
-    if keep.iter().all(|keep| *keep) {
-        return;
+    let kept =
+        txn.group.holds.iter().filter(|hold| {
+            !is_own_correction_hold(txn, hold, id) || still_claimed.contains(hold.shard_index)
+        });
+    if kept.clone().count() < txn.group.holds.len() {
+        txn.group.holds = kept.cloned().collect();
+        txn.metadata_changed = true;
     }
-    let mut keep = keep.into_iter();
-    txn.group.holds.retain(|_| keep.next().unwrap_or(true));
-    txn.metadata_changed = true;
 }
 
 /// Detaches holds from the member's lease, so that a later incarnation cannot extend or lift them.

@@ -46,6 +46,7 @@ fn token_matches(request: &HeartbeatRequest, token: &str) -> bool {
     request.metadata_token.as_deref().is_none_or(|sent| sent.is_empty() || token.is_empty() || sent == token)
 }
 
+/// Returns whether the sender is unknown and too far ahead for lost writes to explain its version.
 pub(crate) fn has_implausible_version(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
     let version = request.metadata_version;
     // Redis may have lost the group's recreation, which can start at the time in milliseconds.
@@ -111,7 +112,8 @@ fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
     if mutant!(SecondLossIgnored) && txn.group.is_correcting() {
         return;
     }
-    let (now, version) = (txn.now, txn.group.metadata_version);
+    let now = txn.now;
+    let version = txn.group.metadata_version;
     let running = txn.group.metadata_correction.take();
     let again = running.is_some();
     // The start time identifies the correction, so a restart needs a different one.
@@ -137,9 +139,8 @@ fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
 ///
 /// Joins and leaves get `OK` even during a correction, but with no shards assigned.
 pub(crate) fn status(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> Status {
-    let (Some(correction), Some(member)) =
-        (&txn.group.metadata_correction, txn.member(&request.member_id).filter(|member| member.is_live()))
-    else {
+    let Some(correction) = &txn.group.metadata_correction else { return Status::Ok };
+    let Some(member) = txn.member(&request.member_id).filter(|member| member.is_live()) else {
         return Status::Ok;
     };
     match request.member_epoch {
@@ -259,6 +260,7 @@ pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
     txn.emit(Transition::CorrectionEnded {});
 }
 
+/// Returns whether a member has yet to release shards that were revoked by `grace_period_end`.
 fn has_pending_grace_period_revocation(txn: &GroupTxn<'_>, grace_period_end: Timestamp) -> bool {
     txn.group.live_members().any(|(id, member)| {
         let started_in_grace_period =
@@ -285,17 +287,16 @@ pub(crate) fn stuck_members(txn: &GroupTxn<'_>) -> Vec<String> {
     txn.group.live_members().filter(|(id, member)| is_stuck(id, member)).map(|(id, _)| id.clone()).collect()
 }
 
+/// Removes the initiator records that have expired.
 pub(crate) fn prune_starters(txn: &mut GroupTxn<'_>) {
-    let (settings, now) = (&txn.context.settings, txn.now);
-    let keep: Vec<bool> = txn
-        .group
-        .correction_starters
-        .iter()
-        .map(|starter| txn.group.starter_expires_at(starter, settings).is_none_or(|at| at > now))
-        .collect();
-    txn.metadata_changed |= keep.contains(&false);
-    let mut keep = keep.into_iter();
-    txn.group.correction_starters.retain(|_| keep.next().unwrap_or(true));
+    let kept = txn.group.correction_starters.iter().filter(|starter| {
+        let expires_at = txn.group.starter_expires_at(starter, &txn.context.settings);
+        expires_at.is_none_or(|at| at > txn.now)
+    });
+    if kept.clone().count() < txn.group.correction_starters.len() {
+        txn.group.correction_starters = kept.cloned().collect();
+        txn.metadata_changed = true;
+    }
 }
 
 /// Copies the members' acknowledgements into the correction's `acknowledgedMembers` list.
@@ -316,7 +317,8 @@ pub(crate) fn update_acknowledged_members(txn: &mut GroupTxn<'_>) {
 
 /// Stores the version and token sent to a member, for [`is_in_sync`].
 pub(crate) fn record_response(txn: &mut GroupTxn<'_>, id: &str) {
-    let (version, token) = (txn.group.metadata_version, txn.group.metadata_token.clone());
+    let version = txn.group.metadata_version;
+    let token = txn.group.metadata_token.clone();
     let started_at = txn.group.correction_started_at();
     if let Some(member) = txn.touch(id) {
         member.lease.sent_in_correction = started_at;
