@@ -159,13 +159,15 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
             .with_context(|| format!("invalid progress file {}", path.display()))?;
         println!("resuming from seed {}", progress.next);
     }
-    let (started, before) = (Instant::now(), progress.seconds);
+    let started = Instant::now();
+    let before = progress.seconds;
     let limit = arguments.seconds.map_or(Duration::MAX, Duration::from_secs);
     let mut saved = Instant::now();
     let first = progress.next;
     while progress.next < to && started.elapsed() < limit && progress.violations.len() < 20 {
         let seed = progress.next;
-        let (mix, faults) = (mix_of(seed, arguments.mix), faults_of(seed, arguments.faults));
+        let mix = mix_of(seed, arguments.mix);
+        let faults = faults_of(seed, arguments.faults);
         let (violation, replay_hint) = match arguments.world {
             World::Group => {
                 let outcome = run(Plan { seed, mix, faults, mutant: None }, false);
@@ -200,7 +202,8 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
     if let Some(path) = &arguments.resume {
         save(path, &progress)?;
     }
-    let (runs, took) = (progress.next - first, started.elapsed().as_secs_f64());
+    let runs = progress.next - first;
+    let took = started.elapsed().as_secs_f64();
     #[expect(clippy::cast_precision_loss, reason = "display only")]
     let rate = runs as f64 / took.max(0.001);
     let summaries = match arguments.world {
@@ -216,7 +219,8 @@ fn run_many(arguments: &Run) -> anyhow::Result<()> {
 
 fn replay(arguments: &Replay) -> anyhow::Result<()> {
     let no_such = |name: &String| format!("this world has no mutant named {name}");
-    let (seed, faults) = (arguments.seed, arguments.faults);
+    let seed = arguments.seed;
+    let faults = arguments.faults;
     let (violation, trace) = match arguments.world {
         World::Group => {
             let mutant = arguments.fault.as_ref();
@@ -241,13 +245,21 @@ fn replay(arguments: &Replay) -> anyhow::Result<()> {
     }
 }
 
-/// The seed, run kind and invariant that caught a mutant.
-type Found = Option<(u64, String, String)>;
+/// The first run that caught a mutant.
+struct Detection {
+    seed: u64,
+    /// The run's client and fault mixes.
+    kind: String,
+    invariant: String,
+}
 
-fn find(at_most: u64, violation: impl Fn(u64) -> (Option<String>, String)) -> Found {
+/// Runs up to `at_most` seeds until one fails. `run_seed` returns a run's violation and its kind.
+fn find(at_most: u64, run_seed: impl Fn(u64) -> (Option<String>, String)) -> Option<Detection> {
     (0..at_most).find_map(|seed| {
-        let (violation, kind) = violation(seed);
-        Some((seed, kind, violation?.split(':').next().unwrap_or_default().to_owned()))
+        let (violation, kind) = run_seed(seed);
+        // A violation's message starts with the name of its invariant.
+        let invariant = violation?.split(':').next().unwrap_or_default().to_owned();
+        Some(Detection { seed, kind, invariant })
     })
 }
 
@@ -255,7 +267,8 @@ fn find_mutants(arguments: &Faults) -> anyhow::Result<()> {
     println!("| mutant | seeds until caught | clients, faults | invariant |\n| --- | ---: | --- | --- |");
     let of_group = |mutant: Mutant| {
         find(arguments.at_most, |seed| {
-            let (mix, faults) = (mix_of(seed, ClientMix::All), faults_of(seed, arguments.faults));
+            let mix = mix_of(seed, ClientMix::All);
+            let faults = faults_of(seed, arguments.faults);
             let outcome = run(Plan { seed, mix, faults, mutant: Some(mutant) }, false);
             (outcome.violation, format!("{}, {}", name(mix), name(faults)))
         })
@@ -269,8 +282,10 @@ fn find_mutants(arguments: &Faults) -> anyhow::Result<()> {
     };
     let is_wanted = |name: &String| arguments.only.is_empty() || arguments.only.contains(name);
     let mut missed = Vec::new();
-    let mut report = |mutant: String, found: Found| match found {
-        Some((seed, kind, message)) => println!("| {mutant} | {} | {kind} | {message} |", seed + 1),
+    let mut report = |mutant: String, found: Option<Detection>| match found {
+        Some(Detection { seed, kind, invariant }) => {
+            println!("| {mutant} | {} | {kind} | {invariant} |", seed + 1)
+        }
         None => {
             println!("| {mutant} | not in {} | | |", arguments.at_most);
             missed.push(mutant);

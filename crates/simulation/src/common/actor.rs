@@ -199,12 +199,15 @@ fn advance(world: &mut impl ActorWorld, id: ActorId) {
             return world.report_violation("no-panic: a transaction panicked".to_owned());
         };
         let wakeup = actor.inner.next_wakeup().map(|at| actor.inner.host().time_of(at));
-        if let (true, Some(at)) = (std::mem::replace(&mut actor.wakeup, wakeup) != wakeup, wakeup) {
+        let is_scheduled = actor.wakeup == wakeup;
+        actor.wakeup = wakeup;
+        if !is_scheduled && let Some(at) = wakeup {
             world.schedule_actor(at, id, ActorEvent::Wake);
         }
         check_decisions(world, id);
         let Some(actor) = world.actor(id) else { return };
-        let (replies, decided) = (actor.take_replies(), actor.last_decision.clone());
+        let replies = actor.take_replies();
+        let decided = actor.last_decision.clone();
         start_wait(world, id);
         for (sender, reply) in replies {
             world.on_reply(id, sender, reply, decided.as_deref());
@@ -216,17 +219,19 @@ fn advance(world: &mut impl ActorWorld, id: ActorId) {
     }
 }
 
+/// Checks the engine calls that the actor has made since it was last polled.
 fn check_decisions(world: &mut impl ActorWorld, id: ActorId) {
     let Some(actor) = world.actor(id) else { return };
     let mut exchange = actor.inner.host().exchange();
-    let (decisions, panics) = (std::mem::take(&mut exchange.decisions), std::mem::take(&mut exchange.panics));
+    let decisions = std::mem::take(&mut exchange.decisions);
+    let panics = std::mem::take(&mut exchange.panics);
     drop(exchange);
     if panics > 0 {
         world.report_violation("no-panic: the engine panicked".to_owned());
     }
     for decided in decisions {
         if let Some(message) =
-            world.redis(id.group).stored.as_ref().and_then(|it| check_cache(&decided.base, it))
+            world.redis(id.group).stored.as_ref().and_then(|stored| check_cache(&decided.base, stored))
         {
             world.report_violation(message);
         }
@@ -260,8 +265,10 @@ fn start_wait(world: &mut impl ActorWorld, id: ActorId) {
     }
 }
 
+/// Sends a call to Redis, which may never receive it, and schedules the call's timeout.
 fn send(world: &mut impl ActorWorld, id: ActorId, call: StoreCall) {
-    let (now, decided) = (world.now(), call.decided.clone());
+    let now = world.now();
+    let decided = call.decided.clone();
     let timeout = ActorEvent::Resume(call.number, Box::new(CallResult::TimedOut));
     world.schedule_actor(now + world.timing().redis_timeout, id, timeout);
     if let Some(delay) = world.request_delay() {
@@ -272,18 +279,22 @@ fn send(world: &mut impl ActorWorld, id: ActorId, call: StoreCall) {
 
 /// Runs a script in Redis and checks what it wrote.
 fn execute(world: &mut impl ActorWorld, id: ActorId, StoreCall { number, call, decided }: StoreCall) {
-    let (now, mutex_ttl) = (world.now(), world.timing().mutex_ttl);
+    let now = world.now();
+    let mutex_ttl = world.timing().mutex_ttl;
     let redis = world.redis(id.group);
     let before = redis.stored.clone();
-    let result = redis.execute(now, &call, decided.as_ref().map(|it| &it.decision.group), mutex_ttl);
+    let result =
+        redis.execute(now, &call, decided.as_ref().map(|decided| &decided.decision.group), mutex_ttl);
     if let CallResult::Committed(WriteOutcome::Conflict(Conflict::VersionMismatch)) = result {
         world.report_violation("mutex-excludes-writers: the group changed while it was locked".to_owned());
     }
-    if let (Some(before), Some(after), Some(decided)) =
-        (before, world.redis(id.group).stored.clone(), decided)
+    if let Some(before) = before
+        && let Some(after) = world.redis(id.group).stored.clone()
+        && let Some(decided) = decided
         && !Rc::ptr_eq(&before, &after)
     {
-        let (timing, decision) = (world.timing(), &decided.decision);
+        let timing = world.timing();
+        let decision = &decided.decision;
         let before = if before.was_damaged { &decided.base.group } else { &before.group };
         let mut violations = check_commit(before, decision, decided.now, timing.lease);
         // Loading is slow, so only a sample of the lease renewals is checked.
@@ -299,6 +310,7 @@ fn execute(world: &mut impl ActorWorld, id: ActorId, StoreCall { number, call, d
     }
 }
 
+/// Ends the actor's wait number `wait` with `result`, unless that wait has ended already.
 fn resume(world: &mut impl ActorWorld, id: ActorId, wait: u64, result: CallResult) {
     let Some(actor) = world.actor(id).filter(|actor| actor.wait == wait) else { return };
     actor.wait += 1;

@@ -211,7 +211,7 @@ impl Process {
     }
 
     pub(crate) fn on_timer(&mut self, at: i64) -> Vec<Effect> {
-        self.event(at, |_| Event::Tick, |client, now| client.on_timer(now))
+        self.event(at, Event::Tick, |client, now| client.on_timer(now))
     }
 
     /// Handles a response, or a failed request if `response` is `None`.
@@ -221,11 +221,11 @@ impl Process {
         request_id: &str,
         response: Option<&HeartbeatResponse>,
     ) -> Vec<Effect> {
-        let decided = |_: &ConsumerState| match response {
+        let event = match response {
             Some(response) => Event::Response(Box::new(response.clone())),
             None => Event::Failed { request_id: request_id.to_owned(), retry_after: None },
         };
-        let effects = self.event(at, decided, |client, now| {
+        let effects = self.event(at, event, |client, now| {
             match response {
                 Some(response) => client.on_response(now, response),
                 None => client.on_failure(now, request_id),
@@ -240,7 +240,7 @@ impl Process {
 
     /// Reports that the shard's in-flight work has finished.
     pub(crate) fn drained(&mut self, at: i64, shard: u32) -> Vec<Effect> {
-        self.event(at, |_| Event::Drain { shard, in_flight: 0 }, |client, now| client.on_timer(now))
+        self.event(at, Event::Drain { shard, in_flight: 0 }, |client, now| client.on_timer(now))
     }
 
     pub(crate) fn leave(&mut self, at: i64) -> Vec<Effect> {
@@ -253,28 +253,24 @@ impl Process {
             self.alive = false;
             return Vec::new();
         }
-        self.event(
-            at,
-            |_| Event::Leave,
-            |client, now| {
-                client.leave(now);
-                client.on_timer(now)
-            },
-        )
+        self.event(at, Event::Leave, |client, now| {
+            client.leave(now);
+            client.on_timer(now)
+        })
     }
 
+    /// Passes `event` to a current client, or calls `on_legacy` with a legacy client and its time.
     fn event(
         &mut self,
         at: i64,
-        decided: impl FnOnce(&ConsumerState) -> Event,
-        old: impl FnOnce(&mut LegacyClient, i64) -> Option<HeartbeatRequest>,
+        event: Event,
+        on_legacy: impl FnOnce(&mut LegacyClient, i64) -> Option<HeartbeatRequest>,
     ) -> Vec<Effect> {
         let now = self.clock(at);
         let duration = self.duration(at);
         let mut effects = Vec::new();
         match &mut self.machine {
             Machine::Current(consumer) => {
-                let event = decided(consumer);
                 for action in consumer.handle(duration, event) {
                     match action {
                         Action::Send(request) => effects.push(Effect::Send(request)),
@@ -289,9 +285,10 @@ impl Process {
             }
             Machine::Legacy(client) => {
                 let before: Vec<u32> = client.reads(now).collect();
-                let request = old(client, now);
+                let request = on_legacy(client, now);
                 let after: Vec<u32> = client.reads(now).collect();
-                effects.extend(after.iter().filter(|s| !before.contains(s)).map(|s| Effect::Started(*s)));
+                let started = after.iter().copied().filter(|shard| !before.contains(shard));
+                effects.extend(started.map(Effect::Started));
                 self.started.retain(|shard, _| after.contains(shard));
                 effects.extend(request.map(Box::new).map(Effect::Send));
             }

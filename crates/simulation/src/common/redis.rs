@@ -77,10 +77,13 @@ impl Redis {
             Call::RenewLeases { expected, write, times } => {
                 CallResult::Renewed(self.renew_leases(now, expected, write.as_ref().zip(decided), times))
             }
-            Call::ExtendLock { token } => {
-                let held = self.mutex.as_mut().filter(|(holder, _)| holder == token);
-                CallResult::Held(held.map(|(_, until)| *until = mutex_until).is_some())
-            }
+            Call::ExtendLock { token } => match &mut self.mutex {
+                Some((holder, until)) if holder == token => {
+                    *until = mutex_until;
+                    CallResult::Held(true)
+                }
+                _ => CallResult::Held(false),
+            },
             Call::Unlock { token } => CallResult::Held(self.unlock(token)),
         }
     }

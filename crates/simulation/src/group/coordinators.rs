@@ -165,13 +165,16 @@ impl ActorWorld for World {
         let Decided { base, commands, now, decision, .. } = decided;
         let coordinator = &mut self.coordinators[id.coordinator];
         let reports_loss = matches!(commands.first(), Some(Command::LostWrites { .. }));
-        if !std::mem::replace(&mut coordinator.reports_loss, reports_loss) && reports_loss {
+        if reports_loss && !coordinator.reports_loss {
             coordinator.loss_detected_at = Some(self.now);
         }
+        coordinator.reports_loss = reports_loss;
+        let mut violations = Vec::new();
         let in_grace_period =
             coordinator.loss_detected_at.is_some_and(|at| self.now < at + self.timing.lease);
-        let mut violations =
-            Vec::from_iter(in_grace_period.then(|| invariants::no_expiry(decision)).flatten());
+        if in_grace_period {
+            violations.extend(invariants::no_expiry(decision));
+        }
 
         let is_in_batch = |heartbeat: &&Heartbeat| {
             commands.iter().any(|command| {
@@ -183,8 +186,8 @@ impl ActorWorld for World {
         self.track_stale_heartbeats(&heartbeats);
 
         // Only a batch's sole heartbeat is checked, because intermediate states are not visible.
-        if let ([others @ .., Command::Heartbeat { request, .. }], Some(reply)) =
-            (&commands[..], decision.replies.last())
+        if let [others @ .., Command::Heartbeat { request, .. }] = &commands[..]
+            && let Some(reply) = decision.replies.last()
             && !others.iter().any(|other| matches!(other, Command::Heartbeat { .. }))
         {
             let has_lost = !self.losses.is_empty();
@@ -202,16 +205,19 @@ impl ActorWorld for World {
 
     fn on_commit(&mut self, id: ActorId, before: &Group, decided: &Decided) {
         self.log(|_| format_commit(id.coordinator, &decided.decision));
-        let (at, missed_clock_jump) = (self.now, self.missed_clock_jump(decided.first_sample, decided.at));
+        let at = self.now;
+        let missed_clock_jump = self.missed_clock_jump(decided.first_sample, decided.at);
         for (shard, member) in new_grants(before, &decided.decision.group) {
             self.grants.push(Grant { shard, member, at, missed_clock_jump });
         }
         if decided.decision.stats.corrections_started > 0 {
-            self.losses.iter_mut().for_each(|loss| loss.detected_at = loss.detected_at.or(Some(at)));
+            for loss in &mut self.losses {
+                loss.detected_at.get_or_insert(at);
+            }
         }
         let jumps = self.jumps.iter().filter(|jump| jump.at >= decided.txn_started_at);
-        let started =
-            self.redis.timestamp(decided.txn_started_at).plus(-jumps.map(|jump| jump.by).sum::<i64>());
+        let jumped_since: i64 = jumps.map(|jump| jump.by).sum();
+        let started = self.redis.timestamp(decided.txn_started_at).plus(-jumped_since);
         if let Some(message) = invariants::uses_redis_time(decided.now, started, self.timing.longest_lease) {
             self.report_violation(message);
         }
@@ -224,6 +230,11 @@ impl ActorWorld for World {
             return self.respond(process, &request.request_id, None, self.now);
         };
         self.log(|_| format_response(&response, decided));
-        self.respond(process, &request.request_id, Some(*response), decided.map_or(self.now, |it| it.at));
+        self.respond(
+            process,
+            &request.request_id,
+            Some(*response),
+            decided.map_or(self.now, |decided| decided.at),
+        );
     }
 }

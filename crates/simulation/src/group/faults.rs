@@ -32,8 +32,6 @@ enum Disruption {
     JumpBackward,
 }
 
-use Disruption as D;
-
 impl World {
     /// Injects a random fault and schedules the next one.
     pub(crate) fn disrupt(&mut self) {
@@ -43,24 +41,24 @@ impl World {
         let faults = self.plan.faults;
         let when = |is_on: bool, weight: u32| if is_on { weight } else { 0 };
         let choices = [
-            (4, D::MemberStarts),
-            (3, D::MemberLeaves),
-            (when(faults.network(), 3), D::MemberPartitioned),
-            (when(faults.crash(), 2), D::MemberCrashes),
-            (when(faults.crash(), 5), D::MemberRestarts),
-            (when(faults.crash(), 3), D::MemberReplaced),
-            (when(faults.crash(), 3), D::MemberPauses),
-            (when(faults.crash(), 3), D::SecondProcess),
-            (when(faults.crash(), 3), D::CoordinatorCrashes),
-            (when(faults.crash(), 3), D::CoordinatorPauses),
-            (when(self.loses_writes, 9), D::RollBack),
-            (when(self.loses_writes, 1), D::OldBackupRestored),
-            (when(self.loses_writes, 2), D::KeyLost),
-            (when(self.damages_leases, 12), D::LeaseDamaged),
-            (when(faults.rollback(), 1), D::JumpForward),
-            (when(faults.rollback(), 4), D::SmallJump),
-            (when(faults.rollback(), 2), D::JumpBackward),
-            (when(faults.evictions(), 9), D::MemberEvicted),
+            (4, Disruption::MemberStarts),
+            (3, Disruption::MemberLeaves),
+            (when(faults.network(), 3), Disruption::MemberPartitioned),
+            (when(faults.crash(), 2), Disruption::MemberCrashes),
+            (when(faults.crash(), 5), Disruption::MemberRestarts),
+            (when(faults.crash(), 3), Disruption::MemberReplaced),
+            (when(faults.crash(), 3), Disruption::MemberPauses),
+            (when(faults.crash(), 3), Disruption::SecondProcess),
+            (when(faults.crash(), 3), Disruption::CoordinatorCrashes),
+            (when(faults.crash(), 3), Disruption::CoordinatorPauses),
+            (when(self.loses_writes, 9), Disruption::RollBack),
+            (when(self.loses_writes, 1), Disruption::OldBackupRestored),
+            (when(self.loses_writes, 2), Disruption::KeyLost),
+            (when(self.damages_leases, 12), Disruption::LeaseDamaged),
+            (when(faults.rollback(), 1), Disruption::JumpForward),
+            (when(faults.rollback(), 4), Disruption::SmallJump),
+            (when(faults.rollback(), 2), Disruption::JumpBackward),
+            (when(faults.evictions(), 9), Disruption::MemberEvicted),
         ];
         if let Some(disruption) = self.rng.weighted(&choices) {
             self.inject(disruption);
@@ -90,32 +88,37 @@ impl World {
 
     fn inject(&mut self, disruption: Disruption) {
         match disruption {
-            D::MemberStarts => {
+            Disruption::MemberStarts => {
                 self.start_missing_member();
             }
-            D::SecondProcess => {
+            Disruption::SecondProcess => {
                 let running = self.processes.iter().filter(|process| !process.is_stopped()).count();
                 if running < 6 {
-                    let (member, kind) = (self.rng.below(MEMBERS.len()), self.random_kind());
+                    let member = self.rng.below(MEMBERS.len());
+                    let kind = self.random_kind();
                     self.schedule(self.now, Event::StartProcess { member, kind });
                 }
             }
-            D::CoordinatorCrashes => {
+            Disruption::CoordinatorCrashes => {
                 let index = self.rng.below(self.coordinators.len());
                 if self.coordinators[index].is_alive() {
                     self.log(|_| format!("coordinator {index} crashes"));
                     self.crash_coordinator(index);
                 }
             }
-            D::CoordinatorPauses => {
+            Disruption::CoordinatorPauses => {
                 let index = self.rng.below(self.coordinators.len());
                 let length = self.rng.between(1, 2 * self.timing.lease);
                 self.log(|_| format!("coordinator {index} pauses for {length}"));
                 self.pause_coordinator(index, length);
             }
-            D::RollBack => self.roll_back(),
-            D::OldBackupRestored | D::KeyLost => self.lose_key(matches!(disruption, D::OldBackupRestored)),
-            D::JumpForward | D::JumpBackward | D::SmallJump => self.jump(disruption),
+            Disruption::RollBack => self.roll_back(),
+            Disruption::OldBackupRestored | Disruption::KeyLost => {
+                self.lose_key(matches!(disruption, Disruption::OldBackupRestored))
+            }
+            Disruption::JumpForward | Disruption::JumpBackward | Disruption::SmallJump => {
+                self.jump(disruption)
+            }
             _ => {
                 if let Some(index) = self.random_process() {
                     self.inject_into_process(index, disruption);
@@ -127,43 +130,43 @@ impl World {
     fn inject_into_process(&mut self, index: usize, disruption: Disruption) {
         let at = self.now;
         match disruption {
-            D::MemberEvicted => {
+            Disruption::MemberEvicted => {
                 let coordinator = self.rng.below(self.coordinators.len());
                 let id = self.processes[index].member;
                 self.log(|_| format!("an operator evicts {id} through coordinator {coordinator}"));
                 self.submit(self.actor_id(coordinator), None, Command::Evict { member_id: id.to_owned() });
             }
-            D::LeaseDamaged => self.damage_lease(index),
-            D::MemberLeaves => {
+            Disruption::LeaseDamaged => self.damage_lease(index),
+            Disruption::MemberLeaves => {
                 self.log(|_| format!("process {index} starts leaving"));
                 self.processes[index].is_leaving = true;
                 let effects = self.processes[index].leave(at);
                 self.apply_effects(index, effects);
             }
-            D::MemberReplaced => {
+            Disruption::MemberReplaced => {
                 // A rolling update: the successor joins while its predecessor still drains.
                 let id = self.processes[index].member;
                 let member = MEMBERS.iter().position(|one| *one == id).unwrap_or(0);
                 let kind = if self.rng.chance(0.7) { self.processes[index].kind } else { self.random_kind() };
                 let delay = self.rng.between(0, 2 * self.timing.heartbeat);
                 self.schedule(at + delay, Event::StartProcess { member, kind });
-                self.inject_into_process(index, D::MemberLeaves);
+                self.inject_into_process(index, Disruption::MemberLeaves);
             }
-            D::MemberPartitioned => {
+            Disruption::MemberPartitioned => {
                 let length = self.rng.between(1, 3 * self.timing.lease);
                 self.log(|_| format!("process {index} is partitioned for {length}"));
                 self.processes[index].partitioned_until = at + length;
             }
-            D::MemberPauses => {
+            Disruption::MemberPauses => {
                 let length = self.rng.between(1, 3 * self.timing.lease);
                 self.log(|_| format!("process {index} pauses for {length}"));
                 let process = &mut self.processes[index];
                 process.paused_until = process.paused_until.max(at + length);
             }
-            D::MemberCrashes | D::MemberRestarts => {
+            Disruption::MemberCrashes | Disruption::MemberRestarts => {
                 self.log(|_| format!("process {index} crashes"));
                 self.processes[index].alive = false;
-                if matches!(disruption, D::MemberRestarts) {
+                if matches!(disruption, Disruption::MemberRestarts) {
                     let id = self.processes[index].member;
                     let member = MEMBERS.iter().position(|one| *one == id).unwrap_or(0);
                     // Most restarts are the same program; some are an upgrade.
@@ -188,7 +191,8 @@ impl World {
             })
             .collect();
         if !missing.is_empty() {
-            let (member, kind) = (missing[self.rng.below(missing.len())], self.random_kind());
+            let member = missing[self.rng.below(missing.len())];
+            let kind = self.random_kind();
             self.schedule(self.now, Event::StartProcess { member, kind });
         }
         !missing.is_empty()
@@ -201,7 +205,7 @@ impl World {
         self.redis.damage_lease(member, value);
         // The member's next heartbeat would repair the field, and a warm cache hides the damage.
         if self.rng.chance(0.5) {
-            self.inject_into_process(process, D::MemberPartitioned);
+            self.inject_into_process(process, Disruption::MemberPartitioned);
         }
         if self.rng.chance(0.3) {
             self.crash_first_coordinator();
@@ -267,12 +271,14 @@ impl World {
         let tenth = self.timing.lease / 10;
         let by = match how {
             // A single jump of this size is indistinguishable from drift.
-            D::SmallJump if self.rng.chance(0.5) => self.rng.between(1, tenth + 1),
-            D::SmallJump => self.rng.between(tenth * 4 / 5, self.timing.longest_lease / 10 + 1),
-            D::JumpBackward if self.rng.chance(0.5) => self.rng.between(1, 10_000 * self.timing.lease),
+            Disruption::SmallJump if self.rng.chance(0.5) => self.rng.between(1, tenth + 1),
+            Disruption::SmallJump => self.rng.between(tenth * 4 / 5, self.timing.longest_lease / 10 + 1),
+            Disruption::JumpBackward if self.rng.chance(0.5) => {
+                self.rng.between(1, 10_000 * self.timing.lease)
+            }
             _ => self.rng.between(tenth + 10, 6 * self.timing.lease),
         };
-        let by = if matches!(how, D::JumpBackward) { -by } else { by };
+        let by = if matches!(how, Disruption::JumpBackward) { -by } else { by };
         self.log(|_| format!("REDIS TIME jumps by {by}"));
         if by > 0 {
             self.jumps.push(ClockJump { at: self.now, by });
@@ -282,7 +288,7 @@ impl World {
         if self.rng.chance(0.5)
             && let Some(index) = self.random_process()
         {
-            self.inject_into_process(index, D::MemberPartitioned);
+            self.inject_into_process(index, Disruption::MemberPartitioned);
         }
     }
 

@@ -184,7 +184,8 @@ fn stale_heartbeat_is_ignored(
     response: &HeartbeatResponse,
     now: Timestamp,
 ) -> Option<String> {
-    let (instance, sequence) = (request.instance_id.as_ref()?, request.sequence?);
+    let instance = request.instance_id.as_ref()?;
+    let sequence = request.sequence?;
     let member = before.members.get(&request.member_id);
     let is_late = member.is_some_and(|member| {
         member.is_live()
@@ -220,7 +221,8 @@ fn correction_keeps_owned_shard(
         return None;
     }
     let id = &request.member_id;
-    let (target, former) = (after.target(id), before.target(id));
+    let target = after.target(id);
+    let former = before.target(id);
     let taken = request.owned_shards.iter().map(|shard| shard.shard_index).find(|shard| {
         let owned = before.live_members().any(|(other, member)| other != id && member.owns(*shard));
         let named = response.assignment.assigned_shards.iter().any(|one| one.shard_index == *shard);
@@ -297,7 +299,8 @@ mod tests {
     #[test]
     fn has_not_converged_while_a_fenced_process_runs() {
         let timing = Timing::random(&mut Rng::new(0));
-        let (key, now) = (GroupKey::new("orders", "billing").unwrap(), Timestamp::default());
+        let key = GroupKey::new("orders", "billing").unwrap();
+        let now = Timestamp::default();
         let mut group = lifecycle::create(&key, 2, now, "token", None, &timing.core).group;
         let context = Context {
             now,

@@ -116,7 +116,7 @@ fn format_request(world: &World, process: usize, request: &HeartbeatRequest) -> 
 }
 
 pub(crate) fn format_response(response: &HeartbeatResponse, decided: Option<&Decided>) -> String {
-    let was_parked = decided.is_some_and(|it| it.decision.long_poll_responses.contains(response));
+    let was_parked = decided.is_some_and(|decided| decided.decision.long_poll_responses.contains(response));
     format!(
         "         {} < {:?} epoch {} v{} {} assigned {} pending {} {}{}",
         response.response_to,

@@ -70,7 +70,7 @@ fn converge(world: &mut World, started: i64) -> i64 {
             .redis
             .stored
             .as_ref()
-            .is_some_and(|it| has_converged(&it.group, &world.processes, world.now));
+            .is_some_and(|stored| has_converged(&stored.group, &world.processes, world.now));
         if converged && !starts && world.now >= started + late {
             break;
         }

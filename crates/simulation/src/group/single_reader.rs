@@ -45,16 +45,28 @@ pub(crate) struct AllowedOverlap {
     pub(crate) until: i64,
 }
 
-/// Returns (shard, process, process, neither is draining) for each shard in use by two processes.
-#[must_use]
-fn overlaps(processes: &[Process], at: i64) -> Vec<(u32, usize, usize, bool)> {
+/// Two processes that use the same shard.
+struct Overlap {
+    shard: u32,
+    /// The process indexes, the lower one first.
+    pair: (usize, usize),
+    /// Whether both read new messages. Otherwise at least one is only draining.
+    both_read: bool,
+}
+
+/// Returns the overlaps that exist at `at`.
+fn overlaps(processes: &[Process], at: i64) -> Vec<Overlap> {
     let mut readers: Vec<(u32, usize, bool)> = Vec::new();
     let mut overlaps = Vec::new();
     for (index, process) in processes.iter().enumerate() {
         for (shard, reading) in process.active_shards(at) {
             for (other_shard, other, other_reading) in &readers {
                 if *other_shard == shard {
-                    overlaps.push((shard, *other, index, reading && *other_reading));
+                    overlaps.push(Overlap {
+                        shard,
+                        pair: (*other, index),
+                        both_read: reading && *other_reading,
+                    });
                 }
             }
             readers.push((shard, index, reading));
@@ -66,7 +78,7 @@ fn overlaps(processes: &[Process], at: i64) -> Vec<(u32, usize, usize, bool)> {
 impl World {
     /// Reports any new overlap that is not one of the documented cases.
     pub(crate) fn check_single_reader(&mut self) {
-        for (shard, one, other, _) in overlaps(&self.processes, self.now) {
+        for Overlap { shard, pair: (one, other), .. } in overlaps(&self.processes, self.now) {
             let is_allowed = self
                 .allowed_overlaps
                 .iter()
@@ -92,7 +104,8 @@ impl World {
 
     /// Returns when the overlap must end, or `None` if it is not allowed at all.
     fn overlap_deadline(&self, shard: u32, one: usize, other: usize) -> Option<i64> {
-        let (first, second) = (&self.processes[one], &self.processes[other]);
+        let first = &self.processes[one];
+        let second = &self.processes[other];
         let lease = self.timing.longest_lease;
         if first.member == second.member
             && !first.kind.has_instance()
@@ -110,19 +123,10 @@ impl World {
             self.grants.iter().rev().find(|grant| grant.shard == shard && grant.member == member)
         };
         let grants: Vec<&Grant> = latest(first.member).into_iter().chain(latest(second.member)).collect();
-        let by_loss = grants.iter().filter_map(|grant| {
-            let is_undetected = |loss: &&WriteLoss| {
-                grant.at >= loss.at && loss.detected_at.is_none_or(|detected| grant.at <= detected)
-            };
-            self.losses.iter().filter(is_undetected).map(|loss| loss.at + lease).max()
-        });
+        let by_loss = grants.iter().filter_map(|grant| self.undetected_loss_deadline(grant.at));
         // So may a response that repeats a grant which the rollback restored.
         let started = [first, second].into_iter().filter_map(|process| process.started.get(&shard));
-        let by_repetition = started.filter_map(|at| {
-            let is_undetected =
-                |loss: &&WriteLoss| *at >= loss.at && loss.detected_at.is_none_or(|detected| *at <= detected);
-            self.losses.iter().filter(is_undetected).map(|loss| loss.at + lease).max()
-        });
+        let by_repetition = started.filter_map(|at| self.undetected_loss_deadline(*at));
         // So may a grant by an instance that started too late to see a clock jump.
         let by_jump = grants.iter().filter(|grant| grant.missed_clock_jump).filter_map(|grant| {
             self.jumps.iter().filter(|jump| grant.at >= jump.at).map(|jump| jump.at + lease).max()
@@ -143,17 +147,25 @@ impl World {
         deadlines.max().filter(|until| *until > self.now)
     }
 
+    /// Returns the time one lease after the last write loss that was still undetected at `at`.
+    fn undetected_loss_deadline(&self, at: i64) -> Option<i64> {
+        let is_undetected =
+            |loss: &&WriteLoss| at >= loss.at && loss.detected_at.is_none_or(|detected| at <= detected);
+        self.losses.iter().filter(is_undetected).map(|loss| loss.at + self.timing.longest_lease).max()
+    }
+
     /// Tracks heartbeats that were sent before the last write loss and have no sequence number.
     ///
     /// Once the metadata reaches their version again, the coordinator cannot tell that they are
     /// stale.
     pub(crate) fn track_stale_heartbeats(&mut self, heartbeats: &[Heartbeat]) {
         let Some(last) = self.losses.last().map(|loss| loss.at) else { return };
-        let stale_heartbeats = heartbeats.iter().filter(|it| it.sent_at < last);
-        let stale_heartbeats =
-            stale_heartbeats.map(|it| &self.processes[it.process]).filter(|it| !it.kind.has_sequence());
-        let stale_heartbeats: Vec<_> = stale_heartbeats.map(|process| (process.member, self.now)).collect();
-        self.stale_heartbeats.extend(stale_heartbeats);
+        for heartbeat in heartbeats {
+            let process = &self.processes[heartbeat.process];
+            if heartbeat.sent_at < last && !process.kind.has_sequence() {
+                self.stale_heartbeats.push((process.member, self.now));
+            }
+        }
     }
 
     /// Allows for undetected clock jumps of up to a tenth of a lease (ADR 0012).
@@ -187,7 +199,7 @@ impl World {
         if self.allowed_overlaps.is_empty() {
             return;
         }
-        let now = overlaps(&self.processes, self.now);
+        let current = overlaps(&self.processes, self.now);
         // Another loss during an overlap extends its deadline.
         let lease = self.timing.longest_lease;
         for overlap in &mut self.allowed_overlaps {
@@ -195,11 +207,10 @@ impl World {
             overlap.until = lost.map(|loss| loss.at + lease).fold(overlap.until, i64::max);
         }
         let ongoing = |overlap: &AllowedOverlap| {
-            now.iter()
-                .find(|(shard, one, other, _)| *shard == overlap.shard && (*one, *other) == overlap.pair)
+            current.iter().find(|found| found.shard == overlap.shard && found.pair == overlap.pair)
         };
         let too_long = self.allowed_overlaps.iter().find(|overlap| {
-            self.now > overlap.until && ongoing(overlap).is_some_and(|(_, _, _, both_read)| *both_read)
+            self.now > overlap.until && ongoing(overlap).is_some_and(|found| found.both_read)
         });
         if let Some(overlap) = too_long {
             let message = format!(

@@ -81,7 +81,8 @@ impl StreamWorld {
         let wall_ahead = self.rng.between(-60_000, 60_000);
         let fast_ppm = if self.rng.chance(0.3) { self.rng.between(-50, 5_000) } else { 0 };
         let mutants = ClientMutants::default();
-        let (at, timing) = (self.now, &self.params.timing);
+        let at = self.now;
+        let timing = &self.params.timing;
         let mut process = Process::new(
             MEMBERS[member],
             ClientKind::Full,
@@ -97,8 +98,12 @@ impl StreamWorld {
             if self.rng.chance(0.2) { self.params.timing.rebalance / 2 } else { NORMAL_PROCESSING_MS };
         self.log(|world| format!("process {number} of {}/{} starts", world.name(group), MEMBERS[member]));
         self.processes.push(process);
-        let (in_flight, draining) = (BTreeMap::new(), BTreeSet::new());
-        self.readers.push(Reader { group, in_flight, draining, max_processing_ms });
+        self.readers.push(Reader {
+            group,
+            in_flight: BTreeMap::new(),
+            draining: BTreeSet::new(),
+            max_processing_ms,
+        });
         let effects = self.processes[number].on_timer(self.now);
         self.apply_effects(number, effects);
         self.schedule(self.now + 1, Event::Poll { process: number });
@@ -162,8 +167,8 @@ impl StreamWorld {
         shards.rotate_left(first);
         for (shard, is_reading) in shards {
             let in_flight = &self.readers[process].in_flight;
-            let (local, buffered) =
-                (in_flight.get(&shard), in_flight.values().map(BTreeSet::len).sum::<usize>());
+            let local = in_flight.get(&shard);
+            let buffered = in_flight.values().map(BTreeSet::len).sum::<usize>();
             let capacity = (MAX_IN_FLIGHT - local.map_or(0, BTreeSet::len)).min(MAX_BUFFERED - buffered);
             if !is_reading || capacity == 0 {
                 continue;
@@ -233,7 +238,8 @@ impl StreamWorld {
         let copies =
             if self.faults_enabled && self.plan.faults.network() && self.rng.chance(0.03) { 2 } else { 1 };
         for _ in 0..copies {
-            let sticky = self.coordinators.iter().position(|it| self.params.is_sticky && it.alive);
+            let sticky =
+                self.coordinators.iter().position(|coordinator| self.params.is_sticky && coordinator.alive);
             let coordinator = sticky.unwrap_or_else(|| self.rng.below(self.coordinators.len()));
             let arrives = self.now + self.network_delay();
             self.schedule(arrives, Event::Request { coordinator, process, request: Arc::clone(&request) });
@@ -263,7 +269,8 @@ impl StreamWorld {
             return;
         }
         let arrives = self.now + self.network_delay();
-        let (request_id, response) = (request_id.to_owned(), response.map(Box::new));
+        let request_id = request_id.to_owned();
+        let response = response.map(Box::new);
         self.schedule(arrives, Event::Response { process, request_id, response });
     }
 

@@ -127,7 +127,8 @@ impl StreamWorld {
     /// Sends an operation to Redis and schedules its timeout. Returns the call ID.
     pub(crate) fn send_to_redis(&mut self, coordinator: usize, caller: Caller, op: Op) -> u64 {
         self.rpc_count += 1;
-        let (rpc, generation) = (self.rpc_count, self.coordinators[coordinator].generation);
+        let rpc = self.rpc_count;
+        let generation = self.coordinators[coordinator].generation;
         let timeout = self.now + self.params.timing.redis_timeout;
         self.schedule(timeout, Event::TimedOut { caller: caller.clone(), coordinator, generation, rpc });
         let Some(mut delay) = self.request_delay() else { return rpc };
@@ -198,8 +199,8 @@ impl ActorWorld for StreamWorld {
     fn interrupt(&mut self, id: ActorId, when: &str, decided: Option<&Decided>) {
         let is_step = |command: &Command| matches!(command, Command::Migrate { .. } | Command::Provisioned);
         let chance = match decided {
-            Some(it) if it.decision.group.shard_count != it.base.group.shard_count => 0.07,
-            Some(it) if it.commands.iter().any(is_step) => 0.03,
+            Some(decided) if decided.decision.group.shard_count != decided.base.group.shard_count => 0.07,
+            Some(decided) if decided.commands.iter().any(is_step) => 0.03,
             _ => 0.002,
         };
         self.crash_point(id.coordinator, when, chance);
@@ -208,7 +209,8 @@ impl ActorWorld for StreamWorld {
     fn on_decision(&mut self, _: ActorId, _: &Decided) {}
 
     fn on_commit(&mut self, id: ActorId, before: &Group, decided: &Decided) {
-        let (group, after) = (id.group, &decided.decision.group);
+        let group = id.group;
+        let after = &decided.decision.group;
         self.groups[group].replaced_at.push(self.now);
         self.log(|world| {
             format!(

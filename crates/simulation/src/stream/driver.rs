@@ -97,7 +97,8 @@ impl StreamWorld {
     fn driver_send(&mut self, index: usize, phase: Phase, op: Op) {
         let rpc = self.send_to_redis(index, Caller::Driver, op);
         let driver = self.driver(index);
-        (driver.phase, driver.pending_call) = (phase, rpc);
+        driver.phase = phase;
+        driver.pending_call = rpc;
     }
 
     pub(crate) fn on_driver_timeout(&mut self, index: usize, rpc: u64) {
@@ -110,10 +111,12 @@ impl StreamWorld {
     /// Ends the pass, dropping any remaining actions.
     fn end_pass(&mut self, index: usize, again_after: i64) {
         let driver = self.driver(index);
-        (driver.phase, driver.pending_call) = (Phase::Idle, 0);
+        driver.phase = Phase::Idle;
+        driver.pending_call = 0;
         driver.actions.clear();
         driver.calls.clear();
-        (driver.is_preparing, driver.is_aborting) = (false, false);
+        driver.is_preparing = false;
+        driver.is_aborting = false;
         self.schedule_drive(index, again_after.max(1));
     }
 
@@ -160,8 +163,12 @@ impl StreamWorld {
             }
             (Phase::Executing, reply) => {
                 match reply {
-                    RedisReply::DrainCheck(shard, check) => drop(driver.drain_checks.insert(shard, check)),
-                    RedisReply::Fence(shard, fence) => drop(driver.fences.insert(shard, fence)),
+                    RedisReply::DrainCheck(shard, check) => {
+                        driver.drain_checks.insert(shard, check);
+                    }
+                    RedisReply::Fence(shard, fence) => {
+                        driver.fences.insert(shard, fence);
+                    }
                     _ => {}
                 }
                 self.next_call(index);
@@ -207,8 +214,9 @@ impl StreamWorld {
     /// planner's actions.
     fn plan_pass(&mut self, index: usize) {
         let driver = self.driver(index);
-        let (groups, drain_checks, now) =
-            (std::mem::take(&mut driver.groups), std::mem::take(&mut driver.drain_checks), driver.now);
+        let groups = std::mem::take(&mut driver.groups);
+        let drain_checks = std::mem::take(&mut driver.drain_checks);
+        let now = driver.now;
         let next = self.plan_next(&groups, now, &drain_checks, &self.coordinators[index].driver.fences);
         // Only the fences show whether the stream is settled. A rollback does not need to know.
         let reads_fences = matches!(next.actions.first(), Some(Action::RaiseFences { .. }));
@@ -219,13 +227,15 @@ impl StreamWorld {
             let shards = group.read_set().to_set();
             Action::Provision { group: group.key.clone(), shards }
         });
-        let (mut actions, mut wake_at) = (VecDeque::from(next.actions.clone()), next.wake_at);
+        let mut actions = VecDeque::from(next.actions.clone());
+        let mut wake_at = next.wake_at;
         if let Some(request) = request {
             match self.plan_request(&request, &groups, now, &next) {
                 Ok(of_request) => {
                     actions = of_request.into();
                     if let Request::CreateGroup = request {
-                        let (group, count) = (super::world::GROUPS.len() - 1, groups[0].shard_count);
+                        let group = super::world::GROUPS.len() - 1;
+                        let count = groups[0].shard_count;
                         let create =
                             Call::Redis(Op::Create { group, count, ordering: self.new_ordering(&groups) });
                         self.driver(index).calls.push_back(create);
@@ -238,7 +248,8 @@ impl StreamWorld {
                     );
                     let id = super::operator::migration_id(&actions);
                     let driver = self.driver(index);
-                    (driver.is_preparing, driver.prepared_id) = (is_new, id);
+                    driver.is_preparing = is_new;
+                    driver.prepared_id = id;
                 }
                 Err(reason) => {
                     self.counts.rejected += 1;
@@ -265,7 +276,9 @@ impl StreamWorld {
             return;
         }
         let driver = self.driver(index);
-        (driver.groups, driver.drain_checks, driver.actions) = (groups, drain_checks, actions);
+        driver.groups = groups;
+        driver.drain_checks = drain_checks;
+        driver.actions = actions;
         driver.is_first = true;
         self.renew_before_action(index);
     }
@@ -275,6 +288,7 @@ impl StreamWorld {
         self.driver_send(index, Phase::Renewing, Op::Renew { token });
     }
 
+    /// Splits the next action into calls and starts the first. Plans again if no action is left.
     fn start_action(&mut self, index: usize) {
         self.driver(index).is_first = false;
         let Some(action) = self.driver(index).actions.pop_front() else {
@@ -356,7 +370,8 @@ impl StreamWorld {
                 self.rpc_count += 1;
                 let call_id = self.rpc_count;
                 let driver = self.driver(index);
-                (driver.phase, driver.pending_call) = (Phase::Executing, call_id);
+                driver.phase = Phase::Executing;
+                driver.pending_call = call_id;
                 self.submit(self.actor_id(index, group), Sender::Driver { call_id }, command);
             }
         }
@@ -387,8 +402,8 @@ impl StreamWorld {
             return;
         }
         if std::mem::take(&mut driver.is_preparing) {
-            let (id, rollback_note) =
-                (driver.prepared_id.clone(), super::operator::rollback_note(driver.now));
+            let id = driver.prepared_id.clone();
+            let rollback_note = super::operator::rollback_note(driver.now);
             let rollback_step = |group: &Group| Action::Step {
                 group: group.key.clone(),
                 resharding_id: id.clone(),

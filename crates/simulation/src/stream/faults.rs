@@ -26,8 +26,6 @@ enum Disruption {
     FenceLost,
 }
 
-use Disruption as D;
-
 impl StreamWorld {
     /// Injects a random fault and schedules the next one.
     pub(crate) fn disrupt(&mut self) {
@@ -37,24 +35,24 @@ impl StreamWorld {
         let faults = self.plan.faults;
         let when = |is_on: bool, weight: u32| if is_on { weight } else { 0 };
         let choices = [
-            (5, D::MemberStarts),
-            (3, D::MemberLeaves),
-            (1, D::AllMembersLeave),
-            (3, D::MessagesDeleted),
-            (1, D::StreamTrimmed),
-            (1, D::RedisGroupDestroyed),
-            (when(faults.network(), 3), D::MemberPartitioned),
-            (when(faults.network(), 4), D::ProducerPartitioned),
-            (when(faults.crash(), 2), D::PoisonDeleted),
-            (when(faults.crash(), 4), D::MemberCrashes),
-            (when(faults.crash(), 3), D::MemberPauses),
-            (when(faults.crash(), 3), D::CoordinatorCrashes),
-            (when(faults.crash(), 3), D::CoordinatorPauses),
-            (when(faults.crash(), 2), D::ProducerPauses),
-            (when(self.params.loses_writes, 5), D::OneGroupRolledBack),
-            (when(self.params.loses_writes, 3), D::AllGroupsRolledBack),
-            (when(self.params.loses_writes, 2), D::KeyLost),
-            (when(self.params.loses_writes, 2), D::FenceLost),
+            (5, Disruption::MemberStarts),
+            (3, Disruption::MemberLeaves),
+            (1, Disruption::AllMembersLeave),
+            (3, Disruption::MessagesDeleted),
+            (1, Disruption::StreamTrimmed),
+            (1, Disruption::RedisGroupDestroyed),
+            (when(faults.network(), 3), Disruption::MemberPartitioned),
+            (when(faults.network(), 4), Disruption::ProducerPartitioned),
+            (when(faults.crash(), 2), Disruption::PoisonDeleted),
+            (when(faults.crash(), 4), Disruption::MemberCrashes),
+            (when(faults.crash(), 3), Disruption::MemberPauses),
+            (when(faults.crash(), 3), Disruption::CoordinatorCrashes),
+            (when(faults.crash(), 3), Disruption::CoordinatorPauses),
+            (when(faults.crash(), 2), Disruption::ProducerPauses),
+            (when(self.params.loses_writes, 5), Disruption::OneGroupRolledBack),
+            (when(self.params.loses_writes, 3), Disruption::AllGroupsRolledBack),
+            (when(self.params.loses_writes, 2), Disruption::KeyLost),
+            (when(self.params.loses_writes, 2), Disruption::FenceLost),
         ];
         if let Some(disruption) = self.rng.weighted(&choices) {
             self.inject(disruption);
@@ -77,9 +75,14 @@ impl StreamWorld {
         if !self.faults_enabled {
             return;
         }
-        self.inject(D::AllGroupsRolledBack);
+        self.inject(Disruption::AllGroupsRolledBack);
         if self.rng.chance(0.3) {
-            let stored = self.stored().iter().filter_map(|it| it.group.layout()).map(|it| it.epoch).max();
+            let stored = self
+                .stored()
+                .iter()
+                .filter_map(|stored| stored.group.layout())
+                .map(|layout| layout.epoch)
+                .max();
             for shard in 0..MAX_SHARDS {
                 if stored.is_some_and(|epoch| self.streams.fence(shard).epoch() > epoch)
                     && self.rng.chance(0.8)
@@ -99,11 +102,11 @@ impl StreamWorld {
     fn inject(&mut self, disruption: Disruption) {
         let lease = self.params.timing.lease;
         match disruption {
-            D::MemberStarts => {
+            Disruption::MemberStarts => {
                 let group = self.rng.below(GROUPS.len());
                 self.start_missing_member(group);
             }
-            D::AllMembersLeave => {
+            Disruption::AllMembersLeave => {
                 let group = self.rng.below(GROUPS.len());
                 for index in 0..self.processes.len() {
                     if self.readers[index].group == group && !self.processes[index].is_stopped() {
@@ -111,33 +114,33 @@ impl StreamWorld {
                     }
                 }
             }
-            D::CoordinatorCrashes => {
+            Disruption::CoordinatorCrashes => {
                 let index = self.rng.below(self.coordinators.len());
                 if self.coordinators[index].alive {
                     self.log(|_| format!("coordinator {index} crashes"));
                     self.crash_coordinator(index);
                 }
             }
-            D::CoordinatorPauses => {
+            Disruption::CoordinatorPauses => {
                 let index = self.rng.below(self.coordinators.len());
                 let length = self.rng.between(1, 2 * lease);
                 self.log(|_| format!("coordinator {index} pauses for {length}"));
                 self.pause_coordinator(index, length);
             }
-            D::ProducerPauses => {
+            Disruption::ProducerPauses => {
                 let index = self.rng.below(self.producers.len());
                 let length = self.rng.between(1, 3 * lease);
                 self.log(|_| format!("producer {index} pauses for {length}"));
                 self.producers[index].paused_until = self.now + length;
             }
-            D::ProducerPartitioned => {
+            Disruption::ProducerPartitioned => {
                 let index = self.rng.below(self.producers.len());
                 self.partition_producer(index);
             }
-            D::PoisonDeleted => {
+            Disruption::PoisonDeleted => {
                 if let Some(index) = self.random_process() {
                     let in_flight = self.readers[index].in_flight.clone();
-                    self.inject_into_process(index, D::MemberCrashes);
+                    self.inject_into_process(index, Disruption::MemberCrashes);
                     self.log(|_| format!("its in-flight messages are deleted: {in_flight:?}"));
                     for (shard, id) in
                         in_flight.iter().flat_map(|(shard, ids)| ids.iter().map(|id| (*shard, *id)))
@@ -147,15 +150,15 @@ impl StreamWorld {
                     }
                 }
             }
-            D::MessagesDeleted => self.delete_messages(),
-            D::StreamTrimmed | D::RedisGroupDestroyed => self.alter_stream(disruption),
-            D::OneGroupRolledBack => {
+            Disruption::MessagesDeleted => self.delete_messages(),
+            Disruption::StreamTrimmed | Disruption::RedisGroupDestroyed => self.alter_stream(disruption),
+            Disruption::OneGroupRolledBack => {
                 let group = self.rng.below(GROUPS.len());
                 let writes = if self.rng.chance(0.6) { 9 } else { 80 };
                 let writes = self.rng.between(1, writes);
                 self.inject_loss(|world| world.roll_back(group, usize::try_from(writes).unwrap_or(1)));
             }
-            D::AllGroupsRolledBack => {
+            Disruption::AllGroupsRolledBack => {
                 let ago = if self.rng.chance(0.7) { lease / 2 } else { 4 * lease };
                 let since = self.now - self.rng.between(1, ago);
                 self.inject_loss(|world| {
@@ -169,8 +172,8 @@ impl StreamWorld {
                     self.lock = None;
                 }
             }
-            D::FenceLost => self.lose_fence(),
-            D::KeyLost => {
+            Disruption::FenceLost => self.lose_fence(),
+            Disruption::KeyLost => {
                 let group = self.rng.below(GROUPS.len());
                 self.inject_loss(|world| world.lose_key(group));
             }
@@ -236,15 +239,16 @@ impl StreamWorld {
     }
 
     fn inject_into_process(&mut self, index: usize, disruption: Disruption) {
-        let (at, lease) = (self.now, self.params.timing.lease);
+        let at = self.now;
+        let lease = self.params.timing.lease;
         match disruption {
-            D::MemberLeaves => self.leave(index),
-            D::MemberPartitioned => {
+            Disruption::MemberLeaves => self.leave(index),
+            Disruption::MemberPartitioned => {
                 let length = self.rng.between(1, 3 * lease);
                 self.log(|_| format!("process {index} is partitioned for {length}"));
                 self.processes[index].partitioned_until = at + length;
             }
-            D::MemberPauses => {
+            Disruption::MemberPauses => {
                 let length = self.rng.between(1, 3 * lease);
                 self.log(|_| format!("process {index} pauses for {length}"));
                 self.processes[index].paused_until = at + length;
@@ -309,7 +313,7 @@ impl StreamWorld {
             return;
         }
         let shard = shards[self.rng.below(shards.len())];
-        if matches!(disruption, D::StreamTrimmed) {
+        if matches!(disruption, Disruption::StreamTrimmed) {
             let Some(stream) = self.streams.keys.get(&shard) else { return };
             let keep = self.rng.below(4);
             let ids: Vec<u64> = stream.messages.iter().rev().skip(keep).copied().collect();

@@ -16,6 +16,14 @@ struct MigrationProgress {
     deleting: BTreeSet<(String, u32)>,
 }
 
+/// The part of an ordered group's state that a seek or a switch to ordered changes.
+#[derive(Debug, PartialEq, Eq)]
+struct ReplayState {
+    first_epoch: u64,
+    finished_seeks: u64,
+    is_seeking: bool,
+}
+
 impl StreamWorld {
     fn migration_progress(&self) -> MigrationProgress {
         let mut progress = MigrationProgress::default();
@@ -25,7 +33,8 @@ impl StreamWorld {
             .filter_map(|group| group.redis.stored.as_ref().or(group.restored_with.as_ref()));
         for (id, migration) in stored.flat_map(|stored| stored.group.migrations.iter()) {
             if migration.activated_at.is_some() {
-                let (from, to) = (migration.from_shard_count, migration.to_shard_count);
+                let from = migration.from_shard_count;
+                let to = migration.to_shard_count;
                 progress.activated.insert((id.clone(), from, to));
             }
             if migration.deleting {
@@ -35,18 +44,24 @@ impl StreamWorld {
         progress
     }
 
-    /// Returns, for each ordered group, its first epoch and its numbers of finished and running seeks.
-    fn replay_states(&self) -> Vec<Option<(u64, u64, bool)>> {
+    /// Returns the replay state of each group, or `None` for a group that is not ordered.
+    fn replay_states(&self) -> Vec<Option<ReplayState>> {
         let state = |storage: &GroupStorage| {
             let group = &storage.redis.stored.as_ref().or(storage.restored_with.as_ref())?.group;
-            group.ordering.as_ref().map(|it| (it.first_epoch, it.seeks, group.controls.seek.is_some()))
+            let ordering = group.ordering.as_ref()?;
+            Some(ReplayState {
+                first_epoch: ordering.first_epoch,
+                finished_seeks: ordering.seeks,
+                is_seeking: group.controls.seek.is_some(),
+            })
         };
         self.groups.iter().map(state).collect()
     }
 
     /// Applies `loss` and tracks the progress that no group stores afterwards.
     pub(super) fn inject_loss(&mut self, loss: impl FnOnce(&mut Self)) {
-        let (before, replays) = (self.migration_progress(), self.replay_states());
+        let before = self.migration_progress();
+        let replays = self.replay_states();
         loss(self);
         // A group that forgets a seek or a switch has a watermark that does not fit its messages.
         for (group, state) in self.replay_states().into_iter().enumerate() {
@@ -112,7 +127,8 @@ impl StreamWorld {
             self.lose_raise(shard);
         } else if let Some(stream) = self.streams.keys.get_mut(&shard) {
             let layout = stream.fence.layout;
-            (stream.fence, stream.before_raise) = Default::default();
+            stream.fence = rsc_core::ShardFence::default();
+            stream.before_raise = None;
             // Consumers take a stamp above the fence for a copy, and stop waiting.
             stream.messages.iter().for_each(|id| self.order.exempt(*id));
             self.on_fence_lost(layout);
@@ -134,8 +150,11 @@ impl StreamWorld {
         self.counts.lost_fences += 1;
         let until = self.now + self.params.routing_ttl + self.params.max_publish_delay;
         let added = layout.map(|layout| layout.previous_shard_count..layout.shard_count);
-        let activations = self.ledger.lost_activations.iter_mut();
-        activations.filter(|it| Some(&it.shards) == added.as_ref()).for_each(|it| it.until = until);
+        for activation in &mut self.ledger.lost_activations {
+            if Some(&activation.shards) == added.as_ref() {
+                activation.until = until;
+            }
+        }
     }
 
     pub(crate) fn restore(&mut self, group: usize) {

@@ -93,12 +93,12 @@ impl StreamWorld {
 
     /// Seeks all shards of an ordered group to the start, or to a random time in the past.
     fn request_seek(&mut self) {
-        let (group, index) = (self.rng.below(GROUPS.len()), self.rng.below(self.coordinators.len()));
-        let stored = self.groups[group].redis.stored.clone();
-        let Some(stored) = stored.filter(|it| it.group.ordering.is_some() && !it.group.provisioning_pending)
-        else {
+        let group = self.rng.below(GROUPS.len());
+        let index = self.rng.below(self.coordinators.len());
+        let Some(stored) = self.groups[group].redis.stored.clone() else { return };
+        if stored.group.ordering.is_none() || stored.group.provisioning_pending {
             return;
-        };
+        }
         let id = self.rng.between(0, self.streams.last_id.cast_signed()).cast_unsigned();
         let to = if self.rng.chance(0.5) { Position::Earliest } else { Position::Id(entry_id(id)) };
         let cursor = to.cursor(entry_id(self.streams.last_id));
@@ -124,8 +124,10 @@ impl StreamWorld {
 
     /// Returns the state of a group that is added to `others`, if the stream is ordered.
     pub(crate) fn new_ordering(&self, others: &[Group]) -> Option<KeyOrder> {
-        let newest =
-            others.iter().filter_map(|group| group.ordering.as_ref()).max_by_key(|it| it.layout.epoch)?;
+        let newest = others
+            .iter()
+            .filter_map(|group| group.ordering.as_ref())
+            .max_by_key(|ordering| ordering.layout.epoch)?;
         let replaying = self.streams.kept_shards(others, newest.layout.shard_count);
         let first_epoch = newest.first_epoch;
         Some(KeyOrder {

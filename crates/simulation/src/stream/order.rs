@@ -18,8 +18,9 @@ struct Publish {
 }
 
 impl Publish {
+    /// Returns whether every group must process this message before `other`, which has the same key.
     fn precedes(&self, other: &Publish) -> bool {
-        let Some(confirmed) = self.confirmed.filter(|_| other.confirmed.is_some()) else { return false };
+        let (Some(confirmed), Some(_)) = (self.confirmed, other.confirmed) else { return false };
         confirmed < other.submitted || (self.producer == other.producer && self.submitted < other.submitted)
     }
 }

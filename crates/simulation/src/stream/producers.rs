@@ -6,7 +6,7 @@ use rsc_client::state::{ProducerAction, ProducerEvent, ProducerSettings, Produce
 use rsc_protocol::routing::ProducerRouting;
 
 use super::plan::StreamModelMutant;
-use super::world::{Caller, Event, Op, RedisReply, StreamWorld};
+use super::world::{Caller, Event, Op, RedisReply, RoutingReply, StreamWorld};
 
 /// The number of partition keys.
 const KEYS: usize = 24;
@@ -67,7 +67,8 @@ impl StreamWorld {
         if self.faults_enabled && self.producers.len() < MAX_PRODUCERS {
             let producer = self.start_producer(ProducerKind::Ordered);
             for _ in 0..6 {
-                let (at, key) = (self.now + self.rng.between(0, 300), self.rng.below(KEYS));
+                let at = self.now + self.rng.between(0, 300);
+                let key = self.rng.below(KEYS);
                 self.schedule(at, Event::PublishOne { producer, key });
             }
         }
@@ -110,21 +111,22 @@ impl StreamWorld {
                 if self.coordinators[coordinator].alive {
                     self.route(coordinator, producer, request, tag, sent_at);
                 } else {
-                    self.send_routing(producer, request, None, sent_at);
+                    self.send_routing(producer, request, RoutingReply::Failed, sent_at);
                 }
             }
-            Event::Routed { producer, request, routing, sent_at } => {
-                let event = match routing {
-                    None => ProducerEvent::Failed { request, retry_after: None },
-                    Some(None) => ProducerEvent::Unchanged { request },
-                    Some(Some(mut routing)) => {
+            Event::Routed { producer, request, reply, sent_at } => {
+                let event = match reply {
+                    RoutingReply::Failed => ProducerEvent::Failed { request, retry_after: None },
+                    RoutingReply::Unchanged => ProducerEvent::Unchanged { request },
+                    RoutingReply::Changed(mut routing) => {
                         if self.plan.has_mutant(StreamModelMutant::ProducerLeaseFromReceipt) {
                             let late = u64::try_from(self.now - sent_at).unwrap_or(0);
                             routing.routing_cache_ttl_ms += late;
                         }
                         let tag = Some(tag_of(&routing));
                         if self.producers[producer].kind == ProducerKind::Plain {
-                            (routing.layout, routing.fenced) = (None, false);
+                            routing.layout = None;
+                            routing.fenced = false;
                         }
                         routing.fenced |= self.plan.has_mutant(StreamModelMutant::PreviousFenceNotRaised);
                         ProducerEvent::Routing { request, routing, etag: tag }
@@ -182,7 +184,8 @@ impl StreamWorld {
                         let coordinator = self
                             .partitioned_coordinator()
                             .unwrap_or_else(|| self.rng.below(self.coordinators.len()));
-                        let (sent_at, arrives) = (self.now, self.now + self.network_delay());
+                        let sent_at = self.now;
+                        let arrives = self.now + self.network_delay();
                         self.schedule(arrives, Event::Route { coordinator, producer, request, tag, sent_at });
                     }
                 }
@@ -230,7 +233,7 @@ impl StreamWorld {
             && let Some(cached) = self.coordinators[coordinator].actors[group].inner.cached()
         {
             let routing = Box::new(cached.group.routing(self.params.timing.core.routing_cache_ttl_ms));
-            self.send_routing(producer, request, Some(Some(routing)), sent_at);
+            self.send_routing(producer, request, RoutingReply::Changed(routing), sent_at);
             return;
         }
         let caller = Caller::Routing { producer, request, tag, sent_at };
@@ -245,22 +248,17 @@ impl StreamWorld {
         sent_at: i64,
         reply: RedisReply,
     ) {
-        let routing = match reply {
-            RedisReply::Routing(Some(routing)) => {
-                Some((tag != Some(tag_of(&routing).as_str())).then_some(routing))
+        let reply = match reply {
+            RedisReply::Routing(Some(routing)) if tag == Some(tag_of(&routing).as_str()) => {
+                RoutingReply::Unchanged
             }
-            _ => None,
+            RedisReply::Routing(Some(routing)) => RoutingReply::Changed(routing),
+            _ => RoutingReply::Failed,
         };
-        self.send_routing(producer, request, routing, sent_at);
+        self.send_routing(producer, request, reply, sent_at);
     }
 
-    fn send_routing(
-        &mut self,
-        producer: usize,
-        request: u64,
-        routing: Option<Option<Box<ProducerRouting>>>,
-        sent_at: i64,
-    ) {
+    fn send_routing(&mut self, producer: usize, request: u64, reply: RoutingReply, sent_at: i64) {
         if self.producers[producer].partitioned_until <= self.now && !self.is_lost() {
             let is_slow = self.faults_enabled
                 && self.plan.faults.network()
@@ -268,12 +266,14 @@ impl StreamWorld {
             let delay = self.network_delay();
             let delay = if is_slow { self.rng.between(0, self.params.producer_timeout) } else { delay };
             let arrives = self.now + delay;
-            self.schedule(arrives, Event::Routed { producer, request, routing, sent_at });
+            self.schedule(arrives, Event::Routed { producer, request, reply, sent_at });
         }
     }
 }
 
 fn tag_of(routing: &ProducerRouting) -> String {
-    let (version, count, ttl) = (routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms);
+    let version = routing.metadata_version;
+    let count = routing.shard_count;
+    let ttl = routing.routing_cache_ttl_ms;
     format!("{version}-{count}-{ttl}-{}-{:?}-{}", routing.metadata_token, routing.layout, routing.fenced)
 }

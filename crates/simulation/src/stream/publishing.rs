@@ -49,7 +49,8 @@ impl StreamWorld {
             }
         };
         self.log(|_| {
-            let (ids, epoch) = (&batch.publish_ids, batch.layout.map(|layout| layout.epoch));
+            let ids = &batch.publish_ids;
+            let epoch = batch.layout.map(|layout| layout.epoch);
             format!("producer {producer} sends #{ids:?} of epoch {epoch:?} to shard {shard}: {outcome:?}")
         });
         if is_awaited {
@@ -59,7 +60,8 @@ impl StreamWorld {
     }
 
     fn add(&mut self, producer: usize, publish_id: u64, batch: &Batch) {
-        let (shard, stamp) = (batch.shard, batch.layout.map(|layout| layout.epoch));
+        let shard = batch.shard;
+        let stamp = batch.layout.map(|layout| layout.epoch);
         let Some(id) = self.streams.add(shard, stamp) else { return };
         self.ledger.added(id, shard, producer, self.now);
         self.order.added(id, publish_id);

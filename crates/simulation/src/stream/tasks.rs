@@ -39,8 +39,8 @@ impl StreamWorld {
             }
         }
         let max = if self.faults_enabled { self.params.task_interval } else { self.params.tick };
-        let (at, generation) =
-            (self.now + self.rng.between(1, max), self.coordinators[coordinator].generation);
+        let at = self.now + self.rng.between(1, max);
+        let generation = self.coordinators[coordinator].generation;
         self.schedule(at, Event::RunTasks { coordinator, generation });
     }
 
@@ -97,7 +97,9 @@ impl StreamWorld {
                 fences.insert(shard, fence);
             }
             (_, Some(RedisReply::Done)) => {}
-            _ => drop(tasks.remove(&group)),
+            _ => {
+                tasks.remove(&group);
+            }
         }
         // Otherwise the result waits for the next round, and may be outdated by then.
         if self.rng.chance(0.8) {

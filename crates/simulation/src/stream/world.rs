@@ -128,6 +128,15 @@ pub(crate) enum RedisReply {
     Done,
 }
 
+/// A coordinator's response to a producer's request for routing.
+#[derive(Debug)]
+pub(crate) enum RoutingReply {
+    Failed,
+    /// The producer's cached routing is current.
+    Unchanged,
+    Changed(Box<ProducerRouting>),
+}
+
 #[derive(Debug)]
 pub(crate) enum Event {
     RedisRequest { caller: Caller, coordinator: usize, generation: u64, rpc: u64, op: Op },
@@ -147,7 +156,7 @@ pub(crate) enum Event {
     PublishOne { producer: usize, key: usize },
     ProducerWakes { producer: usize, timer: u64 },
     Route { coordinator: usize, producer: usize, request: u64, tag: Option<String>, sent_at: i64 },
-    Routed { producer: usize, request: u64, routing: Option<Option<Box<ProducerRouting>>>, sent_at: i64 },
+    Routed { producer: usize, request: u64, reply: RoutingReply, sent_at: i64 },
     SendBatch { producer: usize, batch: Batch },
     Append { producer: usize, batch: Batch, is_awaited: bool },
     Appended { producer: usize, batch: Batch, outcome: BatchOutcome },
