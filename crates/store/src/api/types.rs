@@ -57,9 +57,10 @@ impl MutexTokens {
     pub fn recognize(&self, holder: &str) -> Option<MutexToken> {
         let id = holder.strip_prefix(self.instance.as_str())?.strip_prefix(':')?;
         let id = uuid::Uuid::try_parse(id).ok()?;
-        let mut first = self.series;
-        first[8..].copy_from_slice(&id.as_bytes()[8..]);
-        let is_ours = id == uuid::Builder::from_custom_bytes(first).into_uuid();
+        // Rebuild the UUID that this series would have generated with the same second half.
+        let mut expected = self.series;
+        expected[8..].copy_from_slice(&id.as_bytes()[8..]);
+        let is_ours = id == uuid::Builder::from_custom_bytes(expected).into_uuid();
         is_ours.then(|| MutexToken(holder.to_owned()))
     }
 }
@@ -276,8 +277,10 @@ mod tests {
 
     #[test]
     fn series_recognizes_only_its_own_tokens() {
-        let (ours, theirs) = (MutexTokens::new("a:b"), MutexTokens::new("a:b"));
-        let (one, other) = (ours.generate(), ours.generate());
+        let ours = MutexTokens::new("a:b");
+        let theirs = MutexTokens::new("a:b");
+        let one = ours.generate();
+        let other = ours.generate();
         assert_ne!(one, other);
         assert_eq!(ours.recognize(one.as_str()), Some(one.clone()));
         assert_eq!(ours.recognize(other.as_str()), Some(other));

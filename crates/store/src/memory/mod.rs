@@ -76,7 +76,8 @@ impl MemoryStore {
         expected: &StoreVersion,
         write: &Write,
     ) -> Result<WriteOutcome, StoreError> {
-        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let metadata = self.keys.metadata(group);
+        let mutex = self.keys.mutex(group);
         let (mut keyspace, _) = self.locked();
         if !self.holds(&keyspace, &mutex, token)? {
             return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
@@ -107,7 +108,8 @@ impl MemoryStore {
         if !matches!(write.kind, WriteKind::Full { .. }) {
             return Err(partial_create());
         }
-        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let metadata = self.keys.metadata(group);
+        let mutex = self.keys.mutex(group);
         let (mut keyspace, _) = self.locked();
         let holder = mutex_holder(&keyspace, &mutex)?;
         if holder.is_some_and(|holder| holder != token.as_str()) {
@@ -141,7 +143,8 @@ impl MemoryStore {
         expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
     ) -> Result<WriteOutcome, StoreError> {
-        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let metadata = self.keys.metadata(group);
+        let mutex = self.keys.mutex(group);
         let (mut keyspace, _) = self.locked();
         if !self.holds(&keyspace, &mutex, token)? {
             return Ok(WriteOutcome::Conflict(Conflict::MutexLost));
@@ -297,18 +300,18 @@ fn read_tombstone(keyspace: &Keyspace, key: &str) -> Option<Tombstone> {
     }
 }
 
+/// Returns the fields by which `create` compares tombstones.
 fn identity(tombstone: Option<&Tombstone>) -> Option<Vec<String>> {
     let fields = tombstone.map(tombstone_fields)?;
     Some(fields.into_iter().take(TOMBSTONE_IDENTITY_LEN).map(|(_, text)| text).collect())
 }
 
 fn has_version(fields: &RawFields, version: &StoreVersion) -> bool {
-    let is = |name: &str, absent: &str, text: &str| {
-        fields.get(name).map_or(absent.as_bytes(), Vec::as_slice) == text.as_bytes()
-    };
-    is(REVISION, "", &version.revision.to_string())
-        && is(LIVE_REVISION, "0", &version.live_revision.to_string())
-        && is(WRITE_ID, "", &version.write_id)
+    let field_or =
+        |name: &str, default: &'static str| fields.get(name).map_or(default.as_bytes(), Vec::as_slice);
+    field_or(REVISION, "") == version.revision.to_string().as_bytes()
+        && field_or(LIVE_REVISION, "0") == version.live_revision.to_string().as_bytes()
+        && field_or(WRITE_ID, "") == version.write_id.as_bytes()
 }
 
 fn find_conflict(keyspace: &Keyspace, metadata: &str, expected: &StoreVersion) -> Option<Conflict> {

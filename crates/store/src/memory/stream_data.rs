@@ -14,9 +14,13 @@ use crate::api::types::StoreError;
 impl StreamData for MemoryStore {
     async fn all_stream_settings(&self) -> Result<BTreeMap<String, StreamSettings>, StoreError> {
         let fields = self.edit(|keyspace| keyspace.hash_mut(&self.keys.streams()).cloned());
-        let decode =
-            |(prefix, json): (String, Vec<u8>)| StreamSettings::decode(&prefix, &json).map(|it| (prefix, it));
-        Ok(fields.into_iter().flatten().filter_map(decode).collect())
+        let mut all = BTreeMap::new();
+        for (prefix, json) in fields.unwrap_or_default() {
+            if let Some(settings) = StreamSettings::decode(&prefix, &json) {
+                all.insert(prefix, settings);
+            }
+        }
+        Ok(all)
     }
 
     async fn set_stream_settings(
@@ -24,10 +28,13 @@ impl StreamData for MemoryStore {
         prefix: &str,
         settings: Option<&StreamSettings>,
     ) -> Result<(), StoreError> {
-        let (key, (mut keyspace, _)) = (self.keys.streams(), self.locked());
+        let key = self.keys.streams();
+        let (mut keyspace, _) = self.locked();
         let mut fields: RawFields = keyspace.hash_mut(&key).map(std::mem::take).unwrap_or_default();
-        fields.remove(prefix);
-        fields.extend(settings.map(|settings| (prefix.to_owned(), settings.encode().into_bytes())));
+        match settings {
+            Some(settings) => fields.insert(prefix.to_owned(), settings.encode().into_bytes()),
+            None => fields.remove(prefix),
+        };
         keyspace.set(&key, Content::Hash(fields));
         Ok(())
     }

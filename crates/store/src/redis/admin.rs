@@ -85,15 +85,13 @@ impl RedisAdmin {
             let master = sentinels.master().await?.to_string();
             let mut nodes = vec![RedisNode { address: master.clone(), role: NodeRole::Master }];
             // Best effort: the master may be unresponsive or deny `ROLE`.
-            let mut replicas =
-                self.send(&master, &redis::cmd("ROLE")).await.ok().and_then(parse_role_replicas);
+            let role = self.send(&master, &redis::cmd("ROLE")).await;
+            let mut replicas = role.ok().and_then(parse_role_replicas).unwrap_or_default();
             // Only the sentinels know about disconnected replicas.
             for (_, reply) in sentinels.query_all("REPLICAS").await {
-                replicas
-                    .get_or_insert_default()
-                    .extend(reply.ok().and_then(parse_sentinel_replicas).unwrap_or_default());
+                replicas.extend(reply.ok().and_then(parse_sentinel_replicas).unwrap_or_default());
             }
-            for replica in replicas.unwrap_or_default() {
+            for replica in replicas {
                 let address = sentinels.map_address(replica).to_string();
                 if nodes.iter().all(|existing| existing.address != address) {
                     nodes.push(RedisNode { address, role: NodeRole::Replica });
@@ -135,7 +133,8 @@ impl RedisAdmin {
                 parse_missing(reply, commands).ok_or_else(|| unexpected("incomplete COMMAND INFO reply"))
             }
             Err(error) if error.is_command_unavailable() => {
-                let (probe, deadline) = (CommandProbe::new(commands), Instant::now() + self.command_timeout);
+                let probe = CommandProbe::new(commands);
+                let deadline = Instant::now() + self.command_timeout;
                 let replies = self.connection(&node.address)?.pipeline(&probe.calls, deadline).await;
                 Ok(probe.unknown(&replies.map_err(CommandError::into_error)?))
             }
@@ -247,7 +246,8 @@ fn parse_role_replicas(reply: Value) -> Option<Vec<Address>> {
             .into_iter()
             .filter_map(|replica| {
                 let mut parts = replica.into_sequence().ok()?.into_iter();
-                let (host, port) = (text(parts.next()?).ok()?, text(parts.next()?).ok()?);
+                let host = text(parts.next()?).ok()?;
+                let port = text(parts.next()?).ok()?;
                 Some(Address::new(&host, port.parse().ok()?))
             })
             .collect(),

@@ -77,16 +77,17 @@ pub(super) async fn try_renew_leases(
         return RenewOutcome::Declined;
     }
     let update = write.map(|write| HashUpdate::new(expected, write));
-    let (version, times) =
-        (version_args(expected), [times.start(), times.end()].map(|time| time.as_millis().to_string()));
-    let set = update.as_ref().map_or(&[][..], |update| &update.set);
-    let fields = set.iter().flat_map(|(name, text)| [name.as_ref(), text.as_ref()]);
+    let version = version_args(expected);
+    let times = [times.start(), times.end()].map(|time| time.as_millis().to_string());
+    let set = update.iter().flat_map(|update| &update.set);
+    let fields = set.flat_map(|(name, text)| [name.as_ref(), text.as_ref()]);
     let arguments: Vec<&str> = version.iter().chain(&times).map(String::as_str).chain(fields).collect();
     let keys = [store.keys.metadata(group), store.keys.mutex(group), store.keys.tombstone(group)];
     let reply = store.run(&SCRIPTS.renew_leases, &keys.each_ref().map(String::as_str), &arguments).await;
     let outcome = match reply.map(reply::parse_renewal) {
         Ok(Ok(Some(now))) => {
-            RenewOutcome::Applied { version: update.map_or_else(|| expected.clone(), |it| it.version), now }
+            let version = update.map_or_else(|| expected.clone(), |update| update.version);
+            RenewOutcome::Applied { version, now }
         }
         Ok(Ok(None)) => RenewOutcome::Declined,
         Ok(Err(error)) | Err(CommandError::Unknown(error)) => RenewOutcome::Unknown(error),

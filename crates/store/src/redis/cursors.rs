@@ -24,7 +24,8 @@ impl Cursors for RedisStore {
     ) -> Result<(u64, bool), StoreError> {
         let key = shard_key(group.stream_prefix(), shard);
         let pending_of = if range.pending { group.consumer_group() } else { "" };
-        let (mut after, mut total) = (range.after, 0);
+        let mut after = range.after;
+        let mut total = 0;
         while after < range.until {
             if Instant::now() >= deadline {
                 return Ok((total, false));

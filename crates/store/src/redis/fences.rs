@@ -60,7 +60,8 @@ impl RedisStore {
         arguments: &[String],
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         let reads = shards.iter().map(|shard| async move {
-            let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
+            let key = shard_key(stream_prefix, shard);
+            let fence = fence_key(stream_prefix, shard);
             let reply = self.run_bulk(&SCRIPTS.fence, &[&key, &fence], arguments).await?;
             Ok((shard, parse_reply(&fence, reply)?))
         });
@@ -81,6 +82,7 @@ fn parse_reply(key: &str, reply: Value) -> Result<ShardFence, StoreError> {
     Ok(fence)
 }
 
+/// Decodes the hash of a shard fence. Returns `None` if it is damaged.
 fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
     // Consumers also record themselves on shards that have no layout.
     if fields.keys().all(|name| name.starts_with(OWNER_FIELD_PREFIX)) {
@@ -92,8 +94,10 @@ fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
         shard_count: count("shardCount")?,
         previous_shard_count: count("previousShardCount")?,
     };
-    let boundary =
-        |(name, id): (&&str, &&str)| Some((name.strip_prefix("after:")?.parse().ok()?, id.parse().ok()?));
+    let boundary = |(name, last_id): (&&str, &&str)| {
+        let epoch = name.strip_prefix("after:")?.parse().ok()?;
+        Some((epoch, last_id.parse().ok()?))
+    };
     // Later epochs must be valid too.
     (layout.is_valid() && layout.epoch <= MAX_COUNTER / 2).then_some(ShardFence {
         layout: Some(layout),

@@ -273,7 +273,8 @@ impl MetadataStore for RedisStore {
         takeover: Option<&MutexToken>,
         cached: Option<&StoreVersion>,
     ) -> Result<LockResult, StoreError> {
-        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let metadata = self.keys.metadata(group);
+        let mutex = self.keys.mutex(group);
         let takeover = takeover.map_or("", MutexToken::as_str);
         let has_cached = if cached.is_some() { "1" } else { "0" };
         let [revision, live_revision, write_id] = version_args(cached.unwrap_or(&StoreVersion::default()));
@@ -351,7 +352,8 @@ impl MetadataStore for RedisStore {
         if !matches!(write.kind, WriteKind::Full { .. }) {
             return WriteOutcome::NotApplied(partial_create());
         }
-        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let metadata = self.keys.metadata(group);
+        let mutex = self.keys.mutex(group);
         let update = HashUpdate::new(&initial_version(tombstone), write);
         let read = if tombstone.is_some() { "1" } else { "0" };
         let identity = tombstone_fields(tombstone.unwrap_or(&Tombstone::default()));
@@ -373,7 +375,8 @@ impl MetadataStore for RedisStore {
         expected: Option<&StoreVersion>,
         tombstone: Option<&Tombstone>,
     ) -> WriteOutcome {
-        let (metadata, mutex) = (self.keys.metadata(group), self.keys.mutex(group));
+        let metadata = self.keys.metadata(group);
+        let mutex = self.keys.mutex(group);
         let checked = if expected.is_some() { "1" } else { "0" };
         let [revision, live_revision, write_id] = version_args(expected.unwrap_or(&StoreVersion::default()));
         let fields = tombstone.map(tombstone_fields);
@@ -387,7 +390,8 @@ impl MetadataStore for RedisStore {
     }
 
     async fn read(&self, group: &GroupKey) -> Result<ReadResult, StoreError> {
-        let (metadata, tombstone) = (self.keys.metadata(group), self.keys.tombstone(group));
+        let metadata = self.keys.metadata(group);
+        let tombstone = self.keys.tombstone(group);
         let keys = [metadata.as_str(), &tombstone, &self.keys.mutex(group)];
         let reply = self.run(&SCRIPTS.read, &keys, &[&self.max_metadata_bytes]).await;
         reply::parse_read(reply.map_err(CommandError::into_error)?)

@@ -38,11 +38,15 @@ pub(super) async fn provision(
             .multi_key_pipeline(ConnectionRole::Default, &commands, deadline)
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
-        let failures: Vec<(String, ServerError)> = commands
-            .into_iter()
-            .zip(replies)
-            .filter_map(|((key, _), reply)| Some((key, reply.err().filter(|it| it.code != "BUSYGROUP")?)))
-            .collect();
+        let mut failures: Vec<(String, ServerError)> = Vec::new();
+        for ((key, _), reply) in commands.into_iter().zip(replies) {
+            // `BUSYGROUP` means that the group exists already.
+            if let Err(error) = reply
+                && error.code != "BUSYGROUP"
+            {
+                failures.push((key, error));
+            }
+        }
         // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
         let exists = |key: &str| {
             redis::cmd("XPENDING").arg(key).arg(consumer_group).arg("-").arg("+").arg(1).to_owned()

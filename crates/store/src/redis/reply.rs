@@ -58,7 +58,8 @@ impl ScriptReply {
     }
 
     fn now(&mut self) -> Result<Timestamp, StoreError> {
-        let (seconds, microseconds) = (self.next()?, self.next()?);
+        let seconds = self.next()?;
+        let microseconds = self.next()?;
         timestamp([seconds, microseconds])
     }
 
@@ -83,7 +84,9 @@ pub(super) fn parse_lock(value: Value, mutex: &str) -> Result<LockResult, StoreE
         return Ok(LockResult::Unchanged { now: reply.now()?, has_ttl: reply.flag()? });
     }
     if kind == "changed" {
-        let (now, has_ttl, fields) = (reply.now()?, reply.flag()?, reply.fields()?);
+        let now = reply.now()?;
+        let has_ttl = reply.flag()?;
+        let fields = reply.fields()?;
         let removed = reply.next()?.into_sequence().map_err(|_| unexpected("expected an array"))?;
         let removed = removed.into_iter().map(text).collect::<Result<_, _>>()?;
         return Ok(LockResult::Changed { now, changes: Changes { fields, removed }, has_ttl });
@@ -141,7 +144,9 @@ pub(super) fn parse_write(value: Value, mutex: &str) -> Result<WriteReply, Store
             other => return Err(unexpected(&format!("unknown conflict {other:?}"))),
         })),
         "wrong_key_type" => {
-            let (key, found, purpose) = (reply.text()?, reply.text()?, reply.text()?);
+            let key = reply.text()?;
+            let found = reply.text()?;
+            let purpose = reply.text()?;
             Err(blocked_deletion(&key, &found, &purpose))
         }
         other => Err(unexpected(&format!("unknown script status {other:?}"))),

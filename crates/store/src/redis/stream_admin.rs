@@ -101,7 +101,8 @@ impl StreamAdmin for RedisStore {
         coordinated: &[String],
         not_after: Timestamp,
     ) -> Result<ShardDeletion, StoreError> {
-        let (key, fence) = (shard_key(stream_prefix, shard), fence_key(stream_prefix, shard));
+        let key = shard_key(stream_prefix, shard);
+        let fence = fence_key(stream_prefix, shard);
         let not_after = vec![not_after.as_millis().to_string().into_bytes()];
         Ok(match run_check(self, &SCRIPTS.delete_shard, &[&key, &fence], coordinated, &not_after).await? {
             DrainReply::TooLate => ShardDeletion::TooLate,

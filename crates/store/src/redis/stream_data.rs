@@ -30,7 +30,9 @@ impl StreamData for RedisStore {
         let mut all = BTreeMap::new();
         for (prefix, json) in reply.into_map_iter().map_err(|_| unexpected("expected field-value pairs"))? {
             let prefix = text(prefix)?;
-            all.extend(StreamSettings::decode(&prefix, &bytes(json)?).map(|settings| (prefix, settings)));
+            if let Some(settings) = StreamSettings::decode(&prefix, &bytes(json)?) {
+                all.insert(prefix, settings);
+            }
         }
         Ok(all)
     }

@@ -195,9 +195,12 @@ impl RedisStore {
         before: Option<EntryId>,
         limit: usize,
     ) -> Result<HistoryPage, StoreError> {
-        let Some(highest) = before.map_or(Some(EntryId::MAX), EntryId::previous) else {
-            return Ok(HistoryPage::default());
+        let highest = match before {
+            Some(before) => before.previous(),
+            None => Some(EntryId::MAX),
         };
+        // No entry can be older than the lowest ID.
+        let Some(highest) = highest else { return Ok(HistoryPage::default()) };
         let range = MessageRange { lowest: EntryId::MIN, highest, newest_first: true, limit };
         let page = self.page(key, &range, Oversized::Shorten).await?;
         if let Some(kind) = page.key_type.as_deref().filter(|kind| *kind != "stream") {

@@ -46,7 +46,10 @@ local function mutex_holder(mutex)
     return value
   end
   local remaining = deadline - redis_time_ms()
-  return remaining >= 0 and token, nil, remaining
+  if remaining < 0 then
+    return false, nil, remaining
+  end
+  return token, nil, remaining
 end
 
 -- Builds the reply for a held mutex and limits it to `ttl` ms. A later or missing deadline, caused

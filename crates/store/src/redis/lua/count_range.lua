@@ -6,7 +6,10 @@ local MAX_ENTRIES = 2000
 -- XRANGE returns payloads, so its batches are small and their total size is limited.
 local MAX_BYTES = 4194304
 local MAX_BATCH_SIZE = ARGV[3] == '' and 8 or 128
-local last, counted, bytes, batch_size = ARGV[1], 0, 0, 1
+local last = ARGV[1]
+local counted = 0
+local bytes = 0
+local batch_size = 1
 while last ~= ARGV[2] and counted < MAX_ENTRIES and bytes < MAX_BYTES do
   local entries
   if ARGV[3] == '' then
@@ -20,7 +23,11 @@ while last ~= ARGV[2] and counted < MAX_ENTRIES and bytes < MAX_BYTES do
     entries = redis.call('XPENDING', KEYS[1], ARGV[3], '(' .. last, ARGV[2], batch_size)
   end
   counted = counted + #entries
-  last = #entries < batch_size and ARGV[2] or entries[#entries][1]
+  if #entries < batch_size then
+    last = ARGV[2]
+  else
+    last = entries[#entries][1]
+  end
   batch_size = math.min(batch_size * 2, MAX_BATCH_SIZE)
 end
 return { counted, last }

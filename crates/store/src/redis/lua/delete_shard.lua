@@ -8,4 +8,8 @@ if time_ms() > not_after then
 end
 local coordinated = parse_drain_args()
 local status = check_drained(KEYS[1], coordinated, {}, ATOMIC_BUDGET)
-return status[1] == 'drained' and (unlink(KEYS[1]) or unlink(KEYS[2])) or status
+if status[1] ~= 'drained' then
+  return status
+end
+local failure = unlink(KEYS[1]) or unlink(KEYS[2])
+return failure or status

@@ -6,7 +6,11 @@
 if time_ms() > tonumber(ARGV[1]) then
   return 0
 end
+-- Deletes a key that has the given type, and returns nil or an error.
 local function delete(key, kind)
-  return key and redis.call('TYPE', key).ok == kind and unlink(key)
+  if key and redis.call('TYPE', key).ok == kind then
+    return unlink(key)
+  end
 end
-return delete(KEYS[1], 'stream') or delete(KEYS[2], 'hash') or 1
+local failure = delete(KEYS[1], 'stream') or delete(KEYS[2], 'hash')
+return failure or 1

@@ -52,8 +52,12 @@ end
 -- Returns the number of messages after an ID, 1 if that is a lower bound, the oldest ID, the last
 -- ID counted (for a lower bound) and roughly the bytes read. `stop` and `limit` are optional.
 local function count_after(key, id, stop, limit)
-  stop, limit = stop or '+', limit or MAX_COUNT
-  local start, counted, bytes, oldest = after(id), 0, 0, ''
+  stop = stop or '+'
+  limit = limit or MAX_COUNT
+  local start = after(id)
+  local counted = 0
+  local bytes = 0
+  local oldest = ''
   local batch_size = 1
   while start do
     local messages = redis.call('XRANGE', key, start, stop, 'COUNT', batch_size)
@@ -141,14 +145,19 @@ end
 -- resume from if the budget ran out before a blocker was found. Each row is:
 -- { group, reason, undelivered, is lower bound, pending, is upper bound, dangling, oldest ID }
 local function find_blockers(key, coordinated, cursors, budget)
-  local rows, next_cursors, total_dangling = {}, {}, 0
-  local blocked, inconclusive = false, false
+  local rows = {}
+  local next_cursors = {}
+  local total_dangling = 0
+  local blocked = false
+  local inconclusive = false
   local exists = {}
   for _, info in ipairs(redis.call('XINFO', 'GROUPS', key)) do
     local group = to_table(info)
     exists[group.name] = true
     local undelivered, is_lower_bound, oldest = count_after(key, group['last-delivered-id'])
-    local pending, is_upper_bound, reason = 0, 0, nil
+    local pending = 0
+    local is_upper_bound = 0
+    local reason
     local dangling = 0
     if undelivered > 0 then
       reason = 'UNDELIVERED'

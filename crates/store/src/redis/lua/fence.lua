@@ -72,11 +72,18 @@ if group ~= '' then
   for _, info in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
     local row = to_table(info)
     if row.name == group then
-      cursor, oldest = row['last-delivered-id'], oldest_pending(shard, group, MAX_DANGLING_RUNS)
+      cursor = row['last-delivered-id']
+      oldest = oldest_pending(shard, group, MAX_DANGLING_RUNS)
     end
   end
   -- Later messages must not count: one without a stamp can have a lower epoch than the message that
   -- its consumer is waiting with, and would then hold back the watermark forever.
-  oldest = oldest or (after(cursor) and first_message(after(cursor), '+'))
+  if not oldest and after(cursor) then
+    oldest = first_message(after(cursor), '+')
+  end
 end
-return { 1, redis.call('HGETALL', fence), oldest and { oldest[1], to_table(oldest[2])['rsc-epoch'] or '' } or {} }
+local id_and_stamp = {}
+if oldest then
+  id_and_stamp = { oldest[1], to_table(oldest[2])['rsc-epoch'] or '' }
+end
+return { 1, redis.call('HGETALL', fence), id_and_stamp }

@@ -35,13 +35,17 @@ local function shorten(fields)
 end
 
 local kind = redis.call('TYPE', KEYS[1]).ok
-local entries, bytes, start = {}, 0, ARGV[2]
+local entries = {}
+local bytes = 0
+local start = ARGV[2]
 while kind == 'stream' do
   local entry = redis.call(ARGV[1], KEYS[1], start, ARGV[3], 'COUNT', 1)[1]
   if not entry then
     break
   end
-  local id, fields, omitted = entry[1], entry[2], false
+  local id = entry[1]
+  local fields = entry[2]
+  local omitted = false
   bytes = bytes + size_of(fields)
   if #entries >= max_entries or (#entries > 0 and bytes > max_bytes) then
     return { kind, 1, entries }

@@ -5,7 +5,9 @@
 --
 -- This is the hot path, so it omits common.lua, whose functions would be rebuilt on every call. The
 -- rules for write scripts stated there still apply.
-local call, FIRST_FIELD, CHUNK_SIZE = redis.call, 6, 1000
+local FIRST_FIELD = 6
+local CHUNK_SIZE = 1000
+local call = redis.call
 -- PTTL is -2 for a missing key and -1 for a key without a TTL.
 if call('PTTL', KEYS[1]) ~= -1 or call('PTTL', KEYS[2]) ~= -2 or call('PTTL', KEYS[3]) ~= -2 then
   return false

@@ -33,17 +33,20 @@ local length, added = stream.length, stream['entries-added']
 -- One unit per group measured, and per ten groups listed or messages counted.
 local cost = #all_groups / 10
 
+-- Like `count_after`, but adds to the call's cost and reports a lower bound as a boolean.
 local function count(id, stop)
   local counted, is_partial, oldest, newest, bytes = count_after(key, id, stop)
   cost = cost + counted / 10 + bytes / 16384
   return counted, is_partial == 1, oldest, newest
 end
 
+-- Splits an ID into its milliseconds and its sequence number.
 local function parts(id)
   local ms, sequence = string.match(id, '(%d+)-(%d+)')
   return tonumber(ms), tonumber(sequence)
 end
 
+-- Returns the ID of the last message up to and including `stop`, which must exist.
 local function last_until(stop)
   return redis.call('XREVRANGE', key, stop, '-', 'COUNT', 1)[1][1]
 end
@@ -69,7 +72,8 @@ local function count_slice(id, stop, pauses)
     return counted, false, pauses
   end
   local ms, sequence = parts(newest)
-  local span, last = ms - parts(oldest) + 1, last_until(stop)
+  local span = ms - parts(oldest) + 1
+  local last = last_until(stop)
   local pause = pauses > 0 and find_pause(ms, (parts(last)), math.max(span, MIN_PAUSE_MS))
   local last_ms, last_sequence = parts(pause or last)
   -- Sequence numbers give the number of messages within one millisecond.
@@ -103,7 +107,10 @@ local function extrapolate(id, last, counted)
       stop = string.format('%.0f-18446744073709551615', from + math.floor((to - from) * slice / slices))
     end
     local found, is_extrapolated, left = count_slice(id, stop, pauses)
-    total, is_estimate, id, pauses = total + found, is_estimate or is_extrapolated, stop, left
+    total = total + found
+    is_estimate = is_estimate or is_extrapolated
+    id = stop
+    pauses = left
   end
   return math.floor(total), is_estimate
 end
@@ -170,6 +177,7 @@ local function trimmed_pending(group)
   return counted
 end
 
+-- Returns the row of one consumer group.
 local function measure(group)
   cost = cost + 1
   local cursor = group['last-delivered-id']

@@ -8,7 +8,9 @@
 -- The number of messages that one call trims or counts.
 local MAX_MESSAGES = 10000
 
-local key, not_after, now = KEYS[1], tonumber(ARGV[2]), time_ms()
+local key = KEYS[1]
+local not_after = tonumber(ARGV[2])
+local now = time_ms()
 if not_after and now > not_after then
   return { 0, 1, false }
 end
@@ -31,14 +33,18 @@ local function sortable(id)
 end
 
 -- `keep` is the lowest ID that must stay.
-local keep, holder = string.format('%.0f-0', math.max(0, now - tonumber(ARGV[1]))), false
+local keep = string.format('%.0f-0', math.max(0, now - tonumber(ARGV[1])))
+local holder = false
+-- Lowers `keep` to the entry that a group still needs, if there is one.
 local function hold(group, reason, entry)
   if entry and sortable(entry[1]) < sortable(keep) then
-    keep, holder = entry[1], { group, reason, entry[1] }
+    keep = entry[1]
+    holder = { group, reason, entry[1] }
   end
 end
 
-local first, exists = stream['first-entry'], {}
+local first = stream['first-entry']
+local exists = {}
 local groups = redis.call('XINFO', 'GROUPS', key)
 for _, info in ipairs(groups) do
   local group = to_table(info)
@@ -49,7 +55,9 @@ for _, info in ipairs(groups) do
   hold(group.name, 'UNDELIVERED', start and redis.call('XRANGE', key, start, '+', 'COUNT', 1)[1])
 end
 for i = 4, #ARGV do
-  hold(ARGV[i], 'GROUP_MISSING', not exists[ARGV[i]] and first)
+  if not exists[ARGV[i]] then
+    hold(ARGV[i], 'GROUP_MISSING', first)
+  end
 end
 -- Without consumer groups, only the drain shows which messages have been read.
 local drained = ARGV[3] .. '-0'

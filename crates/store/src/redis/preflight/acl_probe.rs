@@ -36,9 +36,11 @@ impl AclProbe {
     fn script_denied(error: &ServerError) -> Self {
         let message = error.message.to_uppercase();
         let both = ["EVALSHA", "EVAL"];
-        let named = both.into_iter().find(|command| message.contains(&format!("'{command}'")));
-        let denied = both.into_iter().filter(|command| named.is_none_or(|named| named == *command));
-        AclProbe { failures: denied.map(|command| (command.to_owned(), error.clone())).collect() }
+        let denied = match both.into_iter().find(|command| message.contains(&format!("'{command}'"))) {
+            Some(named) => vec![named],
+            None => both.to_vec(),
+        };
+        AclProbe { failures: denied.into_iter().map(|command| (command.to_owned(), error.clone())).collect() }
     }
 
     /// Returns the denied commands as permissions missing on all keys under `key_prefix`.
@@ -121,7 +123,8 @@ impl RedisStore {
         ordered_streams: &BTreeSet<&str>,
         provisioning: bool,
     ) -> Result<Vec<MissingPermissions>, StoreError> {
-        let (mut labels, mut commands) = (Vec::new(), Vec::new());
+        let mut labels = Vec::new();
+        let mut commands = Vec::new();
         for prefix in stream_prefixes {
             let fence = ordered_streams.contains(prefix).then(|| fence_key(prefix, 0));
             for (name, key, command) in shard_probes(&shard_key(prefix, 0), fence.as_deref(), provisioning) {

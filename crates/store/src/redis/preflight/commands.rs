@@ -46,7 +46,8 @@ impl RedisStore {
         if self.command_info_denied.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let (command, mut is_denied) = (command_info(&REQUIRED_COMMANDS), false);
+        let command = command_info(&REQUIRED_COMMANDS);
+        let mut is_denied = false;
         for key in self.probe_keys() {
             let deadline = Instant::now() + self.command_timeout;
             let missing = match self.client.command(ConnectionRole::Default, &key, &command, deadline).await {
