@@ -1,6 +1,6 @@
 //! The `rsc` binary: the coordinator server and its command-line tools.
 //!
-//! Each module imports only from those before it: `escape`, `signals`, `config`, `auth`,
+//! Each module imports only from those before it: `config`, `auth`,
 //! `diagnostics`, `telemetry`, `services`, `console`, `http`, `server`, `cli`.
 
 mod auth;
@@ -8,19 +8,17 @@ mod cli;
 mod config;
 mod console;
 mod diagnostics;
-mod escape;
 mod http;
 mod server;
 mod services;
-mod signals;
 mod telemetry;
 
 use std::process::ExitCode;
 
+use rsc_cli::admin::AdminCommand;
+use rsc_cli::process::stdio::{print, print_document, print_error};
 use rsc_store::{SettingsError, StoreError};
 
-use cli::admin::AdminCommand;
-use cli::stdio::{print, print_document, print_error};
 use cli::{Command, ConfigCommand, RepairCommand};
 
 /// A heartbeat makes many small allocations, some of which are freed on another thread (ADR 0028).
@@ -48,18 +46,18 @@ fn main() -> ExitCode {
             with_configuration(arguments.sources(), |loaded| print_document(&loaded.config.to_masked_toml()?))
         }
         Command::HashPassword => finish(cli::maintenance::hash_password::run()),
-        Command::Consume(arguments) => finish(cli::stream::consume::run(&arguments)),
+        Command::Consume(arguments) => finish(rsc_cli::stream::consume::run(&arguments)),
         Command::Doctor(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::doctor::run(loaded, &arguments)
         }),
-        Command::Produce(arguments) => finish(cli::stream::produce::run(&arguments)),
+        Command::Produce(arguments) => finish(rsc_cli::stream::produce::run(&arguments)),
         Command::Repair { command: RepairCommand::Index(arguments) } => {
             with_configuration(arguments.config.sources(), |loaded| {
                 cli::maintenance::repair::run(loaded, &arguments)
             })
         }
         Command::Repair { command: RepairCommand::Shards(arguments) } => {
-            cli::admin::run(&AdminCommand::RepairShards(*arguments))
+            rsc_cli::admin::run(&AdminCommand::RepairShards(*arguments))
         }
         Command::Backup(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::backup::run(loaded, &arguments)
@@ -67,7 +65,7 @@ fn main() -> ExitCode {
         Command::Restore(arguments) => with_configuration(arguments.config.sources(), |loaded| {
             cli::maintenance::restore::run(loaded, &arguments)
         }),
-        Command::Admin(command) => cli::admin::run(&command),
+        Command::Admin(command) => rsc_cli::admin::run(&command),
         Command::Completions { shell } => finish(cli::completions(shell).and_then(|text| print(&text))),
         Command::ManPages { directory } => finish(cli::man_pages(&directory)),
     }
@@ -88,7 +86,7 @@ fn finish(result: anyhow::Result<ExitCode>) -> ExitCode {
         // A mismatched Redis server and invalid referenced files count as configuration errors.
         let is_configuration = error.is::<config::ConfigError>()
             || error.is::<server::tls::CertificateError>()
-            || error.is::<cli::args::UsageError>()
+            || error.is::<rsc_cli::args::UsageError>()
             || error.is::<SettingsError>()
             || error.is::<rsc_client::StartError>()
             || matches!(error.downcast_ref::<StoreError>(), Some(StoreError::Misconfigured(_)));
@@ -101,6 +99,6 @@ struct FlushGuard;
 
 impl Drop for FlushGuard {
     fn drop(&mut self) {
-        telemetry::log_writer::flush();
+        rsc_cli::process::log_writer::flush();
     }
 }

@@ -1,31 +1,10 @@
-//! Flags and argument errors that several commands share.
+//! Flags that override the configuration file.
 
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 
 use crate::config::{Flag, Sources};
-
-/// Invalid configuration or arguments. Causes exit code 2.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct UsageError(String);
-
-impl UsageError {
-    pub(crate) fn new(message: String) -> Self {
-        UsageError(message)
-    }
-}
-
-/// The output format.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// One JSON document
-    Json,
-}
 
 /// Server flags. They override `RSC_<SECTION>__<KEY>` variables, the file and the defaults.
 ///

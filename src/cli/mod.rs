@@ -1,15 +1,12 @@
 //! The `rsc` command line (protocol: "Configuration").
 //!
-//! Each module imports only from those before it: `stdio`, `args`, `help`, `dev`, `maintenance`,
-//! `stream`, `admin`.
+//! Each module imports only from those before it: `args`, `help`, `dev`, `maintenance`.
+//! The commands that need none of the server's code are in [`rsc_cli`].
 
-pub(crate) mod admin;
 pub(crate) mod args;
 pub(crate) mod dev;
 mod help;
 pub(crate) mod maintenance;
-pub(crate) mod stdio;
-pub(crate) mod stream;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -17,16 +14,16 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use rsc_cli::admin::{self, AdminCommand, RepairShardsArguments};
+use rsc_cli::stream::consume::ConsumeArguments;
+use rsc_cli::stream::produce::ProduceArguments;
 
-use crate::cli::admin::{AdminCommand, RepairShardsArguments};
 use crate::cli::args::ConfigArguments;
 use crate::cli::dev::DevArguments;
 use crate::cli::maintenance::backup::BackupArguments;
 use crate::cli::maintenance::doctor::DoctorArguments;
 use crate::cli::maintenance::repair::RepairIndexArguments;
 use crate::cli::maintenance::restore::RestoreArguments;
-use crate::cli::stream::consume::ConsumeArguments;
-use crate::cli::stream::produce::ProduceArguments;
 
 /// The package version, followed by the commit if `build.rs` found one.
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), env!("RSC_BUILT_FROM"));

@@ -1,7 +1,5 @@
 //! Predicts when members are fenced or expire and when holds end (protocol: "Shard handoff").
 
-use std::time::Duration;
-
 use rsc_actors::GroupSnapshot;
 use rsc_core::{Group, Hold, Member};
 use rsc_protocol::Timestamp;
@@ -71,21 +69,4 @@ pub(super) fn hold_deadline(group: &Group, hold: &Hold) -> Option<Timestamp> {
 /// Returns the milliseconds until a member's lease expires, or 0 if it has been terminated.
 pub(super) fn lease_remaining(member: &Member, now: Timestamp) -> i64 {
     if member.is_live() { member.lease.member_lease_expires_at.since(now).max(0) } else { 0 }
-}
-
-/// Returns the time on this machine, which may differ from Redis time.
-pub(crate) fn local_time() -> Timestamp {
-    Timestamp::from_millis(jiff::Timestamp::now().as_millisecond())
-}
-
-/// Formats a deadline as "in 36s", rounded up.
-pub(crate) fn due(at: Timestamp, now: Timestamp) -> String {
-    let seconds = u64::try_from(at.since(now)).unwrap_or(0).div_ceil(1_000);
-    format!("in {}", humantime::format_duration(Duration::from_secs(seconds)))
-}
-
-/// Formats a past time as "12s ago", rounded down.
-pub(crate) fn ago(at: Timestamp, now: Timestamp) -> String {
-    let seconds = u64::try_from(now.since(at)).unwrap_or(0) / 1_000;
-    format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
 }

@@ -11,6 +11,5 @@ mod shard_state;
 mod tests;
 
 pub(crate) use assignments::assignments;
-pub(crate) use deadlines::{ago, due, local_time};
 pub(crate) use members::members;
 pub(crate) use shard_state::{readable, shard_states};

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_actors::GroupSnapshot;
+use rsc_cli::process::time::{ago, due};
 use rsc_core::{Group, Member, Warning, WarningKind};
 use rsc_protocol::diagnostics::{Assignments, HoldCause, Reason, ReasonRow, ShardState, WaitsFor};
 use rsc_protocol::{ShardSet, pluralize};
 
-use super::deadlines::{Deadlines, ago, due, hold_deadline};
+use super::deadlines::{Deadlines, hold_deadline};
 
 const SLOW_DRAIN_HINT: &str = "to finish sooner, kill the consumer with SIGKILL (SIGTERM lets it finish \
     first); evicting it helps only if it stops reading when fenced";

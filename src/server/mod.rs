@@ -16,6 +16,7 @@ use actix_web::web::Data;
 use anyhow::{Context, bail};
 use metrics_exporter_prometheus::PrometheusHandle;
 use rsc_actors::Coordinator;
+use rsc_cli::process::{log_writer, logging, panic};
 use rsc_store::StoreError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -28,7 +29,7 @@ use crate::http::{AppState, RequestPermits};
 use crate::services::audit::AuditLog;
 use crate::services::events::EventHub;
 use crate::telemetry::group_metrics::GroupMetrics;
-use crate::telemetry::{log_writer, logging, metrics, panic};
+use crate::telemetry::metrics;
 
 /// The part of the shutdown timeout that is reserved for stopping group actors.
 const RESERVED_FOR_GROUPS: Duration = Duration::from_secs(1);

@@ -1,20 +1,16 @@
 //! Installs the `tracing` subscriber for logs and traces.
 
-use std::io::IsTerminal;
-
 use anyhow::Context;
 use opentelemetry_sdk::trace::SdkTracer;
+use rsc_cli::process::log_writer::{JsonLines, LogWriter};
+use rsc_cli::process::logging::text_layer;
 use tracing::Level;
-use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt};
 
 use crate::config::{LogFormat, TelemetryConfig};
-use crate::escape::escaped;
-use crate::telemetry::log_writer::{self, JsonLines, LogWriter};
 use crate::telemetry::traces::{self, TraceExporter};
 
 /// The `tracing` target of audit entries.
@@ -59,53 +55,15 @@ fn start(telemetry: &TelemetryConfig, tracer: Option<SdkTracer>) -> anyhow::Resu
             .with_tracked_inactivity(false)
             .with_filter(Targets::new().with_target(traces::TARGET, Level::TRACE))
     });
-    // Internal errors would be printed to standard error, which panics if it is closed.
-    let lines = fmt::layer().log_internal_errors(false);
     let writer = LogWriter::start()?;
     let lines = match telemetry.log_format {
-        LogFormat::Text => {
-            let lines = lines.fmt_fields(EscapedFields).with_writer(writer);
-            lines.with_ansi(std::io::stderr().is_terminal()).with_filter(filter).boxed()
-        }
+        LogFormat::Text => text_layer(writer).with_filter(filter).boxed(),
         LogFormat::Json => {
-            let lines = lines.json().flatten_event(true);
+            // Internal errors would be printed to standard error, which panics if it is closed.
+            let lines = fmt::layer().log_internal_errors(false).json().flatten_event(true);
             lines.with_writer(move || JsonLines(writer.clone())).with_filter(filter).boxed()
         }
     };
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
     started.context("failed to initialize logging")
-}
-
-/// Formats the fields of a text log with control characters escaped, so that a value can neither
-/// forge a line nor control the terminal.
-struct EscapedFields;
-
-impl<'w> FormatFields<'w> for EscapedFields {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
-        let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&escaped(&text))
-    }
-}
-
-/// Warns about lines lost since the total was `reported`, and returns the new total.
-pub(crate) fn report_lost_lines(reported: u64) -> u64 {
-    let lost = log_writer::lost();
-    if lost > reported {
-        tracing::warn!(
-            lost = lost - reported,
-            "log lines were lost: standard error is blocked or not writable"
-        );
-    }
-    lost
-}
-
-/// Validates a log filter given on the command line.
-///
-/// # Errors
-/// Returns a message for clap if the filter is invalid.
-pub(crate) fn parse_filter(text: &str) -> Result<String, String> {
-    let read = EnvFilter::try_new(text);
-    read.map(|_| text.to_owned())
-        .map_err(|error| format!("{error}; expected a filter such as info or rsc_client=debug,info"))
 }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use rsc_cli::process::time::local_time;
 use rsc_client::state::{self, Action, Event, Identity, Settings, ShardState, Termination};
 use rsc_protocol::{CapacityReport, ErrorBody, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 use tokio::sync::{mpsc, watch};
@@ -13,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant as Timer, sleep, sleep_until};
 
 use super::traffic::{Shards, Traffic};
-use crate::diagnostics::local_time;
 
 /// Simulated time to finish in-flight work, long enough to make a handoff visible.
 const DRAIN_TIME: Duration = Duration::from_millis(1_200);

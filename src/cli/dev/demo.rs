@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, Instant};
 
+use rsc_cli::process::signals::Signals;
 use rsc_client::state::Settings;
 use rsc_protocol::admin::GroupResponse;
 use tokio::sync::{mpsc, watch};
@@ -16,7 +17,6 @@ use super::pool::{ConsumerPool, NAMES, Step};
 use super::private_redis::PrivateRedis;
 use super::screen::Screen;
 use super::traffic::{SHARDS, Traffic};
-use crate::signals::Signals;
 
 /// Time allowed for consumers to leave at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(4);

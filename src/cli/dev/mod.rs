@@ -19,14 +19,15 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use reqwest::StatusCode;
+use rsc_cli::process::panic;
+use rsc_cli::process::signals::Signals;
 use rsc_client::state::Settings;
 use rsc_protocol::admin::CreateStreamRequest;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{self, Config, CoordinationConfig, Flag, Sources};
 use crate::server::RunningServer;
-use crate::signals::Signals;
-use crate::telemetry::{logging, metrics, panic};
+use crate::telemetry::{logging, metrics};
 
 use demo::Demo;
 use private_redis::PrivateRedis;

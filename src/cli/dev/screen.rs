@@ -39,7 +39,12 @@ impl Screen {
     }
 
     pub(crate) fn event(&mut self, line: &EventLine) {
-        let text = format!("{} {} {}", self.time(), line.kind.symbol(), crate::escape::escaped(&line.text));
+        let text = format!(
+            "{} {} {}",
+            self.time(),
+            line.kind.symbol(),
+            rsc_cli::process::escape::escaped(&line.text)
+        );
         let text = match line.kind {
             EventKind::Failure => self.paint(RED, &text),
             EventKind::Joined | EventKind::Left | EventKind::Handoff => text,

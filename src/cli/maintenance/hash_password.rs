@@ -4,9 +4,9 @@ use std::io::{BufRead, IsTerminal, Read, Write};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use rsc_cli::process::stdio;
 
 use crate::auth::passwords;
-use crate::cli::stdio;
 
 const MAX_PASSWORD_BYTES: u64 = 1024;
 

@@ -13,15 +13,15 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use rsc_cli::args::UsageError;
+use rsc_cli::process::log_writer::print_line;
 use rsc_core::Settings;
 use rsc_protocol::GroupKey;
 use rsc_protocol::keys::Keys;
 use rsc_store::{RedisAdmin, RedisStore};
 
-use crate::cli::args::UsageError;
 use crate::config::{Config, LoadedConfig, StoreType};
 use crate::server::bootstrap;
-use crate::telemetry::log_writer::print_line;
 
 /// The instance name in mutex tokens and `CLIENT LIST`.
 const INSTANCE: &str = "operator";

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use rsc_cli::args::Output;
+use rsc_cli::process::stdio;
 use rsc_store::{GroupIndex, HealthCheck, StoreError};
 use serde::Serialize;
 use serde_json::json;
@@ -12,8 +14,7 @@ use serde_json::json;
 use super::RedisContext;
 use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
-use crate::cli::args::{Output, StoreArguments};
-use crate::cli::stdio;
+use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, one_line};
 
 /// Arguments of `rsc repair index`.

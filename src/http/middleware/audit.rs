@@ -5,13 +5,13 @@ use actix_web::http::StatusCode;
 use actix_web::web::Data;
 use actix_web::{HttpMessage, HttpRequest, ResponseError};
 use ring::digest;
+use rsc_cli::process::time::local_time;
 use rsc_protocol::audit::{AuditEntry, AuditOutcome};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::request_id::RequestId;
 use crate::auth::Caller;
-use crate::diagnostics::local_time;
 use crate::http::error::{ApiError, ErrorInfo};
 use crate::http::extract::names::canonical_path;
 use crate::http::extract::source::client_address;

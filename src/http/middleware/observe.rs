@@ -12,6 +12,7 @@ use actix_web::middleware::Next;
 use actix_web::{Error, HttpMessage, HttpResponse, ResponseError};
 use futures_util::FutureExt;
 use metrics::{Counter, Gauge, Histogram};
+use rsc_cli::process::panic;
 use rsc_protocol::{ErrorBody, ErrorCode};
 use tracing::{Instrument, Level, Span};
 
@@ -23,7 +24,7 @@ use crate::http::extract::source::connection;
 use crate::http::route_spec::{HEARTBEAT, RouteSpec, UNKNOWN};
 use crate::http::state::AppState;
 use crate::services::connections::OpenConnection;
-use crate::telemetry::{panic, traces};
+use crate::telemetry::traces;
 
 const MAX_LOGGED_PATH_CHARS: usize = 1024;
 const LONG_POLL: &str = "long_poll";

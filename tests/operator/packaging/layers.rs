@@ -37,6 +37,7 @@ fn check(folder: &str, prefix: &str, layers: &[String]) {
 fn modules_import_only_from_lower_layers() {
     check("src", "crate::", &listed_in("src/main.rs"));
     check("src/cli", "crate::cli::", &listed_in("src/cli/mod.rs"));
+    check("crates/cli/src", "crate::", &listed_in("crates/cli/src/lib.rs"));
     check("src/http", "crate::http::", &listed_in("src/http/mod.rs"));
     let table = read("actors/src/lib.rs");
     let mut layers: Vec<String> =

@@ -9,6 +9,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
+use rsc_cli::process::stdio;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::{GroupIndex, HealthCheck, StoreError, StreamData, StreamReads};
@@ -18,7 +19,6 @@ use super::lookup::{KeyState, lookup};
 use super::scan::{ScanOptions, scan_group_keys};
 use super::{GroupFilter, RedisContext};
 use crate::cli::args::StoreArguments;
-use crate::cli::stdio;
 use crate::config::{LoadedConfig, one_line};
 
 /// History entries fetched per request.

@@ -6,13 +6,13 @@
 use std::time::Instant;
 
 use redis::Value;
+use rsc_cli::process::time::local_time;
 use rsc_store::StoreError;
 
 use super::format::addresses;
 use super::query::{Queried, ServerInfo, rejection_reason, text};
 use super::report::Report;
 use crate::cli::maintenance::RedisContext;
-use crate::diagnostics::local_time;
 
 /// Smallest skew against the local clock that is reported.
 const SKEW_THRESHOLD_MS: i64 = 1_000;

@@ -19,12 +19,13 @@ mod timeouts;
 use std::process::ExitCode;
 
 use clap::Args;
+use rsc_cli::args::Output;
+use rsc_cli::process::stdio;
 use rsc_redis::Hint;
 use rsc_store::{HealthCheck, NodeRole, RedisNode, StoreError};
 
 use super::RedisContext;
-use crate::cli::args::{Output, StoreArguments};
-use crate::cli::stdio;
+use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, RedisMode};
 use format::{addresses, count, mode_name};
 use query::{FailureBudget, ServerInfo};

@@ -12,6 +12,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use rsc_cli::args::{Output, UsageError};
+use rsc_cli::process::stdio;
 use rsc_core::Tombstone;
 use rsc_protocol::GroupKey;
 use rsc_protocol::heartbeat::MAX_COUNTER;
@@ -20,8 +22,7 @@ use serde_json::json;
 
 use super::backup_file::{BackupFile, Entry, SavedGroup};
 use super::{GroupFilter, RedisContext};
-use crate::cli::args::{Output, StoreArguments, UsageError};
-use crate::cli::stdio;
+use crate::cli::args::StoreArguments;
 use crate::config::{LoadedConfig, one_line};
 use decision::{Backup, Current, Decision, classify_current, validate_and_decide};
 use result::{GroupResult, Outcome, unchanged};

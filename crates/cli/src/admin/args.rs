@@ -1,0 +1,90 @@
+//! Flags shared by the admin commands.
+
+use std::io::{self, IsTerminal};
+
+use clap::Args;
+
+use super::error::{CommandError, CommandResult};
+use crate::args::Output;
+use crate::connection::CoordinatorArguments;
+
+/// Coordinator addresses and credentials.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ServerArguments {
+    #[command(flatten)]
+    pub(super) coordinator: CoordinatorArguments,
+    /// User name; the password is read from RSC_PASSWORD or prompted for [default: the logged-in
+    /// user]
+    #[arg(long, value_name = "NAME")]
+    pub(super) user: Option<String>,
+}
+
+/// Flags of every command that queries a coordinator.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CommonArguments {
+    #[command(flatten)]
+    pub(super) server: ServerArguments,
+    /// Output format; json prints the API response (see /openapi.json)
+    #[arg(long, value_enum, value_name = "FORMAT", default_value_t)]
+    pub(super) output: Output,
+}
+
+/// Identifies a group.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct GroupArguments {
+    /// The stream prefix, such as orders
+    #[arg(value_name = "STREAM")]
+    pub(super) stream: String,
+    /// The consumer group
+    #[arg(value_name = "GROUP")]
+    pub(super) group: String,
+}
+
+/// Pagination flags.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct PageArguments {
+    /// Maximum number of entries, 1 to 1000 [default: 100]
+    #[arg(long, value_name = "N")]
+    limit: Option<u32>,
+    /// Show only entries older than this one
+    #[arg(long, value_name = "ID")]
+    before: Option<String>,
+}
+
+impl PageArguments {
+    pub(super) fn query(&self) -> Vec<(&'static str, String)> {
+        let limit = self.limit.map(|limit| ("limit", limit.to_string()));
+        let before = self.before.clone().map(|before| ("before", before));
+        limit.into_iter().chain(before).collect()
+    }
+}
+
+/// Flags of commands that modify state.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ChangeArguments {
+    /// Requester name for the audit log [default: the logged-in user, --user, or the OS user]
+    #[arg(long, value_name = "NAME")]
+    requested_by: Option<String>,
+    /// Show the plan without changing anything
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Skip the confirmation prompt (implied without a terminal)
+    #[arg(long, short = 'y')]
+    pub(super) yes: bool,
+}
+
+impl ChangeArguments {
+    pub(super) fn needs_confirmation(&self) -> bool {
+        !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
+    }
+
+    pub(super) fn requested_by(&self, user: Option<&str>) -> CommandResult<String> {
+        let named = self.requested_by.clone().or_else(|| user.map(str::to_owned));
+        match named {
+            Some(name) => Ok(name),
+            None => whoami::username().ok().filter(|name| !name.trim().is_empty()).ok_or_else(|| {
+                CommandError::usage("cannot determine the current user: pass --requested-by NAME")
+            }),
+        }
+    }
+}

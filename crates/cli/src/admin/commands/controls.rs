@@ -1,0 +1,230 @@
+//! `rsc settings`, `pause`, `resume` and `seek`.
+
+use std::time::Duration;
+
+use clap::Args;
+use reqwest::Method;
+use rsc_protocol::controls::{ControlsResponse, Position, Seek, SeekImpact};
+use rsc_protocol::pluralize;
+use serde_json::{Value, json};
+
+use crate::admin::api::client::{Client, ResponseBody};
+use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
+use crate::admin::error::{CommandError, CommandResult};
+use crate::admin::output::format::{at_least, escaped};
+use crate::admin::output::screen::Screen;
+use crate::admin::prompt::confirm;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ControlArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct TimingArguments {
+    /// Time without a heartbeat after which a member expires, such as 3s
+    #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
+    pub(super) lease: Option<u64>,
+    /// Time that a member has to release a revoked shard; at least the lease
+    #[arg(long, value_name = "DURATION", value_parser = parse_millis)]
+    pub(super) rebalance_timeout: Option<u64>,
+}
+
+#[derive(Args, Clone, Debug)]
+struct ShardArguments {
+    /// Only these shards, separated by commas; may be repeated [default: all]
+    #[arg(long = "shard", value_name = "INDEX", value_delimiter = ',')]
+    shards: Option<Vec<u32>>,
+}
+
+/// Show or change a group's lease and rebalance timeout.
+#[derive(Args, Clone, Debug)]
+pub struct SettingsArguments {
+    #[command(flatten)]
+    timing: TimingArguments,
+    /// Use the coordinator's value for each setting that is not given
+    #[arg(long)]
+    reset: bool,
+    #[command(flatten)]
+    pub(crate) control: ControlArguments,
+}
+
+/// Stop consuming a group or some of its shards.
+///
+/// Consumers finish the messages in flight and stay connected. Producers are not affected.
+#[derive(Args, Clone, Debug)]
+pub struct PauseArguments {
+    #[command(flatten)]
+    only: ShardArguments,
+    /// Resume automatically after this time, such as 15m
+    #[arg(long = "for", alias = "duration", value_name = "DURATION", value_parser = parse_millis)]
+    duration: Option<u64>,
+    #[command(flatten)]
+    pub(crate) control: ControlArguments,
+}
+
+/// Resume a paused group or some of its shards.
+#[derive(Args, Clone, Debug)]
+pub struct ResumeArguments {
+    #[command(flatten)]
+    only: ShardArguments,
+    #[command(flatten)]
+    pub(crate) control: ControlArguments,
+}
+
+/// Replay or skip messages while consumers keep running.
+///
+/// The group continues at the given position, in order. Earlier messages count as processed, even
+/// if they are pending. Use --dry-run to see how many messages are skipped and replayed.
+#[derive(Args, Clone, Debug)]
+pub struct SeekArguments {
+    /// First message to deliver: earliest, latest, a time such as 2026-01-31T12:00:00Z, or an ID;
+    /// needs --reason
+    #[arg(long, value_name = "POSITION", required_unless_present = "cancel", requires = "reason")]
+    to: Option<Position>,
+    #[command(flatten)]
+    only: ShardArguments,
+    /// Cancel the running seek; cursors that it has already moved stay there
+    #[arg(long, conflicts_with_all = ["to", "shards"])]
+    cancel: bool,
+    /// Return once the request is stored, instead of when the seek has ended
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    pub(crate) control: ControlArguments,
+}
+
+pub(super) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
+    Ok(u64::try_from(humantime::parse_duration(text)?.as_millis()).unwrap_or(u64::MAX))
+}
+
+pub(super) fn format_millis(millis: u64) -> String {
+    humantime::format_duration(Duration::from_millis(millis)).to_string()
+}
+
+impl ControlArguments {
+    fn path<'a>(&'a self, action: &'a str) -> [&'a str; 5] {
+        ["streams", &self.group.stream, "groups", &self.group.group, action]
+    }
+
+    /// Sends `body` with the audit fields. It is a dry run if it or the flag says so.
+    async fn send(
+        &self,
+        client: &Client,
+        method: Method,
+        action: &str,
+        mut body: Value,
+    ) -> CommandResult<ResponseBody> {
+        body["requestedBy"] = json!(self.change.requested_by(client.user())?);
+        body["reason"] = json!(self.reason);
+        body["dryRun"] = json!(self.change.dry_run || body["dryRun"] == true);
+        client.mutate(method, &self.path(action), &body).await
+    }
+}
+
+fn print(screen: &Screen, body: &ResponseBody, describe: fn(&ControlsResponse) -> String) -> CommandResult {
+    if screen.is_json() {
+        return screen.json(&body.text);
+    }
+    let response: ControlsResponse = body.parse()?;
+    let prefix = if response.dry_run { "dry run, nothing was changed: " } else { "" };
+    screen.print(&escaped(&format!("{prefix}{}", describe(&response))))
+}
+
+pub(crate) async fn settings(
+    client: &Client,
+    screen: &Screen,
+    arguments: &SettingsArguments,
+) -> CommandResult {
+    let SettingsArguments { timing: TimingArguments { lease, rebalance_timeout }, reset, control } =
+        arguments;
+    let current = client.get(&control.path("settings"), &[]).await;
+    let lease_of = |body: &ResponseBody| Some(body.parse::<ControlsResponse>().ok()?.member_lease_ttl_ms);
+    // A user may be allowed to change the settings, but not to read them.
+    let old_lease = current.as_ref().ok().and_then(lease_of);
+    let response = if lease.is_none() && rebalance_timeout.is_none() && !reset {
+        current?
+    } else {
+        let body =
+            json!({"memberLeaseTtlMs": lease, "rebalanceTimeoutMs": rebalance_timeout, "reset": reset});
+        control.send(client, Method::POST, "settings", body).await?
+    };
+    print(screen, &response, |response| {
+        let show = |millis, own: Option<u64>| format_millis(millis) + own.map_or(" (default)", |_| "");
+        format!(
+            "lease {}, rebalance timeout {}, heartbeat interval {}",
+            show(response.member_lease_ttl_ms, response.controls.member_lease_ttl_ms),
+            show(response.rebalance_timeout_ms, response.controls.rebalance_timeout_ms),
+            format_millis(response.heartbeat_interval_ms)
+        )
+    })?;
+    if screen.is_json() || lease_of(&response) >= old_lease {
+        return Ok(());
+    }
+    screen.print(
+        "the shorter lease takes full effect later: running leases keep their length, and so do expiry \
+         grace periods for up to coordination.stale-member-retention",
+    )
+}
+
+fn describe_pauses(response: &ControlsResponse) -> String {
+    let pauses: Vec<String> = response.controls.pauses.iter().map(ToString::to_string).collect();
+    if pauses.is_empty() { "no shard is paused".to_owned() } else { pauses.join("; ") }
+}
+
+pub(crate) async fn pause(client: &Client, screen: &Screen, arguments: &PauseArguments) -> CommandResult {
+    let body = json!({"shards": arguments.only.shards, "durationMs": arguments.duration});
+    print(screen, &arguments.control.send(client, Method::POST, "pause", body).await?, describe_pauses)
+}
+
+pub(crate) async fn resume(client: &Client, screen: &Screen, arguments: &ResumeArguments) -> CommandResult {
+    let body = json!({"shards": arguments.only.shards});
+    print(screen, &arguments.control.send(client, Method::POST, "resume", body).await?, describe_pauses)
+}
+
+fn describe_seek(response: &ControlsResponse) -> String {
+    match (&response.controls.seek, response.impact) {
+        (Some(seek), Some(SeekImpact { skipped, replayed, is_at_least })) => {
+            let bound = at_least(is_at_least);
+            let (shards, skipped) = (seek.shards().describe(), pluralize(skipped, "message"));
+            format!("seeking {shards} to {} skips {bound}{skipped} and replays {bound}{replayed}", seek.to)
+        }
+        (Some(Seek { cancelled: false, .. }), _) => "too late to cancel: all cursors are moved".to_owned(),
+        _ => "the seek is cancelled; some cursors may have moved".to_owned(),
+    }
+}
+
+pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArguments) -> CommandResult {
+    let SeekArguments { to, only, cancel, no_wait, control } = arguments;
+    let body = |dry_run: bool| json!({"to": to, "shards": only.shards, "dryRun": dry_run});
+    if !cancel && !control.change.dry_run && control.change.needs_confirmation() {
+        confirm(&describe_seek(&control.send(client, Method::POST, "seek", body(true)).await?.parse()?))?;
+    }
+    let (method, body) = if *cancel { (Method::DELETE, json!({})) } else { (Method::POST, body(false)) };
+    let response = control.send(client, method, "seek", body).await?;
+    print(screen, &response, describe_seek)?;
+    let started = response.parse::<ControlsResponse>()?.controls.seek;
+    let Some(started) = started.filter(|_| !no_wait && !control.change.dry_run) else { return Ok(()) };
+    loop {
+        let current = client.fetch::<ControlsResponse>(&control.path("settings")).await;
+        let current = current.map_err(|error| error.with_hint("the seek continues in the background"))?;
+        match current.controls.seek.filter(|seek| seek.seek_id == started.seek_id) {
+            Some(seek) if seek.cancelled && !cancel => {
+                return Err(CommandError::failed("the seek was cancelled; some cursors may have moved"));
+            }
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            None if screen.is_json() => return Ok(()),
+            None => return screen.print("the seek has ended"),
+        }
+    }
+}

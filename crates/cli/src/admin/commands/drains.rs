@@ -1,0 +1,193 @@
+//! Summarises the backlog of removed shards, merging similar shards into one line.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use rsc_protocol::ShardSet;
+use rsc_protocol::Timestamp;
+use rsc_protocol::resharding::{DrainRow, DrainWait};
+
+use crate::admin::output::format::at_least;
+use crate::process::time::ago;
+
+/// Redis stream keys by shard index.
+#[derive(Default)]
+pub(crate) struct ShardKeys<'r>(BTreeMap<u32, &'r str>);
+
+impl<'r> ShardKeys<'r> {
+    pub(crate) fn insert(&mut self, shard: &'r DrainRow) {
+        self.0.insert(shard.shard_index, &shard.stream_key);
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Selects the singular (`one`) or plural (`many`) form by shard count.
+    pub(crate) fn verb(&self, one: &'static str, many: &'static str) -> &'static str {
+        if self.0.len() == 1 { one } else { many }
+    }
+
+    /// `shard 2 (orders:2)`, `shards 2-9 (orders:2 to orders:9)`.
+    pub(crate) fn named(&self) -> String {
+        let shards: ShardSet = self.0.keys().copied().collect();
+        let first = self.0.values().next().copied().unwrap_or_default();
+        let last = self.0.values().next_back().filter(|_| self.0.len() > 1);
+        let last = last.map(|last| format!(" to {last}")).unwrap_or_default();
+        format!("{} ({first}{last})", shards.describe())
+    }
+}
+
+/// `orders:2`, `shards 2-9 (orders:2 to orders:9)`.
+impl fmt::Display for ShardKeys<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.values().next() {
+            Some(key) if self.0.len() == 1 => formatter.write_str(key),
+            _ => formatter.write_str(&self.named()),
+        }
+    }
+}
+
+/// Backlog totals, in insertion order.
+#[derive(Default)]
+pub(crate) struct DrainSummary<'r> {
+    lines: Vec<DrainLine<'r>>,
+    /// Index into `lines`.
+    positions: BTreeMap<LineKey<'r>, usize>,
+}
+
+/// The backlog of one consumer group on a set of similar shards.
+struct DrainLine<'r> {
+    keys: ShardKeys<'r>,
+    reader: String,
+    since: Option<Timestamp>,
+    /// The message counts are totals over all shards in `keys`.
+    wait: DrainWait,
+}
+
+/// Shards share a line if reader, drain start, consumer group, reason, stall and pause all match.
+type LineKey<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>, bool);
+
+impl<'r> DrainSummary<'r> {
+    /// Adds one consumer group's backlog on `shard`. `reader` is printed after the shard names.
+    pub(crate) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
+        let key = (
+            reader.clone(),
+            shard.since,
+            wait.consumer_group.as_str(),
+            wait.reason.as_str(),
+            wait.stalled_since,
+            wait.paused,
+        );
+        let next = self.lines.len();
+        let at = *self.positions.entry(key).or_insert(next);
+        match self.lines.get_mut(at) {
+            Some(DrainLine { keys, wait: sum, .. }) => {
+                keys.insert(shard);
+                sum.undelivered = sum.undelivered.saturating_add(wait.undelivered);
+                sum.undelivered_is_at_least |= wait.undelivered_is_at_least;
+                sum.pending = sum.pending.saturating_add(wait.pending);
+                sum.pending_is_at_most |= wait.pending_is_at_most;
+            }
+            None => {
+                let mut keys = ShardKeys::default();
+                keys.insert(shard);
+                self.lines.push(DrainLine { keys, reader, since: shard.since, wait: wait.clone() });
+            }
+        }
+    }
+
+    pub(crate) fn lines(&self, now: Timestamp) -> Vec<String> {
+        self.lines.iter().map(|line| describe_line(line, now)).collect()
+    }
+}
+
+/// `2026-12-01T12:00:00.000Z (5s ago)`.
+pub(crate) fn past_time(at: Timestamp, now: Timestamp) -> String {
+    format!("{at} ({})", ago(at, now))
+}
+
+fn describe_line(DrainLine { keys, reader, since, wait }: &DrainLine<'_>, now: Timestamp) -> String {
+    // Draining starts only once producers can no longer write to the shard.
+    let drains = match *since {
+        Some(since) => {
+            format!("{} since {}", keys.verb("is draining", "are draining"), past_time(since, now))
+        }
+        None => format!("{} waiting to drain", keys.verb("is", "are")),
+    };
+    let stalled = wait
+        .stalled_since
+        .map(|since| format!("; no progress since {}", past_time(since, now)))
+        .unwrap_or_default();
+    let paused = if wait.paused { "; paused in that group, so the drain waits for rsc resume" } else { "" };
+    format!("  {}{reader} {drains}: {}{stalled}{paused}", keys.named(), describe_drain_backlog(wait, keys))
+}
+
+pub(crate) fn describe_reader(shard: &DrainRow) -> String {
+    match (&shard.owner, &shard.next_owner) {
+        (Some(owner), None) => format!("read by {owner:?}"),
+        (Some(owner), Some(next)) => {
+            format!("moving from {owner:?} to {next:?}")
+        }
+        (None, Some(next)) => format!("about to be granted to {next:?}"),
+        (None, None) => "with no owner".to_owned(),
+    }
+}
+
+fn describe_drain_backlog(wait: &DrainWait, keys: &ShardKeys<'_>) -> String {
+    let unmanaged = if wait.coordinated { "" } else { " (unmanaged)" };
+    let group = format!("consumer group {:?}{unmanaged}", wait.consumer_group);
+    let at_least = at_least(wait.undelivered_is_at_least);
+    let at_most = if wait.pending_is_at_most { "at most " } else { "" };
+    match wait.reason.as_str() {
+        "GROUP_MISSING" => format!("{group} is missing and will be recreated"),
+        "WRONG_TYPE" => format!("the {} the wrong type", keys.verb("key has", "keys have")),
+        reason => format!(
+            "{group} has {at_least}{} undelivered and {at_most}{} pending messages ({reason})",
+            wait.undelivered, wait.pending
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn merges_similar_shards() {
+        let row = |shard: u32, pending: u64| -> DrainRow {
+            let wait = json!({"consumerGroup": "g", "coordinated": true, "reason": "PENDING", "undelivered": 0,
+                "undeliveredIsAtLeast": false, "pending": pending, "pendingIsAtMost": false, "pendingWithoutRecord": 0});
+            let row = json!({"shardIndex": shard, "streamKey": format!("sc:{shard}"), "empty": false, "exists": true,
+                "owner": "stuck", "since": "2026-12-01T12:00:00.000Z", "waitsFor": [wait]});
+            serde_json::from_value(row).unwrap()
+        };
+        let rows: Vec<DrainRow> = (10..200).filter(|shard| *shard != 21).map(|shard| row(shard, 2)).collect();
+        let render = |rows: &[DrainRow]| {
+            let mut drains = DrainSummary::default();
+            for row in rows {
+                drains.add(row, &row.waits_for[0], format!(", {},", describe_reader(row)));
+            }
+            drains.lines(rows[0].since.unwrap().plus(5_000))
+        };
+        assert_eq!(
+            render(&rows),
+            ["  shards 10-20, 22-199 (sc:10 to sc:199), read by \"stuck\", are draining since \
+                 2026-12-01T12:00:00.000Z (5s ago): consumer group \"g\" has 0 undelivered and 378 \
+                 pending messages (PENDING)"]
+        );
+        let [first, .., mut last] = [row(2, 1), row(3, 1), row(10, 1)];
+        last.owner = Some("other".to_owned());
+        let render = render(&[first, last]);
+        assert!(
+            render[0].starts_with("  shard 2 (sc:2), read by \"stuck\", is draining since"),
+            "{render:?}"
+        );
+        assert!(
+            render[1].starts_with("  shard 10 (sc:10), read by \"other\", is draining since"),
+            "{render:?}"
+        );
+    }
+}

@@ -1,0 +1,358 @@
+//! `rsc explain`: prints the coordinator's reasons that concern a group, shard or member.
+
+use clap::Args;
+use rsc_protocol::admin::{GroupState, MemberState};
+use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ReasonRow, ShardRow, ShardState};
+use rsc_protocol::lag::{FlowProblem, GroupLag};
+use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
+use rsc_protocol::ordering::{BlockingShard, OrderStatus};
+use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
+use rsc_protocol::{ShardSet, pluralize};
+use serde_json::{Value, json};
+
+use super::lag::{describe_backlog, describe_problem, describe_sample};
+use super::migrations::{describe_blockers, fetch_related};
+use super::ordering::describe_key_order_wait;
+use super::status::find_member;
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::{CommonArguments, GroupArguments};
+use crate::admin::error::{CommandError, CommandResult, Exit};
+use crate::admin::output::format::{escaped, migration_state, wire_name};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+use crate::admin::output::transitions::{describe_entry, describe_termination, is_about_shard, transitions};
+use crate::process::time::{ago, due};
+
+/// Number of history entries searched for events about the shard or member.
+const HISTORY_SEARCH_LIMIT: usize = 1_000;
+const MAX_EVENTS_SHOWN: usize = 5;
+
+/// Explain the state of a group, shard or member.
+#[derive(Args, Clone, Debug)]
+pub struct ExplainArguments {
+    #[command(flatten)]
+    group: GroupArguments,
+    /// Explain this shard
+    #[arg(long, value_name = "INDEX")]
+    shard: Option<u32>,
+    /// Explain this member
+    #[arg(long, value_name = "ID")]
+    member: Option<String>,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &ExplainArguments) -> CommandResult {
+    let GroupArguments { stream, group } = &arguments.group;
+    let details = GroupDetails::fetch(client, stream, group).await?;
+    let GroupDetails { assignments, members, .. } = &details;
+    let shard = arguments.shard.map(|index| details.find_shard(index)).transpose()?;
+    let member = arguments.member.as_ref().map(|id| find_member(members, assignments, id)).transpose()?;
+
+    let mut lines = match (shard, member) {
+        (None, None) => details.explain_group(),
+        (Some(shard), None) => details.explain_shard(shard),
+        (None, Some(member)) => details.explain_member(member),
+        (Some(shard), Some(member)) => {
+            [vec![describe_ownership(shard, member)], details.explain_shard(shard)].concat()
+        }
+    };
+    let mut events = Vec::new();
+    if shard.is_some() || member.is_some() {
+        events = recent_events(client, arguments, assignments).await?;
+    }
+
+    if screen.is_json() {
+        let document = json!({
+            "streamPrefix": stream,
+            "consumerGroup": group,
+            "state": assignments.state,
+            "stable": assignments.state == GroupState::Stable && assignments.blocked.is_none(),
+            "shardIndex": arguments.shard,
+            "memberId": arguments.member,
+            "explanation": lines,
+            "reasons": assignments.reasons,
+            "flow": details.lag,
+            "ordering": details.ordering,
+            "history": events,
+        });
+        return screen.json(&document.to_string());
+    }
+    if !events.is_empty() {
+        lines.push("recent events:".to_owned());
+        lines.extend(events.iter().map(|event| describe_event(&event.entry, arguments)));
+    }
+    lines.iter().try_for_each(|line| screen.print(&escaped(line)))
+}
+
+struct GroupDetails {
+    /// `stream/group`.
+    name: String,
+    assignments: Assignments,
+    members: Members,
+    /// `None` if the coordinator is too old to sample lag.
+    lag: Option<GroupLag>,
+    /// `None` if it could not be read.
+    ordering: Option<OrderStatus>,
+    migration: Option<MigrationResponse>,
+    /// The running migration's status in the other groups that it is waiting for.
+    related: Vec<MigrationResponse>,
+}
+
+impl GroupDetails {
+    async fn fetch(client: &Client, stream: &str, group: &str) -> CommandResult<Self> {
+        let path = |endpoint| monitoring_path(stream, group, &[endpoint]);
+        let assignments = client.fetch(&path("assignments")).await?;
+        let members = client.fetch(&path("members")).await?;
+        let lag = client.fetch(&path("lag")).await.ok();
+        let ordering = client.fetch(&path("ordering")).await.ok();
+        let list: MigrationsResponse = client.fetch(&path("migrations")).await?;
+        let active = list.active_resharding_id.as_ref();
+        let migration = list.migrations.into_iter().find(|row| Some(&row.resharding_id) == active);
+        let related = fetch_related(client, migration.as_slice()).await;
+        Ok(GroupDetails {
+            name: format!("{stream}/{group}"),
+            assignments,
+            members,
+            lag,
+            ordering,
+            migration,
+            related,
+        })
+    }
+
+    fn find_shard(&self, index: u32) -> CommandResult<&ShardRow> {
+        self.assignments.shards.iter().find(|shard| shard.shard_index == index).ok_or_else(|| {
+            let count = pluralize(self.assignments.shard_count, "shard");
+            let message = format!("NOT_FOUND: {} has no shard {index}: it has {count}", self.name);
+            CommandError::new(Exit::NotFound, message)
+        })
+    }
+
+    /// Formats the group-wide reasons and those that match `filter`.
+    fn reasons(&self, filter: impl Fn(&ReasonRow) -> bool) -> Vec<String> {
+        let Assignments { stream_prefix, consumer_group, reasons, .. } = &self.assignments;
+        let is_group_wide = |row: &ReasonRow| row.member_id.is_none() && row.shard_indexes.is_empty();
+        let mut lines = Vec::new();
+        for row in reasons.iter().filter(|row| is_group_wide(row) || filter(row)) {
+            lines.push(format!("- {}", row.message));
+            if let (Some(hint), Some(id)) = (&row.hint, &row.member_id) {
+                let evict = shell_command("evict", &[stream_prefix, consumer_group, id], "--reason TEXT");
+                lines.extend([format!("  hint: {hint}:"), format!("  {evict}")]);
+            }
+        }
+        lines
+    }
+
+    /// Formats the group-wide message-flow problems and those that match `filter`.
+    fn problems(&self, filter: impl Fn(&FlowProblem) -> bool) -> Vec<String> {
+        let problems = self.lag.iter().flat_map(|lag| &lag.problems);
+        let problems = problems.filter(|problem| problem.shards.is_empty() || filter(problem));
+        problems.map(describe_problem).flat_map(|[message, hint]| [format!("- {message}"), hint]).collect()
+    }
+
+    /// Formats the blocking shards that match `filter`, and the command that skips the wait.
+    fn waits(&self, filter: impl Fn(&BlockingShard) -> bool) -> Vec<String> {
+        let Some(status @ OrderStatus { next_epoch: Some(epoch), .. }) = &self.ordering else {
+            return Vec::new();
+        };
+        let mut lines: Vec<_> =
+            describe_key_order_wait(status, filter).iter().map(|line| format!("- {line}")).collect();
+        if !lines.is_empty() {
+            let names = [self.assignments.stream_prefix.as_str(), &self.assignments.consumer_group];
+            let skip = shell_command("skip-wait", &names, &format!("--epoch {epoch} --reason TEXT"));
+            lines.extend([
+                "  hint: to give up key order for this resize, run:".to_owned(),
+                format!("  {skip}"),
+            ]);
+        }
+        lines
+    }
+
+    fn explain_group(&self) -> Vec<String> {
+        let GroupDetails { name, assignments, .. } = self;
+        let live = self.members.live().count() as u64;
+        let state = format!("{}, with {}", wire_name(assignments.state), pluralize(live, "live member"));
+        if let Some(cause) = &assignments.blocked {
+            return vec![
+                format!("{name} is unavailable: {cause}"),
+                format!("- last persisted state: {state}"),
+            ];
+        }
+        let mut lines = vec![if assignments.state == GroupState::Stable {
+            let attention = match assignments.warnings().next() {
+                _ if self.lag.as_ref().is_some_and(|lag| lag.status.is_degraded()) => " but degraded",
+                Some(_) => " but needs attention",
+                None if self.ordering.as_ref().is_some_and(|it| !it.waiting_for.is_empty()) => " but waiting",
+                None => "",
+            };
+            let read = if live == 1 { "reads" } else { "read" };
+            let paused = assignments.shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
+            let shards = pluralize((assignments.shards.len() - paused) as u64, "shard");
+            let paused = if paused > 0 { format!(", with {paused} paused") } else { String::new() };
+            format!("{name} is stable{attention}: {} {read} {shards}{paused}", pluralize(live, "member"))
+        } else {
+            format!("{name} is not stable: it is {state}")
+        }];
+        let behind = self.lag.iter().filter(|lag| lag.total.is_some_and(|total| total.unacked() > 0));
+        lines.extend(behind.map(|lag| format!("- backlog: {}", describe_sample(lag))));
+        lines.extend(self.problems(|_| true));
+        lines.extend(self.reasons(|_| true));
+        lines.extend(self.waits(|_| true));
+        let replaying = self.ordering.iter().map(|it| &it.replaying).filter(|shards| !shards.is_empty());
+        lines.extend(replaying.map(|shards| format!("- replaying removed {}", shards.describe())));
+        if let Some(migration) = &self.migration {
+            lines.push(format!(
+                "migration {} ({}) is {}",
+                migration.resharding_id,
+                migration.kind.describe(migration.from_shard_count, migration.to_shard_count),
+                migration_state(migration.state)
+            ));
+            lines.extend(describe_blockers(self.migration.as_slice(), &self.related, assignments.read_at));
+        }
+        for row in &assignments.invariant_violations {
+            lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
+        }
+        lines
+    }
+
+    fn explain_shard(&self, shard: &ShardRow) -> Vec<String> {
+        let index = shard.shard_index;
+        let name = |id: &Option<String>| id.as_ref().map_or("none".to_owned(), |id| format!("{id:?}"));
+        let mut lines = vec![format!(
+            "shard {index} of {} is {} (owner: {}, target owner: {})",
+            self.name,
+            wire_name(shard.state),
+            name(&shard.holder_member_id),
+            name(&shard.target_member_id)
+        )];
+        if let Some(lag) = &self.lag
+            && let Some(row) = lag.shards.iter().find(|row| row.shard_index == index)
+            && row.backlog.is_some_and(|backlog| backlog.unacked() > 0)
+        {
+            lines.push(format!("- backlog: {}", describe_backlog(lag, row.backlog)));
+        }
+        lines.extend(self.problems(|problem| problem.shards.contains(index)));
+        let involved = [&shard.holder_member_id, &shard.target_member_id, &shard.held_by];
+        lines.extend(self.reasons(|row| {
+            row.shard_indexes.contains(&index)
+                || (row.reason.is_warning() && involved.contains(&&row.member_id))
+        }));
+        // A shard that does not block the group waits for those that do.
+        let is_blocking =
+            self.ordering.iter().flat_map(|it| &it.waiting_for).any(|row| row.shard_index == index);
+        lines.extend(self.waits(|row| !is_blocking || row.shard_index == index));
+        if self.ordering.as_ref().is_some_and(|it| it.replaying.contains(index)) {
+            lines.push("- the shard was removed and is replayed until the group has finished it".to_owned());
+        } else if index >= self.assignments.shard_count {
+            lines.push("- the shard is being removed and is read until it is drained".to_owned());
+        }
+        let only_this_shard = |migration: &MigrationResponse| {
+            let mut migration = migration.clone();
+            migration.drain.retain(|row| row.shard_index == index && !row.empty);
+            migration
+        };
+        if let Some(migration) = self.migration.as_ref().map(only_this_shard)
+            && !migration.drain.is_empty()
+        {
+            let related: Vec<_> = self.related.iter().map(only_this_shard).collect();
+            lines.extend(describe_blockers(&[migration], &related, self.assignments.read_at));
+        }
+        lines
+    }
+
+    fn explain_member(&self, member: &MemberRow) -> Vec<String> {
+        let (id, target, now) = (&member.member_id, &member.target_shards, self.members.read_at);
+        let mut lines = vec![format!("member {id:?} of {} is {}", self.name, wire_name(member.state))];
+        if member.state.is_live() {
+            let (shards, live) = (self.assignments.shards.len() as u64, self.members.live().count() as u64);
+            let list =
+                |shards: &ShardSet| if shards.is_empty() { "none".to_owned() } else { shards.describe() };
+            lines.push(format!(
+                "- target: {} (of {} over {})",
+                list(target),
+                pluralize(shards, "shard"),
+                pluralize(live, "live member")
+            ));
+            lines.push(format!(
+                "- assigned: {}; pending: {}",
+                list(&member.assigned_shards),
+                list(&member.pending_shards)
+            ));
+            if member.state == MemberState::Leaving {
+                lines.push("- it is leaving, so it gets no shards".to_owned());
+            } else if target.is_empty() && live > shards {
+                lines.push("- there are more members than shards, so some get none".to_owned());
+            }
+            if self.members.blocked.is_none() {
+                let (last, end) =
+                    (ago(member.last_heartbeat_at, now), due(member.member_lease_expires_at, now));
+                lines.push(format!("- last heartbeat {last}; the lease ends {end}"));
+            }
+        } else {
+            let age = member.terminated_at.map(|at| format!(" ({})", ago(at, now))).unwrap_or_default();
+            lines.push(format!("- it {}{age}; it may rejoin", describe_termination(member.termination)));
+        }
+        lines.extend(self.problems(|problem| problem.member_id.as_ref() == Some(id)));
+        lines.extend(self.waits(|row| row.owner.as_ref() == Some(id)));
+        lines.extend(self.reasons(|row| {
+            row.is_about(id) || row.shard_indexes.iter().any(|shard| target.contains(*shard))
+        }));
+        lines
+    }
+}
+
+fn describe_ownership(shard: &ShardRow, member: &MemberRow) -> String {
+    let (id, index) = (&member.member_id, shard.shard_index);
+    let is_target = shard.target_member_id.as_ref() == Some(id);
+    if is_target && shard.state == ShardState::Owned {
+        format!("member {id:?} owns shard {index}")
+    } else if is_target {
+        format!("member {id:?} is waiting for shard {index}")
+    } else if shard.holder_member_id.as_ref() == Some(id) {
+        format!("member {id:?} must release shard {index}")
+    } else if member.state.is_live() {
+        format!("member {id:?} does not own shard {index}: it is not the target owner")
+    } else {
+        format!("member {id:?} does not own shard {index}: it {}", describe_termination(member.termination))
+    }
+}
+
+/// Fetches the latest entries that concern the shard or member, or that set the current target.
+async fn recent_events(
+    client: &Client,
+    arguments: &ExplainArguments,
+    assignments: &Assignments,
+) -> CommandResult<Vec<HistoryEntry>> {
+    let path = monitoring_path(&arguments.group.stream, &arguments.group.group, &["history"]);
+    let history: HistoryResponse =
+        client.get(&path, &[("limit", HISTORY_SEARCH_LIMIT.to_string())]).await?.parse()?;
+    let is_relevant = |HistoryEntry { entry, .. }: &HistoryEntry| {
+        transitions(entry).iter().any(|transition| is_selected(transition, arguments))
+            || (changes_target(entry) && entry["assignmentEpoch"] == json!(assignments.assignment_epoch))
+    };
+    Ok(history.entries.into_iter().filter(is_relevant).take(MAX_EVENTS_SHOWN).collect())
+}
+
+fn is_selected(transition: &Value, arguments: &ExplainArguments) -> bool {
+    arguments.shard.is_none_or(|shard| is_about_shard(transition, shard))
+        && arguments.member.as_deref().is_none_or(|id| transition["memberId"] == id)
+}
+
+fn changes_target(entry: &Value) -> bool {
+    transitions(entry).iter().any(|transition| transition["type"] == "TARGET_CHANGED")
+}
+
+/// Formats an entry's selected transitions, plus any target change and its membership cause.
+fn describe_event(entry: &Value, arguments: &ExplainArguments) -> String {
+    let has_new_target = changes_target(entry);
+    let is_shown = |transition: &&Value| {
+        let kind = transition["type"].as_str().unwrap_or_default();
+        is_selected(transition, arguments)
+            || kind == "TARGET_CHANGED"
+            || (has_new_target && kind.starts_with("MEMBER_"))
+    };
+    let shown: Vec<&Value> = transitions(entry).iter().filter(is_shown).collect();
+    let at = entry["at"].as_str().unwrap_or("unknown");
+    format!("  {at} {}", describe_entry(&json!({"transitions": shown})).join("; "))
+}

@@ -1,0 +1,115 @@
+//! `rsc history` and `rsc audit`.
+
+use clap::Args;
+use rsc_protocol::audit::AuditResponse;
+use rsc_protocol::monitoring::{EntryId, HistoryResponse};
+
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::{CommonArguments, GroupArguments, PageArguments};
+use crate::admin::error::CommandResult;
+use crate::admin::output::format::{escaped, field, or_none, or_unknown, plain, state, unknown, wire_name};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::table::TableBuilder;
+use crate::admin::output::transitions::describe_entry;
+
+#[derive(Args, Clone, Debug)]
+pub struct HistoryArguments {
+    #[command(flatten)]
+    pub(crate) group: GroupArguments,
+    #[command(flatten)]
+    pub(crate) page: PageArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct AuditArguments {
+    #[command(flatten)]
+    pub(crate) page: PageArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &HistoryArguments) -> CommandResult {
+    let GroupArguments { stream, group } = &arguments.group;
+    let response = client.get(&monitoring_path(stream, group, &["history"]), &arguments.page.query()).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let page: HistoryResponse = response.parse()?;
+    if page.entries.is_empty() {
+        return screen.print("no entries");
+    }
+    let mut table = TableBuilder::new(screen, &["TIME", "VERSION", "STATE", "ID", "EVENTS"])
+        .wrappable(&[("EVENTS", 60)])
+        .optional(&["VERSION", "ID"]);
+    for entry in &page.entries {
+        let events = describe_entry(&entry.entry).join("; ");
+        table.row([
+            or_unknown(entry.entry["at"].as_str().map(escaped)),
+            or_unknown(entry.entry["metadataVersion"].as_u64()),
+            entry.entry["state"].as_str().map_or_else(unknown, state),
+            plain(entry.id),
+            plain(events),
+        ]);
+    }
+    table.print()?;
+    print_next_page(screen, page.next)
+}
+
+pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArguments) -> CommandResult {
+    let response = client.get(&["monitoring", "audit"], &arguments.page.query()).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let page: AuditResponse = response.parse()?;
+    if page.sink == "log" {
+        screen.print(
+            "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",
+        )?;
+    }
+    if page.entries.is_empty() {
+        return screen.print("no entries");
+    }
+    let names = ["TIME", "USER", "ACTION", "OUTCOME", "ERROR", "REQUESTER", "REASON", "ID", "TARGET"];
+    let mut table = TableBuilder::new(screen, &names)
+        .wrappable(&[("REASON", 20), ("TARGET", 40)])
+        .optional(&["REASON", "ERROR", "REQUESTER", "ID"]);
+    for row in &page.entries {
+        let Some(entry) = &row.entry else {
+            let text = row.unreadable.as_deref().unwrap_or_default();
+            let mut fields = vec![unknown(); names.len() - 2];
+            fields.extend([plain(row.id), field(text)]);
+            table.row(fields);
+            continue;
+        };
+        let outcome = wire_name(entry.outcome);
+        table.row([
+            plain(entry.at),
+            or_none(entry.user.as_ref()),
+            field(&entry.action),
+            state(&outcome),
+            or_none(entry.error_code.map(rsc_protocol::ErrorCode::as_str)),
+            or_none(entry.requested_by.as_ref()),
+            or_none(entry.reason.as_ref()),
+            plain(row.id),
+            field(subject(&entry.path)),
+        ]);
+    }
+    table.print()?;
+    print_next_page(screen, page.next)
+}
+
+/// Extracts the resource names from an API path: `streams/a/groups/b` becomes `a b`.
+fn subject(path: &str) -> String {
+    let path = path.strip_prefix("/coord/v1/").unwrap_or(path);
+    let names: Vec<&str> = match path.strip_prefix("streams/") {
+        Some(names) => names.split('/').step_by(2).collect(),
+        None => vec![path],
+    };
+    percent_encoding::percent_decode_str(&names.join(" ")).decode_utf8_lossy().into_owned()
+}
+
+fn print_next_page(screen: &Screen, next: Option<EntryId>) -> CommandResult {
+    next.map_or(Ok(()), |next| screen.print(&format!("next page: --before {next}")))
+}

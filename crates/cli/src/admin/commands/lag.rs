@@ -1,0 +1,218 @@
+//! `rsc lag` and `rsc repair shards`.
+
+use std::cmp::Reverse;
+
+use clap::{Args, ValueEnum};
+use reqwest::Method;
+use rsc_protocol::lag::{Backlog, FlowProblem, FlowStatus, GroupLag, LagList, RepairResponse};
+use rsc_protocol::pluralize;
+use serde_json::json;
+
+use super::mutation::{Mutation, Outcome};
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::{ChangeArguments, CommonArguments};
+use crate::admin::error::CommandResult;
+use crate::admin::output::format::{
+    Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, wire_name,
+};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::table::TableBuilder;
+
+/// Show which groups or shards are behind or stuck.
+///
+/// Lists groups, worst first, or the shards of one group. The values come from the coordinator's
+/// latest sample. Estimates start with ~.
+#[derive(Args, Clone, Debug)]
+pub struct LagArguments {
+    /// Only groups of this stream
+    #[arg(value_name = "STREAM")]
+    stream: Option<String>,
+    /// List this group's shards
+    #[arg(value_name = "GROUP")]
+    group: Option<String>,
+    /// Sort the shards by this column, highest first [default: by shard]
+    #[arg(long, value_enum, value_name = "COLUMN", requires = "group")]
+    sort: Option<Column>,
+    /// Maximum number of groups, 1 to 1000
+    #[arg(long, value_name = "N", default_value_t = 100, conflicts_with = "group")]
+    limit: u32,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Column {
+    Lag,
+    Pending,
+    Length,
+    Age,
+}
+
+/// Recreate a stream's missing shard keys and Redis consumer groups.
+///
+/// A recreated consumer group starts at the beginning of the shard, so no message is skipped, but
+/// messages may be processed again. Unlike rsc repair index, this calls a coordinator.
+#[derive(Args, Clone, Debug)]
+pub struct RepairShardsArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArguments) -> CommandResult {
+    if let (Some(stream), Some(group)) = (&arguments.stream, &arguments.group) {
+        let response = client.get(&monitoring_path(stream, group, &["lag"]), &[]).await?;
+        return match screen.is_json() {
+            true => screen.json(&response.text),
+            false => print_shards(screen, response.parse()?, arguments.sort),
+        };
+    }
+    let mut query = vec![("limit", arguments.limit.to_string())];
+    query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
+    let response = client.get(&["monitoring", "lag"], &query).await?;
+    let list: LagList = response.parse()?;
+    if let Some(stream) = arguments.stream.as_ref().filter(|_| list.groups.is_empty()) {
+        // Fails if the stream does not exist.
+        client.group_names(stream).await?;
+    }
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    if list.groups.is_empty() {
+        return screen.print("no group has been sampled yet");
+    }
+    let names = ["STREAM", "GROUP", "STATUS", "LAG", "PENDING", "LENGTH", "OLDEST", "SAMPLED"];
+    let mut table = TableBuilder::new(screen, &names).optional(&["LENGTH", "PENDING"]);
+    for group in &list.groups {
+        let names =
+            [field(&group.stream_prefix), field(&group.consumer_group), state(&wire_name(group.status))];
+        table.row(names.into_iter().chain(backlog_fields(group.total)).chain([sample_age(group)]));
+    }
+    table.print()?;
+    if list.group_count > list.groups.len() {
+        screen.print(&format!("showing {} of {} groups", list.groups.len(), list.group_count))?;
+    }
+    list.groups.iter().try_for_each(|group| print_problems(screen, group, true))
+}
+
+fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> CommandResult {
+    screen.print(&escaped(&format!("{}: {}", wire_name(group.status), describe_sample(&group))))?;
+    if let Some(column) = sort {
+        let value = |backlog: Backlog| match column {
+            Column::Lag => backlog.lag,
+            Column::Pending => backlog.pending,
+            Column::Length => backlog.length,
+            Column::Age => backlog.oldest_unacked_age_ms,
+        };
+        group.shards.sort_by_key(|shard| Reverse(shard.backlog.map(value)));
+    }
+    let mut table =
+        TableBuilder::new(screen, &["SHARD", "OWNER", "LAG", "PENDING", "LENGTH", "OLDEST", "NOTE"])
+            .abbreviated(&["OWNER"])
+            .optional(&["LENGTH", "PENDING"]);
+    for shard in &group.shards {
+        let note = shard
+            .paused
+            .then_some("paused")
+            .or(shard.waiting.then_some("waiting"))
+            .or(shard.hot.then_some("hot"));
+        let note = shard.problem.map(wire_name).or(note.map(str::to_owned));
+        let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
+        let note = note.map_or_else(|| plain(NONE), |note| state(&note));
+        table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note]));
+    }
+    if !table.is_empty() {
+        table.print()?;
+    }
+    print_problems(screen, &group, false)
+}
+
+/// Returns the lag, pending count, length and age of the oldest unacknowledged message.
+pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 4] {
+    let age = |it: Backlog| match (it.unacked(), it.oldest_unacked_age_ms) {
+        (0, _) => Some(NONE.to_owned()),
+        (_, 0) => None,
+        (_, age) => Some(millis(age)),
+    };
+    [
+        or_unknown(backlog.map(|it| format!("{}{}", if it.lag_is_estimate { "~" } else { "" }, it.lag))),
+        or_unknown(backlog.map(|it| it.pending)),
+        or_unknown(backlog.map(|it| it.length)),
+        or_unknown(backlog.and_then(age)),
+    ]
+}
+
+pub(crate) fn sample_age(group: &GroupLag) -> Field {
+    let stale = if group.status == FlowStatus::Stale { ", stale" } else { "" };
+    or_unknown(group.sample_age_ms.map(|age| format!("{} ago{stale}", millis(age))))
+}
+
+fn millis(value: u64) -> String {
+    duration(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+/// Describes a group's total backlog and the age of the sample.
+pub(crate) fn describe_sample(group: &GroupLag) -> String {
+    describe_backlog(group, group.total)
+}
+
+/// Describes one backlog from `group`'s sample.
+pub(crate) fn describe_backlog(group: &GroupLag, backlog: Option<Backlog>) -> String {
+    if group.total.is_none() {
+        return "lag has not been sampled".to_owned();
+    }
+    let [lag, pending, _, age] = backlog_fields(backlog).map(|field| field.0);
+    let oldest = if age == NONE { String::new() } else { format!(", the oldest {age} old") };
+    format!("{lag} undelivered and {pending} pending messages{oldest} (sampled {})", sample_age(group).0)
+}
+
+pub(crate) fn describe_problem(problem: &FlowProblem) -> [String; 2] {
+    [problem.message.clone(), format!("  hint: {}", problem.hint)]
+}
+
+/// Prints a group's problems, preceded by its name if `is_named`.
+pub(crate) fn print_problems(screen: &Screen, group: &GroupLag, is_named: bool) -> CommandResult {
+    let name =
+        if is_named { format!("{}/{}: ", group.stream_prefix, group.consumer_group) } else { String::new() };
+    group.problems.iter().map(describe_problem).try_for_each(|[message, hint]| {
+        screen.print(&escaped(&format!("degraded: {name}{message}")))?;
+        screen.print(&escaped(&hint))
+    })
+}
+
+pub(crate) async fn repair(
+    client: &Client,
+    screen: &Screen,
+    arguments: &RepairShardsArguments,
+) -> CommandResult {
+    let RepairShardsArguments { stream, reason, change, .. } = arguments;
+    let path = ["streams", stream, "repair"];
+    let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": reason}) };
+    mutation
+        .run(client, screen, change, |repair| Outcome { lines: describe_repair(&repair), rejection: None })
+        .await
+}
+
+fn describe_repair(repair: &RepairResponse) -> Vec<String> {
+    if repair.groups.is_empty() {
+        return vec![format!("stream {} has no missing key or Redis consumer group", repair.stream_prefix)];
+    }
+    let verb = if repair.dry_run { "would recreate" } else { "recreated" };
+    let keys = (!repair.created_shards.is_empty())
+        .then(|| format!("{verb} {}, empty", repair.created_shards.describe()));
+    let groups = repair.groups.iter().map(|group| {
+        let (name, shards, count) = (&group.consumer_group, group.shards.describe(), group.messages);
+        format!(
+            "{verb} consumer group {name:?} at the start of {shards}, with {} to read",
+            pluralize(count, "message")
+        )
+    });
+    keys.into_iter().chain(groups).collect()
+}

@@ -1,0 +1,356 @@
+//! `rsc migrations`, and the migration progress report shared with `scale` and `explain`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use clap::Args;
+use rsc_protocol::admin::GroupResponse;
+use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
+use rsc_protocol::{ShardSet, Timestamp, pluralize};
+use serde_json::{Value, json};
+
+use super::drains::{DrainSummary, ShardKeys, describe_reader, past_time};
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::CommonArguments;
+use crate::admin::error::CommandResult;
+use crate::admin::output::format::{at_least, escaped, field, migration_state, plain, ranges, state};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+use crate::admin::output::table::TableBuilder;
+use crate::process::time::{due, local_time};
+
+/// Migrations of a stream.
+#[derive(Args, Clone, Debug)]
+pub struct MigrationsArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// The consumer group [default: all groups of the stream]
+    #[arg(value_name = "GROUP")]
+    group: Option<String>,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn migrations(
+    client: &Client,
+    screen: &Screen,
+    arguments: &MigrationsArguments,
+) -> CommandResult {
+    let stream = arguments.stream.as_str();
+    let groups = match &arguments.group {
+        Some(group) => vec![group.clone()],
+        None => client.group_names(stream).await?,
+    };
+    let mut responses = Vec::new();
+    for group in &groups {
+        let response = client.get(&monitoring_path(stream, group, &["migrations"]), &[]).await?;
+        if screen.is_json() && arguments.group.is_some() {
+            return screen.json(&response.text);
+        }
+        responses.push((group, response));
+    }
+    if screen.is_json() {
+        let mut rows = Vec::new();
+        for (group, response) in &responses {
+            let mut row: Value = response.parse()?;
+            row["consumerGroup"] = json!(group);
+            rows.push(row);
+        }
+        return screen.json(&json!({"streamPrefix": stream, "groups": rows}).to_string());
+    }
+    let names =
+        ["GROUP", "MIGRATION", "SHARDS", "STATE", "DRAINING", "RETIRED", "STARTED", "REQUESTER", "REASON"];
+    let mut table = TableBuilder::new(screen, &names)
+        .wrappable(&[("DRAINING", 12), ("RETIRED", 12), ("REASON", 20)])
+        .abbreviated(&["MIGRATION"])
+        .optional(&["DRAINING", "REASON", "REQUESTER", "RETIRED", "STARTED"])
+        .required_if_filled(&["DRAINING"]);
+    let mut all = Vec::new();
+    let mut related = Vec::new();
+    for (group, response) in &responses {
+        let list: MigrationsResponse = response.parse()?;
+        for row in &list.migrations {
+            table.row([
+                field(group),
+                field(&row.resharding_id),
+                plain(describe_change(row)),
+                state(migration_state(row.state)),
+                plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
+                plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
+                plain(row.created_at),
+                field(&row.requested_by),
+                field(&row.reason),
+            ]);
+        }
+        if arguments.group.is_some() {
+            related = fetch_related(client, &list.migrations).await;
+        }
+        all.extend(list.migrations);
+    }
+    if table.is_empty() {
+        return screen.print("no migrations");
+    }
+    table.print()?;
+    let warnings = fetch_warnings(client, all.iter().chain(&related)).await;
+    let blockers = describe_blockers(&all, &related, local_time());
+    warnings.iter().chain(&blockers).try_for_each(|note| screen.print(note))
+}
+
+/// Returns `4 -> 6` for a resize, and otherwise the purpose of the migration.
+pub(crate) fn describe_change(row: &MigrationResponse) -> String {
+    let (from, to) = (row.from_shard_count, row.to_shard_count);
+    row.kind.label(to).unwrap_or_else(|| format!("{from} -> {to}"))
+}
+
+/// Describes what a migration is waiting for, with the time left if it is known.
+pub(crate) fn describe_migration_wait(row: &MigrationResponse, now: Timestamp) -> String {
+    match row.waits_until.filter(|until| *until > now) {
+        Some(until) => format!("{} ({})", row.waits_for, due(until, now)),
+        None => row.waits_for.clone(),
+    }
+}
+
+/// Fetches warnings about consumers that may block a migration, as escaped lines. Best effort.
+pub(crate) async fn fetch_warnings(
+    client: &Client,
+    rows: impl IntoIterator<Item = &MigrationResponse>,
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for row in rows.into_iter().filter(|row| !row.state.is_terminal() && !row.drain.is_empty()) {
+        let (stream, name) = (&row.stream_prefix, &row.consumer_group);
+        if let Ok(group) = client.fetch::<GroupResponse>(&monitoring_path(stream, name, &[])).await {
+            lines.extend(group.warnings.iter().map(|it| escaped(&format!("warning: {stream}/{name}: {it}"))));
+        }
+    }
+    lines
+}
+
+/// Fetches the running migration from the other groups it is waiting for. Best effort.
+///
+/// Only a group's own migration status names the members that read its shards.
+pub(crate) async fn fetch_related(client: &Client, rows: &[MigrationResponse]) -> Vec<MigrationResponse> {
+    let mut found = Vec::new();
+    for row in rows.iter().filter(|row| !row.state.is_terminal()) {
+        let others =
+            waits(row).filter(|(_, wait)| wait.coordinated && wait.consumer_group != row.consumer_group);
+        let others: BTreeSet<&str> = others.map(|(_, wait)| wait.consumer_group.as_str()).collect();
+        for group in others {
+            let path = monitoring_path(&row.stream_prefix, group, &["migrations"]);
+            let list: Option<MigrationsResponse> = client.fetch(&path).await.ok();
+            let same = list.into_iter().flat_map(|list| list.migrations);
+            found.extend(same.filter(|other| other.resharding_id == row.resharding_id));
+        }
+    }
+    found
+}
+
+/// Describes what running migrations are waiting for and how to unblock them, as escaped lines.
+///
+/// Each row lists the backlog of all consumer groups but only its own group's readers, so a backlog
+/// is reported once, from the owning group's row if present. `related` only contributes advice.
+pub(crate) fn describe_blockers(
+    rows: &[MigrationResponse],
+    related: &[MigrationResponse],
+    now: Timestamp,
+) -> Vec<String> {
+    let running = || rows.iter().filter(|row| !row.state.is_terminal());
+    let mut lines = Vec::new();
+    for row in running().filter(|row| !row.waits_for.is_empty()) {
+        let (id, group) = (&row.resharding_id, &row.consumer_group);
+        lines.push(format!("{id} of group {group} is waiting: {}", describe_migration_wait(row, now)));
+    }
+    lines.extend(Blockers::of(rows.iter().chain(related)).lines(now));
+    let (mut reported, mut unreleased) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
+    let mut drains = DrainSummary::default();
+    for row in running() {
+        for shard in row.drain.iter().filter(|shard| awaits_release(row, shard)) {
+            unreleased.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
+        }
+        for (shard, wait) in waits(row).filter(|(_, wait)| wait.consumer_group == row.consumer_group) {
+            if reported.insert((shard.shard_index, &wait.consumer_group)) {
+                drains.add(shard, wait, format!(", {},", describe_reader(shard)));
+            }
+        }
+    }
+    for (shard, wait) in running().flat_map(waits) {
+        if reported.insert((shard.shard_index, &wait.consumer_group)) {
+            drains.add(shard, wait, String::new());
+        }
+    }
+    lines.extend(unreleased.iter().map(|(owner, keys)| {
+        let (are, them) = (keys.verb("is", "are"), keys.verb("it", "them"));
+        format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named())
+    }));
+    lines.extend(drains.lines(now));
+    lines.iter().map(|line| escaped(line)).collect()
+}
+
+/// Obstacles to a migration that the coordinator cannot resolve itself.
+#[derive(Default)]
+pub(crate) struct Blockers<'r> {
+    /// The backlogs that are paused, keyed by stream and consumer group.
+    paused: BTreeMap<(&'r str, &'r str), ShardKeys<'r>>,
+    /// Groups that have a backlog but no consumer.
+    without_consumers: BTreeMap<&'r str, (&'r MigrationResponse, ShardKeys<'r>)>,
+    /// Members that make no progress, keyed by consumer group and member id.
+    stalled: BTreeMap<(&'r str, &'r str), Stalled<'r>>,
+    /// Whether some backlog is being read normally.
+    has_active_readers: bool,
+    /// Redis consumer groups with a backlog that no coordinator manages.
+    unmanaged: BTreeMap<&'r str, ShardKeys<'r>>,
+    /// Shard keys that are not streams.
+    wrong_type: ShardKeys<'r>,
+}
+
+struct Stalled<'r> {
+    stream: &'r str,
+    keys: ShardKeys<'r>,
+    since: Timestamp,
+}
+
+impl<'r> Blockers<'r> {
+    pub(crate) fn of(rows: impl IntoIterator<Item = &'r MigrationResponse>) -> Self {
+        let mut blockers = Blockers::default();
+        for row in rows.into_iter().filter(|row| !row.state.is_terminal()) {
+            for (shard, wait) in waits(row) {
+                let group = wait.consumer_group.as_str();
+                let has_no_consumer = shard.owner.is_none() && shard.next_owner.is_none();
+                if wait.reason == "WRONG_TYPE" {
+                    blockers.wrong_type.insert(shard);
+                } else if wait.reason == "GROUP_MISSING" {
+                    // The coordinator recreates the consumer group.
+                } else if !wait.coordinated {
+                    blockers.unmanaged.entry(group).or_default().insert(shard);
+                } else if wait.paused {
+                    // A paused shard has no owner even if its group has members.
+                    blockers.paused.entry((row.stream_prefix.as_str(), group)).or_default().insert(shard);
+                } else if has_no_consumer && group == row.consumer_group {
+                    blockers
+                        .without_consumers
+                        .entry(group)
+                        .or_insert((row, ShardKeys::default()))
+                        .1
+                        .insert(shard);
+                } else if let Some((owner, since)) = stalled_reader(row, shard, wait) {
+                    let stream = row.stream_prefix.as_str();
+                    let stalled = blockers.stalled.entry((group, owner)).or_insert_with(|| Stalled {
+                        stream,
+                        keys: ShardKeys::default(),
+                        since,
+                    });
+                    stalled.keys.insert(shard);
+                    stalled.since = stalled.since.max(since);
+                } else {
+                    blockers.has_active_readers = true;
+                }
+            }
+        }
+        blockers
+    }
+
+    /// Predicts whether the migration will complete without intervention.
+    pub(crate) fn outlook(&self, has_warnings: bool) -> &'static str {
+        if !(self.without_consumers.is_empty() && self.wrong_type.is_empty()) {
+            "it needs operator action"
+        } else if !self.paused.is_empty() {
+            "it continues once the paused shards are resumed"
+        } else if !self.stalled.is_empty() {
+            "draining has stalled: check the consumers"
+        } else if has_warnings {
+            "a misbehaving consumer may be blocking it"
+        } else if !self.unmanaged.is_empty() {
+            "it depends on unmanaged consumer groups"
+        } else if self.has_active_readers {
+            "it will complete once consumers have read the backlog"
+        } else {
+            "it continues in the background"
+        }
+    }
+
+    /// Returns a hint for each blocker.
+    fn lines(&self, now: Timestamp) -> Vec<String> {
+        let mut lines = Vec::new();
+        for ((stream, group), keys) in &self.paused {
+            lines.push(format!("  consumer group {group:?} is paused on {keys}; to continue, resume it:"));
+            lines.push(format!("  {}", shell_command("resume", &[*stream, *group], "--reason TEXT")));
+        }
+        for (group, (row, keys)) in &self.without_consumers {
+            let can_roll_back = row.can_be_rolled_back && !row.state.is_rollback();
+            let rollback = if can_roll_back { ", or roll back:" } else { "" };
+            lines.push(format!("  consumer group {group:?} has no consumers: start one{rollback}"));
+            if can_roll_back {
+                let names = [row.stream_prefix.as_str(), group, &row.resharding_id];
+                lines.push(format!("  {}", shell_command("rollback", &names, "--reason TEXT")));
+            }
+            lines.push(format!(
+                "  if {group:?} is no longer needed, delete it, then run XGROUP DESTROY on {keys}:"
+            ));
+            let names = [row.stream_prefix.as_str(), group];
+            lines.push(format!("  {}", shell_command("delete", &names, "--force --reason TEXT")));
+        }
+        for ((group, member), Stalled { stream, keys, since }) in &self.stalled {
+            lines.push(format!(
+                "  {member:?} of consumer group {group:?} has made no progress on {keys} since \
+                 {}. Check the consumer first: evicting it during a slow message causes \
+                 redelivery. If it is stuck, stop its process and evict it:",
+                past_time(*since, now)
+            ));
+            let names = [*stream, *group, *member];
+            lines.push(format!("  {}", shell_command("evict", &names, "--reason TEXT")));
+        }
+        for (group, keys) in &self.unmanaged {
+            lines.push(format!(
+                "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP \
+                 DESTROY on {keys} if it has none. To keep the backlog of a group that was deleted, roll \
+                 the migration back and create the group again"
+            ));
+        }
+        if !self.wrong_type.is_empty() {
+            let (keys, have) = (&self.wrong_type, self.wrong_type.verb("has", "have"));
+            lines.push(format!("  {keys} {have} the wrong type: move the data to another key"));
+        }
+        lines
+    }
+}
+
+/// Describes each consumer group that would block a planned migration.
+pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
+    let message = |row: &UnreadGroup| {
+        let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
+        let at_least = at_least(row.records_is_at_least);
+        let (group, count) = (&row.consumer_group, pluralize(row.records, "message"));
+        let backlog = format!("{at_least}{count} left in {}", shards.describe());
+        match row.coordinated {
+            true => format!(
+                "the migration would stall: consumer group {group:?} has no consumers and {backlog}; \
+                 start a consumer, or delete the group and run XGROUP DESTROY on these shards"
+            ),
+            false => format!(
+                "the migration would wait for unmanaged consumer group {group:?} to read the \
+                 {backlog}; if it has no consumers, run XGROUP DESTROY on these shards"
+            ),
+        }
+    };
+    rows.iter().map(message).collect()
+}
+
+/// Returns whether a shard is fully drained but not yet released by its owner.
+pub(crate) fn awaits_release(row: &MigrationResponse, shard: &DrainRow) -> bool {
+    shard.owner.is_some() && row.retired_shards.iter().any(|retired| retired.shard_index == shard.shard_index)
+}
+
+/// Returns the shard's owner and the time of its last progress, if it has stalled.
+fn stalled_reader<'r>(
+    row: &MigrationResponse,
+    shard: &'r DrainRow,
+    wait: &DrainWait,
+) -> Option<(&'r str, Timestamp)> {
+    // A handoff is not a stall, and `owner` only applies to the row's own group.
+    let reader = shard.owner.as_deref().filter(|_| shard.next_owner.is_none())?;
+    wait.stalled_since.filter(|_| wait.consumer_group == row.consumer_group).map(|since| (reader, since))
+}
+
+fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {
+    let backlog = row.drain.iter().filter(|shard| !shard.empty);
+    backlog.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))
+}

@@ -1,0 +1,484 @@
+//! `rsc scale`.
+
+use std::io::{self, IsTerminal};
+use std::time::{Duration, Instant};
+
+use clap::{Args, ValueEnum};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use reqwest::Method;
+use rsc_protocol::ordering::OrderStatus;
+use rsc_protocol::resharding::{
+    MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
+};
+use rsc_protocol::{ErrorCode, ShardSet, Timestamp, pluralize};
+
+use super::change::print_response_warnings;
+use super::dry_run;
+use super::migrations::{Blockers, awaits_release, describe_blockers, fetch_warnings, predicted_blockers};
+use super::ordering::describe_key_order_wait;
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::{ChangeArguments, CommonArguments};
+use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
+use crate::admin::output::format::{duration, escaped, field, mode, or_none, plain, ranges, wrapped};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::table::TableBuilder;
+use crate::admin::prompt::confirm;
+use crate::process::log_writer::print_line;
+use crate::process::time::local_time;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of status lines below the progress bar.
+const MAX_LINES: usize = 8;
+/// `--wait` fails after all coordinators have been unreachable for this long.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Change a stream's shard count, or whether a resize keeps key order.
+///
+/// Returns once the new count is published to producers; removed shards drain in the background.
+/// With --wait, reports progress on standard error until the migration completes in every group,
+/// and every group that has consumers has finished the messages from before the resize.
+#[derive(Args, Clone, Debug)]
+pub struct ScaleArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// The new shard count
+    #[arg(value_name = "COUNT", allow_negative_numbers = true, required_unless_present = "ordered")]
+    count: Option<i64>,
+    /// Switch key order across resizes on or off, instead of changing the count
+    #[arg(long, value_name = "BOOL")]
+    ordered: Option<bool>,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Whether to keep or delete the keys of removed shards once they are drained
+    #[arg(long, value_enum, value_name = "MODE")]
+    retire: Option<RetireMode>,
+    /// Earliest completion time, such as 2026-12-01T12:00:00Z; rollback is possible until then
+    #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
+    deprecated_after: Option<Timestamp>,
+    /// Wait for the migration to complete
+    #[arg(long, conflicts_with = "dry_run")]
+    wait: bool,
+    /// Maximum time to wait [default: no limit]
+    #[arg(long, value_name = "DURATION", requires = "wait", value_parser = humantime::parse_duration)]
+    timeout: Option<Duration>,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum RetireMode {
+    /// Keep the keys
+    Keep,
+    /// Delete the keys; with retention on, once their messages have left the replay window
+    Delete,
+}
+
+fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
+    serde_json::from_value(text.into()).map_err(|error| error.to_string())
+}
+
+pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
+    let path = ["streams", arguments.stream.as_str(), "scale"];
+    let request = |dry_run| -> CommandResult<serde_json::Value> {
+        let request = ScaleRequest {
+            ordered: arguments.ordered,
+            target_shard_count: arguments.count,
+            requested_by: arguments.change.requested_by(client.user())?,
+            reason: arguments.reason.clone(),
+            deprecated_after: arguments.deprecated_after,
+            retire: arguments.retire.map(|retire| match retire {
+                RetireMode::Keep => Retire::Keep,
+                RetireMode::Delete => Retire::Delete,
+            }),
+            dry_run,
+        };
+        serde_json::to_value(request).map_err(|error| CommandError::failed(error.to_string()))
+    };
+    if arguments.change.dry_run {
+        let response = match client.mutate(Method::POST, &path, &request(true)?).await {
+            Ok(response) => response,
+            Err(error) => return dry_run::show(screen, Err(error)),
+        };
+        let plan: ScalePlan = response.parse()?;
+        if screen.is_json() {
+            screen.json(&response.text)?;
+        } else {
+            print_plan(screen, &plan)?;
+        }
+        return match plan.refusals.as_slice() {
+            [] => Ok(()),
+            conflicts => {
+                let reason = escaped(&conflicts.join("; "));
+                Err(dry_run::would_be_rejected(CommandError::new(Exit::Conflict, reason)))
+            }
+        };
+    }
+    if arguments.change.needs_confirmation() {
+        let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.parse()?;
+        // Also prompt on a conflict: it may clear, and the request could then remove shards.
+        if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
+            confirm(&summary(&plan))?;
+        }
+    }
+    let response = client.mutate(Method::POST, &path, &request(false)?).await?;
+    let accepted: ScaleResponse = response.parse()?;
+    let (stream, id) = (&arguments.stream, &accepted.resharding_id);
+    let count = pluralize(accepted.target_shard_count, "shard");
+    let outcome = match arguments.ordered {
+        Some(ordered) => format!("has {count} and is {}", mode(ordered)),
+        None => format!("has {count}"),
+    };
+    if screen.is_json() {
+        screen.json(&response.text)?;
+    } else if id == NOOP {
+        screen.print(&escaped(&format!("stream {stream} already {outcome}: nothing was changed")))?;
+    } else {
+        let label = accepted.migrations.first().and_then(|row| row.kind.label(row.to_shard_count));
+        let goal = label.map_or(format!("to {count}"), |label| format!("({label})"));
+        let groups = accepted.affected_consumer_groups.join(", ");
+        screen.print(&escaped(&format!("migration {id} {goal} is in progress for groups: {groups}")))?;
+    }
+    print_response_warnings(&response.text);
+    if accepted.target_shard_count == 0 && id != NOOP {
+        print_line("warning: publishing will fail because the stream has no shards");
+    }
+    if arguments.wait {
+        MigrationWaiter { client, arguments, accepted: &accepted }.wait().await?;
+        if !screen.is_json() && id != NOOP {
+            screen.print(&escaped(&format!("migration {id} completed: {stream} {outcome}")))?;
+        }
+    }
+    Ok(())
+}
+
+fn zero_shards_warning(from: u32, to: u32) -> Option<&'static str> {
+    (from > 0 && to == 0).then_some("publishing would fail because the stream would have no shards")
+}
+
+fn summary(plan: &ScalePlan) -> String {
+    let drained: ShardSet = plan.shards_to_drain.iter().map(|shard| shard.shard_index).collect();
+    let retire = match plan.retire {
+        Retire::Keep => "keeping the Redis keys",
+        Retire::Delete => "deleting the Redis keys",
+    };
+    let drained = match drained.is_empty() {
+        true => "no shards are removed".to_owned(),
+        false => format!("{} drained and removed, {retire}", drained.describe_with_verb()),
+    };
+    let rejected = match plan.refusals.as_slice() {
+        [] => String::new(),
+        conflicts => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, conflicts.join("; ")),
+    };
+    let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
+    let blockers =
+        no_shards.into_iter().chain(predicted_blockers(&plan.blocked_by)).chain(plan.warnings.clone());
+    let blockers: String = blockers.map(|message| format!("; {message}")).collect();
+    if plan.kind.ordered().is_some() {
+        return format!("{rejected}stream {} becomes {}{blockers}", plan.stream_prefix, mode(plan.ordered));
+    }
+    format!(
+        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to \
+         another shard{blockers}",
+        plan.stream_prefix,
+        plan.from_shard_count,
+        pluralize(plan.target_shard_count, "shard"),
+        plan.keys_changing_shard * 100.0
+    )
+}
+
+fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
+    let shards =
+        |shards: &[rsc_protocol::ShardRef]| ranges(&shards.iter().map(|it| it.shard_index).collect());
+    screen.print(match plan.refusals.is_empty() {
+        true => "dry run, nothing was changed",
+        false => "dry run, nothing was changed; the request would be rejected now, otherwise the plan is:",
+    })?;
+    let title = escaped(&plan.stream_prefix);
+    let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[(&title, 0)]);
+    let (from, to) = (plan.from_shard_count, plan.target_shard_count);
+    table.row([
+        plain("shards"),
+        plain(if from == to { format!("{to}, unchanged") } else { format!("{from} -> {to}") }),
+    ]);
+    let former = plan.kind.ordered().map(|ordered| format!("{} -> ", mode(!ordered))).unwrap_or_default();
+    table.row([plain("mode"), plain(former + mode(plan.ordered))]);
+    table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
+    table.row([plain("added"), plain(shards(&plan.added_shards))]);
+    table.row([plain("to be drained"), plain(shards(&plan.shards_to_drain))]);
+    let retire = if plan.retire == Retire::Delete { "deleted" } else { "kept" };
+    table.row([plain("removed keys"), plain(retire)]);
+    table.row([plain("partition keys moved"), plain(format!("{:.1} %", plan.keys_changing_shard * 100.0))]);
+    let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
+    table.row([plain("producer cache wait"), plain(duration(wait))]);
+    table.print()?;
+    let mut moves = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
+    for group in &plan.groups {
+        for one in &group.moves {
+            moves.row([
+                field(&group.consumer_group),
+                plain(one.shard_index),
+                or_none(one.from.as_ref()),
+                or_none(one.to.as_ref()),
+            ]);
+        }
+    }
+    if !moves.is_empty() {
+        moves.print()?;
+    }
+    if let Some(message) = zero_shards_warning(plan.from_shard_count, plan.target_shard_count) {
+        screen.print(message)?;
+    }
+    if plan.ordered && plan.groups.iter().all(|group| group.unordered_members.is_empty()) {
+        screen
+            .print("all live members keep key order; producers cannot be listed, so check their clients")?;
+    }
+    predicted_blockers(&plan.blocked_by)
+        .iter()
+        .chain(&plan.warnings)
+        .try_for_each(|message| screen.print(&escaped(message)))
+}
+
+/// Implements `--wait`.
+struct MigrationWaiter<'a> {
+    client: &'a Client,
+    arguments: &'a ScaleArguments,
+    accepted: &'a ScaleResponse,
+}
+
+impl MigrationWaiter<'_> {
+    async fn wait(&self) -> CommandResult {
+        let started = Instant::now();
+        let mut last_response = Instant::now();
+        let mut progress = Progress::new();
+        let mut rows = self.accepted.migrations.clone();
+        let (mut warned, mut waits) = (Vec::new(), Vec::new());
+        loop {
+            match self.poll().await {
+                Ok((found, waiting)) => {
+                    last_response = Instant::now();
+                    rows = found;
+                    if let Some(row) = rows.iter().find(|row| row.state.is_rollback()) {
+                        progress.end();
+                        let reason = row
+                            .rollback
+                            .as_ref()
+                            .map(|note| format!("{}: {}", note.requested_by, note.reason));
+                        let reason = escaped(&reason.unwrap_or_default());
+                        let message =
+                            format!("migration {} is being rolled back ({reason})", row.resharding_id);
+                        return Err(CommandError::new(Exit::Conflict, message));
+                    }
+                    let is_finished = rows.iter().all(|row| row.state == MigrationState::Deprecated);
+                    if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
+                        progress.end();
+                        describe_waiting_groups(&waiting)
+                            .iter()
+                            .for_each(|line| print_line(&format!("warning: {line}")));
+                        return Ok(());
+                    }
+                    (warned, waits) =
+                        (fetch_warnings(self.client, &rows).await, describe_waiting_groups(&waiting));
+                    progress.show(&rows, &[warned.as_slice(), &waits].concat());
+                }
+                Err(error)
+                    if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
+                {
+                    progress.show_error(&error.message);
+                }
+                Err(error) => {
+                    progress.end();
+                    return Err(error);
+                }
+            }
+            let remaining = self.arguments.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
+            if remaining.is_some_and(|remaining| remaining.is_zero()) {
+                progress.end();
+                return Err(self.timeout_error(&rows, &warned, &waits));
+            }
+            tokio::time::sleep(remaining.map_or(POLL_INTERVAL, |remaining| remaining.min(POLL_INTERVAL)))
+                .await;
+        }
+    }
+
+    /// Returns each group's copy of the migration, and the groups that wait for their watermark.
+    ///
+    /// Skips groups that have been deleted, and fails if none is left.
+    async fn poll(&self) -> CommandResult<(Vec<MigrationResponse>, Vec<(&str, OrderStatus)>)> {
+        let groups = &self.accepted.affected_consumer_groups;
+        let (mut rows, mut waiting, mut deleted) = (Vec::new(), Vec::new(), 0);
+        for group in groups {
+            match self.poll_group(group).await {
+                Ok((row, status)) => {
+                    rows.extend(row);
+                    waiting.extend(status.next_epoch.map(|_| (group.as_str(), status)));
+                }
+                Err(error) if error.code == Some(ErrorCode::GroupNotFound) => deleted += 1,
+                Err(error) => return Err(error),
+            }
+        }
+        if deleted == groups.len() {
+            let message = format!("all groups of stream {:?} were deleted", self.arguments.stream);
+            return Err(api_error(ErrorCode::StreamNotFound, &message));
+        }
+        Ok((rows, waiting))
+    }
+
+    async fn poll_group(&self, group: &str) -> CommandResult<(Option<MigrationResponse>, OrderStatus)> {
+        let stream = self.arguments.stream.as_str();
+        let row = match self.accepted.resharding_id.as_str() {
+            NOOP => None,
+            id => Some(self.client.fetch(&["streams", stream, "groups", group, "migrations", id]).await?),
+        };
+        Ok((row, self.client.fetch(&monitoring_path(stream, group, &["ordering"])).await?))
+    }
+
+    fn timeout_error(
+        &self,
+        rows: &[MigrationResponse],
+        warnings: &[String],
+        waits: &[String],
+    ) -> CommandError {
+        let subject = match self.accepted.resharding_id.as_str() {
+            NOOP => "the last resize".to_owned(),
+            id => format!("migration {id}"),
+        };
+        let mut lines = vec![format!(
+            "{subject} did not complete within {}; {}",
+            humantime::format_duration(self.arguments.timeout.unwrap_or_default()),
+            Blockers::of(rows).outlook(!warnings.is_empty())
+        )];
+        lines.extend([warnings, waits].concat());
+        lines.extend(describe_blockers(rows, &[], local_time()));
+        CommandError::failed(lines.join("\n"))
+    }
+}
+
+/// Describes the shards that each group is waiting for, as escaped lines.
+fn describe_waiting_groups(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
+    let of_group = |(group, status): &(&str, OrderStatus)| {
+        let note = if status.has_consumers { "" } else { " has no consumers" };
+        let lines = describe_key_order_wait(status, |_| true);
+        lines.iter().map(|line| escaped(&format!("group {group}{note}: {line}"))).collect::<Vec<_>>()
+    };
+    waiting.iter().flat_map(of_group).collect()
+}
+
+/// Returns `(done, total)` for removed shards. A shard is done once drained and released.
+fn drained(rows: &[MigrationResponse]) -> (u64, u64) {
+    let unreleased =
+        |row: &MigrationResponse| row.drain.iter().filter(|shard| awaits_release(row, shard)).count();
+    let done = rows.iter().map(|row| row.retired_shards.len().saturating_sub(unreleased(row))).min();
+    let all = rows.iter().map(|row| row.retired_shards.len() + row.draining_shards.len()).max();
+    (done.unwrap_or(0) as u64, all.unwrap_or(0) as u64)
+}
+
+/// Reports progress on standard error: as a bar on a terminal, otherwise as a line per change.
+struct Progress {
+    bar: Option<ProgressBar>,
+    /// Terminal width in columns.
+    width: usize,
+    last_printed: Vec<String>,
+}
+
+impl Progress {
+    fn new() -> Self {
+        let bar = io::stderr().is_terminal().then(|| {
+            let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+            bar.set_style(ProgressStyle::default_spinner());
+            bar.enable_steady_tick(Duration::from_millis(200));
+            bar
+        });
+        let width = comfy_table::Table::new().use_stderr().width().filter(|width| *width > 0);
+        Progress { bar, width: usize::from(width.unwrap_or(80)), last_printed: Vec::new() }
+    }
+
+    fn show(&mut self, rows: &[MigrationResponse], warnings: &[String]) {
+        let (done, all) = drained(rows);
+        let lines_at = |now| [warnings, &describe_blockers(rows, &[], now)].concat();
+        let lines = lines_at(local_time());
+        let Some(bar) = &self.bar else {
+            // Compare at a fixed time, so that a countdown alone is not a change.
+            let status = lines_at(rsc_protocol::Timestamp::MAX);
+            if self.last_printed != status {
+                let head = if all > 0 {
+                    vec![format!("{done} of {} drained", pluralize(all, "shard"))]
+                } else {
+                    Vec::new()
+                };
+                head.iter().chain(&lines).for_each(|line| print_line(line));
+                self.last_printed = status;
+            }
+            return;
+        };
+        // The status goes on separate lines because it is often wider than the terminal.
+        let template = if all > 0 {
+            "{spinner} [{bar:20}] {pos}/{len} shards drained, {elapsed}\n{msg}"
+        } else {
+            "{spinner} {elapsed}\n{msg}"
+        };
+        if let Ok(style) = ProgressStyle::with_template(template) {
+            bar.set_style(style.progress_chars("=> "));
+        }
+        if all > 0 {
+            bar.set_length(all);
+        }
+        bar.set_position(done);
+        let more = lines.len().saturating_sub(MAX_LINES);
+        let mut shown: Vec<String> = lines.into_iter().take(MAX_LINES).collect();
+        if more > 0 {
+            shown.push(format!("and {more} more: see rsc migrations and rsc explain"));
+        }
+        bar.set_message(self.wrapped(&shown));
+    }
+
+    fn show_error(&mut self, text: &str) {
+        let text = escaped(text);
+        match &self.bar {
+            Some(bar) => bar.set_message(self.wrapped(&[text])),
+            None if self.last_printed != [text.clone()] => {
+                print_line(&text);
+                self.last_printed = vec![text];
+            }
+            None => {}
+        }
+    }
+
+    fn wrapped(&self, lines: &[String]) -> String {
+        let lines: Vec<String> = lines.iter().map(|line| wrapped(line, self.width, "  ")).collect();
+        lines.join("\n")
+    }
+
+    fn end(&self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreleased_shard_does_not_count_as_drained() {
+        let at = "2026-12-01T12:00:00.000Z";
+        let row = |held: &[u32]| -> MigrationResponse {
+            let drain = held.iter().map(|shard| {
+                serde_json::json!({"shardIndex": shard, "streamKey": "s", "empty": true, "exists": true, "owner": "m1", "since": at,
+                    "waitsFor": []})
+            });
+            let row = serde_json::json!({"reshardingId": "r", "streamPrefix": "s", "consumerGroup": "g", "fromShardCount": 8,
+                "toShardCount": 4, "state": "DRAINING", "createdAt": at, "updatedAt": at, "requestedBy": "a", "reason": "b",
+                "deprecatedAfter": null, "retire": "KEEP", "activatedAt": at, "drain": drain.collect::<Vec<_>>(),
+                "drainingShards": [{"shardIndex": 4}],
+                "retiredShards": [{"shardIndex": 5}, {"shardIndex": 6}, {"shardIndex": 7}]});
+            serde_json::from_value(row).unwrap()
+        };
+        assert_eq!(drained(&[row(&[])]), (3, 4));
+        assert_eq!(drained(&[row(&[]), row(&[5, 6])]), (1, 4));
+    }
+}

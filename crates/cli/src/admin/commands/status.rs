@@ -1,0 +1,347 @@
+//! `rsc groups`, `group`, `members`, `assignments`.
+
+use std::fmt;
+
+use clap::Args;
+use rsc_protocol::admin::{GroupResponse, GroupState};
+use rsc_protocol::diagnostics::{
+    Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState, Termination,
+};
+use rsc_protocol::lag::FlowStatus;
+use rsc_protocol::resharding::MigrationsResponse;
+use rsc_protocol::{ErrorCode, MetadataVersion, ShardSet, Timestamp};
+
+use super::controls::format_millis;
+use super::lag::{backlog_fields, print_problems, sample_age};
+use super::migrations::{describe_change, describe_migration_wait};
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::{CommonArguments, GroupArguments};
+use crate::admin::error::{CommandError, CommandResult, api_error};
+use crate::admin::output::format::{
+    NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain, ranges,
+    state, unknown, wire_name,
+};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
+use crate::admin::output::table::TableBuilder;
+use crate::process::time::{ago, due};
+
+#[derive(Args, Clone, Debug)]
+pub struct GroupsArguments {
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+#[derive(Args, Clone, Debug)]
+pub struct ShowGroupArguments {
+    #[command(flatten)]
+    pub(crate) group: GroupArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Returns whether the group's metadata was ever loaded. If not, its counts are placeholders.
+pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
+    group.healthy || group.metadata_version > MetadataVersion(0)
+}
+
+/// Names the group's state, and says whether it is paused or seeking.
+fn describe_state(GroupResponse { controls, .. }: &GroupResponse, state: GroupState) -> String {
+    let note = match controls.pauses.as_slice() {
+        _ if controls.seek.is_some() => " (seeking)",
+        [] => "",
+        pauses if pauses.iter().any(|pause| pause.shards.is_none() && pause.resumed.is_empty()) => {
+            " (paused)"
+        }
+        _ => " (partly paused)",
+    };
+    wire_name(state) + note
+}
+
+fn health(group: &GroupResponse) -> &'static str {
+    match group.flow.as_ref().map(|flow| flow.status) {
+        _ if !group.healthy => "no",
+        Some(FlowStatus::Degraded) => "degraded",
+        Some(FlowStatus::Stale) => "stale",
+        _ if !group.warnings.is_empty() => "warning",
+        _ => "yes",
+    }
+}
+
+pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments) -> CommandResult {
+    let list = client.groups(None).await?;
+    if screen.is_json() {
+        let json = serde_json::to_string(&list).map_err(|error| CommandError::failed(error.to_string()))?;
+        return screen.json(&json);
+    }
+    // HEALTHY is optional because unhealthy groups are also listed below the table.
+    let mut table = TableBuilder::new(
+        screen,
+        &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "LAG", "MIGRATION", "HEALTHY"],
+    )
+    .optional(&["LAG", "HEALTHY", "MIGRATION"])
+    .required_if_filled(&["MIGRATION"]);
+    for group in &list.groups {
+        let has_metadata = has_metadata(group);
+        let [lag, ..] = backlog_fields(group.flow.as_ref().and_then(|flow| flow.total));
+        table.row([
+            field(&group.stream_prefix),
+            field(&group.consumer_group),
+            if has_metadata { state(&describe_state(group, group.state)) } else { unknown() },
+            or_unknown(has_metadata.then_some(group.shard_count)),
+            or_unknown(has_metadata.then_some(group.live_members)),
+            lag,
+            group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
+            state(health(group)),
+        ]);
+    }
+    if table.is_empty() {
+        screen.print("no groups; create one with rsc create STREAM")?;
+    } else {
+        table.print()?;
+    }
+    for group in list.groups.iter().filter(|group| !group.healthy) {
+        let reason = group.message.as_deref().unwrap_or("heartbeats are being rejected");
+        screen.print(&escaped(&format!("{}/{}: {reason}", group.stream_prefix, group.consumer_group)))?;
+    }
+    for flow in list.groups.iter().filter_map(|group| group.flow.as_ref()) {
+        print_problems(screen, flow, true)?;
+    }
+    for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
+        print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
+    }
+    for key in &list.missing {
+        screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let (stream, name) = (key.stream.as_str(), key.group.as_str());
+    let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let group: GroupResponse = response.parse()?;
+    let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
+    let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
+    let flow = group.flow.as_deref();
+    let [undelivered, pending, length, oldest] = backlog_fields(flow.and_then(|flow| flow.total));
+    let migrations: MigrationsResponse =
+        client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
+    let live = members.live().count();
+    let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
+    let title = escaped(&format!("{stream}/{name}"));
+    let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
+    table.row([plain("state"), state(&describe_state(&group, assignments.state))]);
+    table.row([plain("healthy"), state(health(&group))]);
+    let total = assignments.shards.len();
+    let shards = match total == assignments.shard_count as usize {
+        true => format!("{total}, {owned} of them owned"),
+        false => {
+            format!("{} for producers, {total} for consumers, {owned} of them owned", assignments.shard_count)
+        }
+    };
+    table.row([plain("shards"), plain(shards)]);
+    table.row([plain("mode"), plain(mode(group.ordered))]);
+    table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
+    let own = &group.controls;
+    for (name, millis) in
+        [("lease", own.member_lease_ttl_ms), ("rebalance timeout", own.rebalance_timeout_ms)]
+    {
+        if let Some(millis) = millis {
+            table.row([plain(name), plain(format_millis(millis))]);
+        }
+    }
+    table.row([plain("group epoch"), plain(group.group_epoch)]);
+    table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
+    table.row([plain("metadata version"), plain(group.metadata_version)]);
+    table.row([plain("undelivered"), undelivered]);
+    table.row([plain("pending"), pending]);
+    table.row([plain("length"), length]);
+    table.row([plain("oldest unacked"), oldest]);
+    table.row([plain("sampled"), flow.map_or_else(|| plain(UNKNOWN), sample_age)]);
+    let running = migrations
+        .migrations
+        .iter()
+        .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
+    let migration = running.map(|row| {
+        let state = migration_state(row.state);
+        format!("{}: {}, {state}", row.resharding_id, describe_change(row))
+    });
+    table.row([plain("migration"), or_none(migration)]);
+    table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
+    table.print()?;
+    flow.map_or(Ok(()), |flow| print_problems(screen, flow, false))?;
+    // A BLOCKED reason repeats `group.message`, which is printed below.
+    let is_distinct = |row: &&ReasonRow| row.reason != Reason::Blocked || group.message.is_none();
+    for row in assignments.reasons.iter().filter(is_distinct) {
+        let kind = if row.reason.is_warning() { "warning" } else { "waiting" };
+        let hint = row.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
+        screen.print(&escaped(&format!("{kind}: {}{hint}", row.message)))?;
+    }
+    if let Some(flow) = flow.filter(|flow| !flow.waiting_for.is_empty()) {
+        let shards = flow.waiting_for.describe();
+        screen.print(&format!(
+            "waiting: to keep key order, newer messages wait for {shards}; see rsc explain"
+        ))?;
+    }
+    if let Some(message) = &group.message {
+        screen.print(&escaped(&format!("unhealthy: {message}")))?;
+    }
+    if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
+        let reason = describe_migration_wait(running, assignments.read_at);
+        screen.print(&escaped(&format!("migration is waiting: {reason}")))?;
+    }
+    screen.print("")?;
+    member_table(screen, &members)
+}
+
+pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let response = client.get(&monitoring_path(&key.stream, &key.group, &["members"]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let members: Members = response.parse()?;
+    member_table(screen, &members)?;
+    print_warnings(screen, &members.warnings)?;
+    print_blocked(screen, members.blocked.as_deref())
+}
+
+fn print_warnings(screen: &Screen, warnings: impl IntoIterator<Item: fmt::Display>) -> CommandResult {
+    warnings.into_iter().try_for_each(|warning| screen.print(&escaped(&format!("warning: {warning}"))))
+}
+
+fn print_blocked(screen: &Screen, reason: Option<&str>) -> CommandResult {
+    reason.map_or(Ok(()), |reason| screen.print(&escaped(&format!("unhealthy: {reason}"))))
+}
+
+fn member_table(screen: &Screen, members: &Members) -> CommandResult {
+    if members.members.is_empty() {
+        return screen.print("no member has joined yet");
+    }
+    let names = [
+        "MEMBER",
+        "STATE",
+        "EPOCH",
+        "ASSIGNED",
+        "PENDING",
+        "REVOKING",
+        "LEASE LEFT",
+        "LAST HEARTBEAT",
+        "NAME",
+    ];
+    let mut table = TableBuilder::new(screen, &names)
+        .abbreviated(&["MEMBER"])
+        .wrappable(&[("ASSIGNED", 16), ("PENDING", 16), ("REVOKING", 16)])
+        .optional(&["PENDING", "NAME", "LAST HEARTBEAT", "EPOCH"]);
+    let mut rows: Vec<_> = members.members.iter().collect();
+    rows.sort_by_key(|member| !member.state.is_live());
+    for member in rows {
+        let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
+        revoking.extend(member.ownership().iter().filter(|shard| !member.target_shards.contains(*shard)));
+        // Include revoked shards that the member still reports as owned.
+        let mut assigned = member.assigned_shards.minus(&member.unread_shards);
+        assigned.extend(member.current_shards.iter());
+        let is_live = member.state.is_live();
+        // The API reports a clean shutdown as EXPIRED, which reads as a crash.
+        let has_left = !is_live && member.termination == Some(Termination::Left);
+        table.row([
+            field(&member.member_id),
+            if has_left { state("LEFT") } else { state(&wire_name(member.state)) },
+            plain(member.member_epoch),
+            plain(ranges(&assigned)),
+            plain(ranges(&member.pending_shards)),
+            plain(if is_live { ranges(&revoking) } else { NONE.to_owned() }),
+            plain(if is_live { duration(member.lease_remaining_ms) } else { NONE.to_owned() }),
+            plain(ago(member.last_heartbeat_at, members.read_at)),
+            or_none(member.member_name.as_ref()),
+        ]);
+    }
+    table.print()?;
+    for member in members.live().filter(|member| member.idle) {
+        let (id, shards) = (&member.member_id, member.unread_shards.describe());
+        print_warnings(screen, [format!("member {id:?} has not started reading {shards}: see rsc explain")])?;
+    }
+    let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);
+    print_grace_period(screen, members.expiry_suspended_until.filter(delays_expiry), members.read_at)
+}
+
+fn print_grace_period(screen: &Screen, end: Option<Timestamp>, now: Timestamp) -> CommandResult {
+    let Some(end) = end else { return Ok(()) };
+    screen
+        .print(&format!("expiry grace period: this coordinator resumes expiry and fencing {}", due(end, now)))
+}
+
+pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
+    let response = client.get(&monitoring_path(&key.stream, &key.group, &["assignments"]), &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    let assignments: Assignments = response.parse()?;
+    let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
+    let now = assignments.read_at;
+    screen
+        .print(&format!("{}, group epoch {group}, assignment epoch {epoch}", wire_name(assignments.state)))?;
+    let names = ["SHARD", "TARGET", "OWNER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
+    let mut table = TableBuilder::new(screen, &names)
+        .abbreviated(&["TARGET", "OWNER"])
+        .wrappable(&[("WAITS FOR", 14)])
+        .optional(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"])
+        .required_if_filled(&["TIME LEFT", "IN FLIGHT", "WAITS FOR"]);
+    for shard in &assignments.shards {
+        table.row([
+            plain(shard.shard_index),
+            or_none(shard.target_member_id.as_ref()),
+            or_none(shard.holder_member_id.as_ref()),
+            state(&wire_name(shard.state)),
+            or_none(waits_for(shard)),
+            if shard.state == ShardState::Draining { or_unknown(shard.in_flight) } else { plain(NONE) },
+            or_none(shard.until.map(|until| duration(until.since(now).max(0)))),
+        ]);
+    }
+    table.print()?;
+    if assignments.revoke_progress.iter().any(|shard| shard.until.is_some()) {
+        print_grace_period(screen, assignments.expiry_suspended_until, now)?;
+    }
+    print_blocked(screen, assignments.blocked.as_deref())?;
+    print_warnings(screen, assignments.warnings().map(|row| &row.message))?;
+    for violation in &assignments.invariant_violations {
+        screen
+            .print(&escaped(&format!("invariant violated: {}: {}", violation.invariant, violation.detail)))?;
+    }
+    Ok(())
+}
+
+fn waits_for(shard: &ShardRow) -> Option<String> {
+    Some(match shard.reason? {
+        Reason::NoMember => "a member".to_owned(),
+        Reason::Paused => "resume".to_owned(),
+        Reason::Seek => "seek".to_owned(),
+        Reason::Draining => "release".to_owned(),
+        Reason::Hold => format!("hold on {}", shard.held_by.as_ref()?),
+        Reason::Heartbeat => "heartbeat".to_owned(),
+        Reason::NotConfirmed => "confirmation".to_owned(),
+        other => wire_name(other),
+    })
+}
+
+/// Looks up a member. The error includes warnings, because a process can outlive its membership.
+pub(crate) fn find_member<'a>(
+    members: &'a Members,
+    assignments: &Assignments,
+    id: &str,
+) -> CommandResult<&'a MemberRow> {
+    members.members.iter().find(|member| member.member_id == id).ok_or_else(|| {
+        let (stream, group) = (&members.stream_prefix, &members.consumer_group);
+        let (see, warnings) =
+            (shell_command("members", &[stream, group], ""), warning_suffix(assignments, id));
+        let message = format!("group {stream}/{group} has no member {id:?}: see {see}{warnings}");
+        api_error(ErrorCode::NotFound, &escaped(&message))
+    })
+}
+
+/// Returns the warnings about a member, each prefixed with "; ".
+pub(crate) fn warning_suffix(assignments: &Assignments, id: &str) -> String {
+    assignments.warnings().filter(|row| row.is_about(id)).map(|row| format!("; {}", row.message)).collect()
+}

@@ -1,0 +1,186 @@
+//! `rsc streams`, `retention` and `delete-stream`.
+
+use clap::Args;
+use reqwest::Method;
+use rsc_protocol::streams::{DeleteStreamResponse, RetentionResponse, StreamList};
+use rsc_protocol::{ErrorCode, ShardSet, pluralize};
+use serde_json::json;
+
+use super::controls::{format_millis, parse_millis};
+use super::mutation::{Mutation, Outcome};
+use crate::admin::api::client::Client;
+use crate::admin::args::{ChangeArguments, CommonArguments};
+use crate::admin::error::{CommandError, CommandResult};
+use crate::admin::output::format::{at_least, escaped, field, mode, or_none, or_unknown};
+use crate::admin::output::screen::Screen;
+use crate::admin::output::table::TableBuilder;
+
+/// List all streams.
+#[derive(Args, Clone, Debug)]
+pub struct StreamsArguments {
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Show or change how long a stream keeps acknowledged messages.
+///
+/// Retention trims the messages that every Redis consumer group has acknowledged and that are
+/// older than the window. It never removes an unread or pending message.
+#[derive(Args, Clone, Debug)]
+pub struct RetentionArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// Keep acknowledged messages until they are this old, such as 24h or 0s
+    #[arg(long, value_name = "DURATION", group = "setting", requires = "reason", value_parser = parse_millis)]
+    window: Option<u64>,
+    /// Stop trimming
+    #[arg(long, group = "setting", requires = "reason")]
+    off: bool,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT", requires = "setting")]
+    reason: Option<String>,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+/// Delete a stream and all of its groups, with or without its messages.
+#[derive(Args, Clone, Debug)]
+pub struct DeleteStreamArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// Reason for the audit log
+    #[arg(long, value_name = "TEXT")]
+    reason: String,
+    /// Also delete all messages and dead letters, even unread ones
+    #[arg(long)]
+    delete_data: bool,
+    /// Delete even if members are live, a migration is running, metadata is corrupt or unmanaged
+    /// groups read the data
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    change: ChangeArguments,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArguments) -> CommandResult {
+    let mut list = StreamList { streams: Vec::new(), next: Some(String::new()) };
+    while let Some(after) = list.next {
+        let query = [("limit", "1000".to_owned()), ("after", after)];
+        let page: StreamList = client.get(&["monitoring", "streams"], &query).await?.parse()?;
+        list.streams.extend(page.streams);
+        list.next = page.next;
+    }
+    if screen.is_json() {
+        return screen.json(&json!(list).to_string());
+    }
+    if list.streams.is_empty() {
+        return screen.print("no streams; create one with rsc create");
+    }
+    let mut table = TableBuilder::new(screen, &["STREAM", "SHARDS", "MODE", "RETENTION", "GROUPS"])
+        .wrappable(&[("GROUPS", 40)]);
+    for stream in list.streams {
+        let groups = Some(stream.consumer_groups.join(", ")).filter(|groups| !groups.is_empty());
+        table.row([
+            field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
+            or_unknown(stream.shard_count),
+            or_unknown(stream.ordered.map(mode)),
+            field(stream.retention_window_ms.map_or_else(|| "off".to_owned(), format_millis)),
+            or_none(groups),
+        ]);
+    }
+    table.print()
+}
+
+pub(crate) async fn retention(
+    client: &Client,
+    screen: &Screen,
+    arguments: &RetentionArguments,
+) -> CommandResult {
+    let path = ["streams", arguments.stream.as_str(), "retention"];
+    let describe = |response| describe_retention(&arguments.stream, &response);
+    if let Some(reason) = &arguments.reason {
+        let body = json!({"windowMs": arguments.window, "reason": reason});
+        let mutation = Mutation { method: Method::POST, path: &path, body };
+        return mutation.run(client, screen, &arguments.change, describe).await;
+    }
+    let response = client.get(&path, &[]).await?;
+    if screen.is_json() {
+        return screen.json(&response.text);
+    }
+    describe(response.parse()?).lines.iter().try_for_each(|line| screen.print(&escaped(line)))
+}
+
+fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
+    let verb = if response.dry_run { "would be" } else { "is" };
+    let mut lines = vec![match response.window_ms {
+        None => format!("retention of stream {stream} {verb} off"),
+        Some(window_ms) => format!(
+            "retention of stream {stream} {verb} on with a window of {}; {}{} can be trimmed now",
+            format_millis(window_ms),
+            at_least(response.trimmable_is_at_least),
+            pluralize(response.trimmable, "message")
+        ),
+    }];
+    lines.extend(response.held_by.iter().map(|holder| {
+        let shards: ShardSet = holder.shards.iter().map(|shard| shard.shard_index).collect();
+        let cause = match holder.reason.as_str() {
+            "PENDING" => "it has not acknowledged",
+            "GROUP_MISSING" => "its Redis consumer group is missing and would start at",
+            _ => "it has not read",
+        };
+        let (group, id) = (&holder.consumer_group, holder.oldest_id);
+        let cause = holder
+            .seek_to
+            .map_or_else(|| format!("{cause} message {id}"), |to| format!("it is seeking to {to}"));
+        format!("- group {group:?} holds back {}: {cause}", shards.describe())
+    }));
+    Outcome { lines, rejection: None }
+}
+
+pub(crate) async fn delete(
+    client: &Client,
+    screen: &Screen,
+    arguments: &DeleteStreamArguments,
+) -> CommandResult {
+    let DeleteStreamArguments { stream, reason, delete_data, force, change, .. } = arguments;
+    let body = json!({"reason": reason, "deleteData": delete_data, "force": force});
+    let mutation = Mutation { method: Method::DELETE, path: &["streams", stream], body };
+    let result = mutation.run(client, screen, change, |response| describe_deletion(stream, response)).await;
+    result.map_err(|error| match error.code {
+        // The coordinator's hint ends with "or force the deletion".
+        Some(ErrorCode::GroupHasActiveMembers | ErrorCode::ActiveMigrationExists) if !force => {
+            CommandError { message: format!("{error} with --force"), ..error }
+        }
+        _ => error,
+    })
+}
+
+fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
+    let messages =
+        format!("{} in {}", pluralize(response.messages, "message"), pluralize(response.shard_keys, "shard"));
+    let data = match response.delete_data {
+        true => format!("including {messages} and {}", pluralize(response.dead_letters, "dead letter")),
+        false if response.shard_keys == 0 => "keeping any messages and read positions".to_owned(),
+        false => format!("keeping {messages} and the read positions"),
+    };
+    let mut lines = vec![format!(
+        "stream {stream} {} deleted with {} and {}, {data}",
+        if response.dry_run { "would be" } else { "was" },
+        pluralize(response.consumer_groups.len() as u64, "group"),
+        pluralize(response.live_members, "live member"),
+    )];
+    lines.extend(response.unread.iter().map(|it| {
+        let bound = at_least(it.undelivered_is_at_least);
+        format!(
+            "- group {:?}: {bound}{} undelivered, {} pending",
+            it.consumer_group, it.undelivered, it.pending
+        )
+    }));
+    Outcome { lines, rejection: response.rejection }
+}

@@ -1,0 +1,314 @@
+//! `rsc tail`.
+//!
+//! Each poll asks for the last ID of every shard, including added and removed ones, and then reads
+//! each shard from its cursor up to that ID. A cursor passes only messages that were printed or
+//! filtered out, so a failed poll can be repeated.
+//!
+//! Merging needs the next message of every shard, so the shards share a fixed amount of memory.
+//! Messages that exceed a shard's share are dropped, and fetched again when it is their turn.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use clap::Args;
+use rsc_protocol::controls::Position;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, RecordOrder};
+use rsc_protocol::routing::ProducerRouting;
+use rsc_protocol::{ErrorCode, Timestamp};
+use serde_json::json;
+
+use super::controls::parse_millis;
+use crate::admin::api::client::{Client, monitoring_path};
+use crate::admin::args::CommonArguments;
+use crate::admin::error::{CommandResult, Exit};
+use crate::admin::output::format::{escaped, wire_name};
+use crate::admin::output::screen::Screen;
+use crate::process::log_writer;
+use crate::process::time::local_time;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const PAGE_SIZE: usize = 500;
+/// The memory for the unprinted messages of all shards.
+const BUFFER_BYTES: usize = 32 << 20;
+/// The memory that a field takes besides its name and value.
+const FIELD_OVERHEAD_BYTES: usize = 128;
+
+/// Print a stream's messages without joining a group or acknowledging them.
+///
+/// Messages from all shards are printed in the order of their IDs. With --output json, each line is
+/// one message. Requires the READ and MESSAGES roles.
+#[derive(Args, Clone, Debug)]
+pub struct TailArguments {
+    /// The stream prefix
+    #[arg(value_name = "STREAM")]
+    stream: String,
+    /// Keep printing new messages
+    #[arg(long, short = 'f')]
+    follow: bool,
+    /// Start with this many of the newest messages
+    #[arg(long, short = 'n', value_name = "N", default_value_t = 10, conflicts_with = "since")]
+    last: usize,
+    /// Start at an age (10m), a time (2026-01-31T12:00:00Z), a message ID, or "earliest"
+    #[arg(long, value_name = "START", value_parser = parse_start)]
+    since: Option<EntryId>,
+    /// Print only messages with this partition key (the rsc-key field)
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    #[command(flatten)]
+    pub(crate) common: CommonArguments,
+}
+
+fn parse_start(text: &str) -> Result<EntryId, &'static str> {
+    let milliseconds = match (text.parse(), parse_millis(text)) {
+        _ if text == "0" => 0,
+        (Ok(Position::Earliest), _) => 0,
+        (Ok(Position::Id(id)), _) => return Ok(id),
+        (Ok(Position::Time(time)), _) => u64::try_from(time.as_millis()).unwrap_or(0),
+        (_, Ok(age)) => local_time().as_millis().unsigned_abs().saturating_sub(age),
+        _ => {
+            return Err(
+                "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",
+            );
+        }
+    };
+    Ok(EntryId { milliseconds, sequence: 0 })
+}
+
+pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArguments) -> CommandResult {
+    let mut tail = Tail { client, screen, arguments, group: None, cursors: BTreeMap::new() };
+    tail.poll(arguments.since.is_none().then_some(arguments.last)).await?;
+    if !arguments.follow {
+        return Ok(());
+    }
+    let mut is_failing = false;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Err(error) = tail.poll(None).await else {
+            is_failing = false;
+            continue;
+        };
+        // The group that the requests name may have been deleted.
+        if error.exit != Exit::Unreachable && error.code != Some(ErrorCode::GroupNotFound) {
+            return Err(error);
+        }
+        tail.group = None;
+        if !std::mem::replace(&mut is_failing, true) {
+            log_writer::print_line(&escaped(&format!("warning: {error}; retrying")));
+        }
+    }
+}
+
+struct Tail<'a> {
+    client: &'a Client,
+    screen: &'a Screen,
+    arguments: &'a TailArguments,
+    /// Any group of the stream, because the API reads shards through a group.
+    group: Option<String>,
+    /// The last ID that was read from each shard.
+    cursors: BTreeMap<u32, EntryId>,
+}
+
+/// The `from` and `to` to read, by shard.
+type Ranges = BTreeMap<u32, (String, String)>;
+
+/// The unprinted part of a shard.
+struct Reader {
+    shard: u32,
+    order: RecordOrder,
+    buffer: VecDeque<Message>,
+    /// The `from` and `to` of the next page.
+    rest: Option<(String, String)>,
+    /// The `limit` of the next page.
+    limit: usize,
+}
+
+impl Reader {
+    fn new(shard: u32, order: RecordOrder, range: (String, String), wanted: usize) -> Self {
+        Reader { shard, order, buffer: VecDeque::new(), rest: Some(range), limit: wanted.min(PAGE_SIZE) }
+    }
+
+    /// Continues `range` at the bound `next`.
+    fn resume_at(&mut self, next: String, (from, to): (String, String)) {
+        self.rest = Some(match self.order {
+            RecordOrder::Asc => (next, to),
+            RecordOrder::Desc => (from, next),
+        });
+    }
+
+    /// Buffers the first `required` messages of `page`, and further ones up to `max_bytes`.
+    fn store(&mut self, page: MessagesResponse, range: (String, String), required: usize, max_bytes: usize) {
+        let mut bytes = 0;
+        for (index, message) in page.messages.into_iter().enumerate() {
+            let sizes = message.fields.iter().map(|(name, value)| name.0.len() + value.0.len());
+            bytes += sizes.map(|size| size + FIELD_OVERHEAD_BYTES).sum::<usize>();
+            if index >= required && bytes > max_bytes {
+                self.limit = index.max(1);
+                return self.resume_at(message.id.to_string(), range);
+            }
+            self.buffer.push_back(message);
+        }
+        self.limit = (self.limit * 2).min(PAGE_SIZE);
+        if let Some(next) = page.next {
+            self.resume_at(next, range);
+        }
+    }
+}
+
+/// Reads several shards in the order of their message IDs.
+struct Merge {
+    order: RecordOrder,
+    /// Each reader under the ID of its next message, and its shard.
+    heads: BTreeMap<(EntryId, u32), Reader>,
+    bytes_per_shard: usize,
+}
+
+impl Tail<'_> {
+    /// Prints the messages after the cursors, or only the `last` of them.
+    async fn poll(&mut self, last: Option<usize>) -> CommandResult {
+        let stream = self.arguments.stream.as_str();
+        let group = match self.group.clone() {
+            Some(group) => group,
+            None => {
+                let path = ["streams", stream, "producer-routing"];
+                self.client.fetch::<ProducerRouting>(&path).await?.consumer_group
+            }
+        };
+        let offsets: OffsetsResponse =
+            self.client.fetch(&monitoring_path(stream, &group, &["offsets"])).await?;
+        self.group = Some(group);
+        let ends: BTreeMap<u32, EntryId> =
+            offsets.shards.iter().filter_map(|shard| Some((shard.shard_index, shard.last_id?))).collect();
+        let mut ranges = BTreeMap::new();
+        for (&shard, end) in &ends {
+            let from = match self.cursors.get(&shard) {
+                Some(cursor) if cursor >= end => continue,
+                Some(cursor) => format!("({cursor}"),
+                None => self.arguments.since.unwrap_or_default().to_string(),
+            };
+            ranges.insert(shard, (from, end.to_string()));
+        }
+        if let Some(count) = last {
+            ranges = self.newest_ranges(ranges, count).await?;
+        }
+        let mut merge = self.merge(ranges, RecordOrder::Asc, PAGE_SIZE).await?;
+        while let Some((message, reader)) = self.pop(&mut merge).await? {
+            self.print(reader.shard, &message)?;
+            self.push(&mut merge, reader).await?;
+        }
+        for (shard, end) in ends {
+            self.cursors.entry(shard).and_modify(|cursor| *cursor = end.max(*cursor)).or_insert(end);
+        }
+        Ok(())
+    }
+
+    /// Narrows `ranges` to their newest `count` messages, without keeping those in memory.
+    async fn newest_ranges(&self, ranges: Ranges, count: usize) -> CommandResult<Ranges> {
+        let mut newest = Ranges::new();
+        if count == 0 {
+            return Ok(newest);
+        }
+        let mut merge = self.merge(ranges, RecordOrder::Desc, count).await?;
+        for remaining in (0..count).rev() {
+            let Some((message, reader)) = self.pop(&mut merge).await? else { break };
+            let id = message.id.to_string();
+            let (from, _) = newest.entry(reader.shard).or_insert_with(|| (String::new(), id.clone()));
+            *from = id;
+            if remaining > 0 {
+                self.push(&mut merge, reader).await?;
+            }
+        }
+        Ok(newest)
+    }
+
+    /// Starts to read `ranges`, from which the caller expects to take `wanted` messages.
+    async fn merge(&self, ranges: Ranges, order: RecordOrder, wanted: usize) -> CommandResult<Merge> {
+        let bytes_per_shard = BUFFER_BYTES / ranges.len().max(1);
+        let mut merge = Merge { order, heads: BTreeMap::new(), bytes_per_shard };
+        for (shard, range) in ranges {
+            self.push(&mut merge, Reader::new(shard, order, range, wanted)).await?;
+        }
+        Ok(merge)
+    }
+
+    /// Adds `reader` to `merge`, unless it has no messages left.
+    async fn push(&self, merge: &mut Merge, mut reader: Reader) -> CommandResult {
+        let next = match reader.buffer.front() {
+            Some(message) => Some(message.id),
+            None => self.refill(&mut reader, 0, merge.bytes_per_shard).await?,
+        };
+        merge.heads.extend(next.map(|id| ((id, reader.shard), reader)));
+        Ok(())
+    }
+
+    /// Removes the next message and its reader from `merge`.
+    async fn pop(&self, merge: &mut Merge) -> CommandResult<Option<(Message, Reader)>> {
+        loop {
+            let head = match merge.order {
+                RecordOrder::Asc => merge.heads.pop_first(),
+                RecordOrder::Desc => merge.heads.pop_last(),
+            };
+            let Some((_, mut reader)) = head else { return Ok(None) };
+            if reader.buffer.is_empty() {
+                self.refill(&mut reader, 1, merge.bytes_per_shard).await?;
+            }
+            if let Some(message) = reader.buffer.pop_front() {
+                return Ok(Some((message, reader)));
+            }
+        }
+    }
+
+    /// Fetches pages until one has a message, and returns its ID. See [`Reader::store`].
+    async fn refill(
+        &self,
+        reader: &mut Reader,
+        required: usize,
+        max_bytes: usize,
+    ) -> CommandResult<Option<EntryId>> {
+        let (shard, group) = (reader.shard.to_string(), self.group.as_deref().unwrap_or_default());
+        let path = monitoring_path(&self.arguments.stream, group, &["shards", &shard, "messages"]);
+        while let Some((from, to)) = reader.rest.take() {
+            let mut query = vec![("from", from.clone()), ("to", to.clone())];
+            query.push(("order", wire_name(reader.order)));
+            query.push(("limit", reader.limit.to_string()));
+            query.extend(self.arguments.key.clone().map(|key| ("key", key)));
+            let page: MessagesResponse = match self.client.get(&path, &query).await {
+                // The shard was deleted after the offsets were read.
+                Err(error) if error.code == Some(ErrorCode::NotFound) => break,
+                response => response?.parse()?,
+            };
+            let first = page.messages.first().map(|message| message.id);
+            reader.store(page, (from, to), required, max_bytes);
+            if first.is_some() {
+                return Ok(first);
+            }
+        }
+        Ok(None)
+    }
+
+    fn print(&mut self, shard: u32, message: &Message) -> CommandResult {
+        self.cursors.insert(shard, message.id);
+        let (id, key) = (message.id, shard_key(&self.arguments.stream, shard));
+        let time = Timestamp::from_millis(i64::try_from(id.milliseconds).unwrap_or(i64::MAX));
+        if self.screen.is_json() {
+            let mut line = json!({"time": time, "streamKey": key, "shardIndex": shard, "id": id, "fields": message.fields});
+            if let Some(bytes) = message.omitted_bytes {
+                line["omittedBytes"] = bytes.into();
+            }
+            return self.screen.json(&line.to_string());
+        }
+        Screen::write(&format!("{time}  {}  {id}  {}", escaped(&key), format_fields(message)))
+    }
+}
+
+/// Formats a message's fields on one line, as `name=value`. Unusual text is quoted.
+pub(super) fn format_fields(message: &Message) -> String {
+    let text = |FieldText(bytes): &FieldText| match std::str::from_utf8(bytes) {
+        Ok(text) if !text.is_empty() && !text.contains([' ', '=', '\\']) => escaped(text),
+        Ok(text) => escaped(&format!("{text:?}")),
+        Err(_) => format!("\"{}\"", bytes.escape_ascii()),
+    };
+    let fields = message.fields.iter().map(|(name, value)| format!("{}={}", text(name), text(value)));
+    let omitted = message.omitted_bytes.map(|bytes| format!("({bytes} bytes omitted)"));
+    Vec::from_iter(fields.chain(omitted)).join(" ")
+}

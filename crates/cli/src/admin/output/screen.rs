@@ -1,0 +1,77 @@
+//! Writes text and JSON to standard output.
+
+use std::io::{self, IsTerminal, Write};
+
+use comfy_table::Table;
+
+use super::format::wrapped;
+use crate::admin::error::{CommandError, CommandResult, Exit};
+use crate::args::Output;
+use crate::process::escape::{escaped_lines, json_escaped};
+
+/// Standard output.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Screen {
+    pub(crate) output: Output,
+    pub(crate) has_color: bool,
+    /// Terminal width in columns, or `None` if the output is not a terminal.
+    pub(crate) width: Option<u16>,
+}
+
+impl Screen {
+    pub(crate) fn new(output: Output) -> Self {
+        let is_terminal = io::stdout().is_terminal();
+        let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+        let has_color = is_terminal && !is_plain && !is_dumb;
+        let width = if is_terminal { Table::new().width().filter(|width| *width > 0) } else { None };
+        Screen { output, has_color, width }
+    }
+
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == Output::Json
+    }
+
+    /// Prints `text`, wrapped to the terminal. The caller must escape untrusted line feeds and tabs.
+    pub(crate) fn print(&self, text: &str) -> CommandResult {
+        let text = &escaped_lines(text);
+        match self.width {
+            Some(width) => Self::write(&wrap_except_commands(text, usize::from(width))),
+            None => Self::write(text),
+        }
+    }
+
+    /// Prints `text` without wrapping.
+    pub(crate) fn write(text: &str) -> CommandResult {
+        let mut out = io::stdout().lock();
+        out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).map_err(
+            |error| match error.kind() {
+                io::ErrorKind::BrokenPipe => CommandError::new(Exit::BrokenPipe, ""),
+                _ => CommandError::failed(format!("failed to write to standard output: {error}")),
+            },
+        )
+    }
+
+    /// Prints a JSON document without reformatting it.
+    pub(crate) fn json(&self, document: &str) -> CommandResult {
+        Self::write(&json_escaped(document.trim_end()))
+    }
+}
+
+fn wrap_except_commands(text: &str, width: usize) -> String {
+    let is_command = |line: &str| line.trim_start().starts_with("rsc ");
+    let shown = |line| if is_command(line) { line.to_owned() } else { wrapped(line, width, "  ") };
+    text.split('\n').map(shown).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn does_not_wrap_commands() {
+        let command = "  rsc evict orders billing application-server-7f9c6d5b8-xk2lq --reason TEXT";
+        let shown = wrap_except_commands(&format!("to evict the stalled member:\n{command}"), 20);
+        assert_eq!(shown, format!("to evict the stalled\n  member:\n{command}"));
+    }
+}

@@ -1,0 +1,102 @@
+//! Prompts for confirmations and credentials.
+
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+
+use super::error::{CommandError, CommandResult};
+use crate::admin::output::format::escaped;
+use crate::admin::output::shell::bash_quote;
+use crate::connection::{PASSWORD_ENV, password_from_env};
+
+const MAX_INPUT_BYTES: u64 = 8_192;
+
+/// Prints `summary` and fails unless the user confirms.
+pub(crate) fn confirm(summary: &str) -> CommandResult {
+    let io_error =
+        |error: io::Error| CommandError::failed(format!("failed to prompt for confirmation: {error}"));
+    write!(io::stderr(), "{}\ncontinue? [y/N] ", escaped(summary)).map_err(io_error)?;
+    let mut response = String::new();
+    io::stdin().lock().read_line(&mut response).map_err(io_error)?;
+    if matches!(response.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    Err(CommandError::failed("cancelled, nothing was changed"))
+}
+
+/// Reads the password for `--user` from the environment or the terminal.
+pub(crate) fn read_password(user: &str) -> CommandResult<String> {
+    match password_from_env() {
+        Some(password) => Ok(password),
+        None if io::stdin().is_terminal() => prompt_password(user),
+        None => Err(CommandError::usage(format!(
+            "--user {} needs a password: set {PASSWORD_ENV}, or run rsc login",
+            bash_quote(user)
+        ))),
+    }
+}
+
+fn prompt_password(user: &str) -> CommandResult<String> {
+    let io_error = |error: io::Error| CommandError::failed(format!("failed to read the password: {error}"));
+    // Disable echo before prompting, so that input typed immediately is hidden too.
+    let _no_echo = NoEchoGuard::new().map_err(io_error)?;
+    write!(io::stderr(), "password for {}: ", escaped(user)).map_err(io_error)?;
+    rpassword::read_password().map_err(io_error)
+}
+
+/// Disables terminal echo until dropped.
+struct NoEchoGuard(Termios);
+
+impl NoEchoGuard {
+    fn new() -> io::Result<Self> {
+        let before = tcgetattr(io::stdin())?;
+        let mut no_echo = before.clone();
+        no_echo.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(io::stdin(), OptionalActions::Now, &no_echo)?;
+        Ok(NoEchoGuard(before))
+    }
+}
+
+impl Drop for NoEchoGuard {
+    fn drop(&mut self) {
+        // There is nothing to restore if the terminal has closed.
+        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+pub(crate) fn read_credentials(user: Option<&str>) -> CommandResult<(String, String)> {
+    let from_env = password_from_env();
+    let io_error = |error: io::Error| CommandError::failed(format!("failed to read standard input: {error}"));
+    let (name, password) = if io::stdin().is_terminal() {
+        let name = match user {
+            Some(user) => user.to_owned(),
+            None => {
+                write!(io::stderr(), "user: ").map_err(io_error)?;
+                let mut name = String::new();
+                io::stdin().lock().read_line(&mut name).map_err(io_error)?;
+                name.trim().to_owned()
+            }
+        };
+        let password = match from_env {
+            Some(password) => password,
+            None => prompt_password(&name)?,
+        };
+        (name, password)
+    } else {
+        let mut text = String::new();
+        if user.is_none() || from_env.is_none() {
+            io::stdin().lock().take(MAX_INPUT_BYTES).read_to_string(&mut text).map_err(io_error)?;
+        }
+        let mut lines = text.lines();
+        let name = user.map_or_else(|| lines.next().unwrap_or_default().trim().to_owned(), str::to_owned);
+        let password = from_env.unwrap_or_else(|| lines.next().unwrap_or_default().to_owned());
+        (name, password)
+    };
+    if name.is_empty() || password.is_empty() {
+        return Err(CommandError::usage(format!(
+            "user name or password is missing: pass --user and set {PASSWORD_ENV}, or write two \
+             lines to standard input"
+        )));
+    }
+    Ok((name, password))
+}

@@ -1,0 +1,173 @@
+//! Flags for connecting to coordinators and Redis.
+
+use std::ffi::OsStr;
+use std::path::PathBuf;
+
+use clap::Args;
+use rsc_client::{ConnectionSettings, Credentials, RedisMode, RedisUrl, SettingNameStyle, TlsSettings};
+
+use crate::args::UsageError;
+
+pub(crate) const PASSWORD_ENV: &str = "RSC_PASSWORD";
+
+/// Returns the password in [`PASSWORD_ENV`], unless it is unset or empty.
+pub(crate) fn password_from_env() -> Option<String> {
+    std::env::var(PASSWORD_ENV).ok().filter(|password| !password.is_empty())
+}
+
+/// Coordinator connection flags.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct CoordinatorArguments {
+    /// Coordinator URL; repeat the flag or separate with commas for several instances
+    #[arg(
+        long = "coordinator",
+        value_name = "URL",
+        env = "RSC_COORDINATOR",
+        value_delimiter = ',',
+        default_value = "http://127.0.0.1:8080"
+    )]
+    pub(crate) coordinators: Vec<String>,
+    /// PEM file of CAs trusted for https:// coordinators [default: system roots]
+    #[arg(long, value_name = "FILE", env = "RSC_COORDINATOR_CA_FILE")]
+    pub(crate) coordinator_ca_file: Option<PathBuf>,
+    /// Bearer token for the coordinator
+    #[arg(long, value_name = "TOKEN", env = "RSC_TOKEN", hide_env_values = true)]
+    pub(crate) token: Option<String>,
+}
+
+/// Coordinator and Redis connection flags.
+#[derive(Args, Clone, Debug)]
+pub struct ConnectionArguments {
+    #[command(flatten)]
+    pub(crate) coordinator: CoordinatorArguments,
+    /// Log in as this user, with the password in RSC_PASSWORD, and renew the token automatically
+    #[arg(long, value_name = "NAME", conflicts_with = "token_file")]
+    user: Option<String>,
+    /// File with a bearer token; it is read again every minute and when the token is rejected
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Redis URL, such as redis://user:password@host:6379/0; repeat for several nodes
+    #[arg(long = "redis-url", value_name = "URL", default_value = "redis://127.0.0.1:6379")]
+    redis_urls: Vec<String>,
+    /// Redis deployment mode
+    #[arg(long, value_name = "MODE", default_value = "standalone", value_parser = ["standalone", "cluster", "sentinel"])]
+    redis_mode: String,
+    /// Redis username; overrides the one in the URL
+    #[arg(long, value_name = "NAME", env = "RSC_REDIS_USERNAME")]
+    redis_username: Option<String>,
+    /// Redis password; overrides the one in the URL
+    #[arg(long, value_name = "PASSWORD", env = "RSC_REDIS_PASSWORD", hide_env_values = true)]
+    redis_password: Option<String>,
+    /// File with the Redis password; it is read again for every new connection
+    #[arg(long, value_name = "FILE", env = "RSC_REDIS_PASSWORD_FILE", hide_env_values = true)]
+    redis_password_file: Option<PathBuf>,
+    /// Accept any certificate from a rediss:// server, which lets an attacker pose as it
+    #[arg(long)]
+    redis_tls_insecure: bool,
+    /// PEM file of CAs trusted for rediss:// [default: system roots]
+    #[arg(long, value_name = "FILE")]
+    redis_ca_file: Option<PathBuf>,
+    /// PEM file with the client certificate for rediss://
+    #[arg(long, value_name = "FILE", requires = "redis_key_file")]
+    redis_certificate_file: Option<PathBuf>,
+    /// PEM file with the client certificate's private key
+    #[arg(long, value_name = "FILE", requires = "redis_certificate_file")]
+    redis_key_file: Option<PathBuf>,
+    /// Name of the master monitored by Sentinel
+    #[arg(long, value_name = "NAME", required_if_eq("redis_mode", "sentinel"))]
+    sentinel_master: Option<String>,
+}
+
+/// A TLS flag was given, but no URL uses TLS.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsFlagError {
+    /// No coordinator URL starts with `https://`.
+    #[error("--coordinator-ca-file requires an https:// URL in --coordinator")]
+    Coordinator,
+    /// No Redis URL starts with `rediss://`.
+    #[error(
+        "--redis-ca-file, --redis-certificate-file, --redis-key-file and --redis-tls-insecure require a \
+         rediss:// URL"
+    )]
+    Redis,
+}
+
+/// Returns whether an argument was given as a flag rather than taken from `variable`.
+fn is_from_flag(value: Option<impl AsRef<OsStr>>, variable: &str) -> bool {
+    value.is_some_and(|value| std::env::var_os(variable).as_deref() != Some(value.as_ref()))
+}
+
+impl CoordinatorArguments {
+    /// Returns whether the token comes from `--token`. Other flags override only `RSC_TOKEN`.
+    pub(crate) fn has_token_flag(&self) -> bool {
+        is_from_flag(self.token.as_ref(), "RSC_TOKEN")
+    }
+
+    /// Rejects a CA file without an `https://` URL, because the user evidently expects TLS.
+    pub(crate) fn check(&self) -> Result<(), TlsFlagError> {
+        // The environment variable may be set for other invocations, so it is not an error.
+        let from_flag = is_from_flag(self.coordinator_ca_file.as_ref(), "RSC_COORDINATOR_CA_FILE");
+        let is_https = |url: &String| url.to_lowercase().starts_with("https://");
+        if from_flag && !self.coordinators.iter().any(is_https) {
+            return Err(TlsFlagError::Coordinator);
+        }
+        Ok(())
+    }
+}
+
+impl ConnectionArguments {
+    /// Rejects TLS flags without a TLS URL, because the user evidently expects encryption.
+    pub fn check(&self) -> Result<(), TlsFlagError> {
+        let redis_tls_files = [&self.redis_ca_file, &self.redis_certificate_file, &self.redis_key_file];
+        let expects_tls = self.redis_tls_insecure || redis_tls_files.iter().any(|file| file.is_some());
+        // An invalid URL gets a more precise error when the client starts.
+        let is_plaintext = |url: &String| url.parse::<RedisUrl>().is_ok_and(|url| !url.is_tls());
+        if expects_tls && self.redis_urls.iter().all(is_plaintext) {
+            return Err(TlsFlagError::Redis);
+        }
+        self.coordinator.check()
+    }
+
+    /// Returns the credentials for the coordinator. The flags override `RSC_TOKEN`.
+    pub(crate) fn credentials(&self) -> Result<Credentials, UsageError> {
+        let token = self.coordinator.token.as_deref();
+        if self.coordinator.has_token_flag() && (self.user.is_some() || self.token_file.is_some()) {
+            return Err(UsageError::new("--token cannot be used with --user or --token-file".to_owned()));
+        }
+        Ok(match (&self.user, &self.token_file, token) {
+            (Some(user), ..) => {
+                let missing = || UsageError::new(format!("--user needs a password: set {PASSWORD_ENV}"));
+                Credentials::login(user, password_from_env().ok_or_else(missing)?)
+            }
+            (None, Some(path), _) => Credentials::token_file(path),
+            (None, None, Some(token)) => Credentials::token(token),
+            (None, None, None) => Credentials::default(),
+        })
+    }
+
+    /// Returns the Redis settings. `client_name` appears in `CLIENT LIST`.
+    pub(crate) fn redis(&self, client_name: &str) -> ConnectionSettings {
+        let mode = match self.redis_mode.as_str() {
+            "cluster" => RedisMode::Cluster,
+            "sentinel" => RedisMode::Sentinel { master: self.sentinel_master.clone().unwrap_or_default() },
+            _ => RedisMode::Standalone,
+        };
+        ConnectionSettings {
+            mode,
+            urls: self.redis_urls.clone(),
+            client_name: client_name.to_owned(),
+            username: self.redis_username.clone(),
+            password: self.redis_password.clone(),
+            password_file: self.redis_password_file.clone(),
+            tls: TlsSettings {
+                ca_file: self.redis_ca_file.clone(),
+                certificate_file: self.redis_certificate_file.clone(),
+                key_file: self.redis_key_file.clone(),
+                insecure: self.redis_tls_insecure,
+                ..TlsSettings::default()
+            },
+            name_style: SettingNameStyle::CliFlags,
+            ..ConnectionSettings::new("")
+        }
+    }
+}

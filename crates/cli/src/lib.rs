@@ -1,0 +1,13 @@
+//! The commands of `rsc` that only use the HTTP API or the client library (ADR 0023).
+//!
+//! This crate does not depend on the server, so a command can do nothing that another program could
+//! not do through the API. The `rsc` binary adds the commands that need the server's code.
+//!
+//! Each module imports only from those before it: `process`, `args`, `connection`, `stream`,
+//! `admin`.
+
+pub mod admin;
+pub mod args;
+pub mod connection;
+pub mod process;
+pub mod stream;

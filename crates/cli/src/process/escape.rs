@@ -1,0 +1,61 @@
+//! Makes untrusted text safe for terminals and logs.
+
+/// Escapes control, bidirectional and invisible characters as `\u{1b}`.
+///
+/// Names come from clients and could otherwise inject terminal escape sequences.
+pub fn escaped(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() || is_invisible(character) {
+            shown.extend(character.escape_default());
+        } else {
+            shown.push(character);
+        }
+    }
+    shown
+}
+
+/// Like [`escaped`], but keeps line feeds and tabs, for text that is already laid out.
+pub fn escaped_lines(text: &str) -> String {
+    let escape_line = |line: &str| Vec::from_iter(line.split('\t').map(escaped)).join("\t");
+    Vec::from_iter(text.split('\n').map(escape_line)).join("\n")
+}
+
+/// Like [`escaped`], but uses JSON escapes. In valid JSON these characters occur only in strings.
+pub fn json_escaped(document: &str) -> String {
+    let mut shown = String::with_capacity(document.len());
+    for character in document.chars() {
+        let is_layout = matches!(character, '\n' | '\t' | '\r');
+        if !is_layout && (character.is_control() || is_invisible(character)) {
+            let mut units = [0; 2];
+            for unit in character.encode_utf16(&mut units) {
+                shown.push_str(&format!("\\u{unit:04x}"));
+            }
+        } else {
+            shown.push(character);
+        }
+    }
+    shown
+}
+
+fn is_invisible(character: char) -> bool {
+    matches!(character,
+        '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+        | '\u{2060}'..='\u{2069}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_control_and_invisible_characters() {
+        assert_eq!(escaped("m\u{1b}[31m\n\u{9b}2J\u{202e}x주문"), "m\\u{1b}[31m\\n\\u{9b}2J\\u{202e}x주문");
+        assert_eq!(json_escaped("{\"a\": \"\u{9b}\u{202e}é\"}\n"), "{\"a\": \"\\u009b\\u202eé\"}\n");
+        let same = |text: &str| {
+            let shown: serde_json::Value = serde_json::from_str(&json_escaped(text)).unwrap();
+            assert_eq!(shown, serde_json::from_str::<serde_json::Value>(text).unwrap());
+        };
+        same("[\"\u{7f}\u{e0041}\u{200b}\"]");
+    }
+}

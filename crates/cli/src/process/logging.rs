@@ -1,0 +1,67 @@
+//! Text logs on standard error.
+
+use std::io::IsTerminal;
+
+use anyhow::Context;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry, fmt};
+
+use super::escape::escaped;
+use super::log_writer::{self, LogWriter};
+
+/// Starts logging text to standard error.
+///
+/// # Errors
+/// Fails if the filter is invalid or logging is already initialized.
+pub fn init_text_logging(filter: &str) -> anyhow::Result<()> {
+    let filter = EnvFilter::try_new(filter).context("invalid log filter")?;
+    let lines = text_layer(LogWriter::start()?).with_filter(filter);
+    tracing_subscriber::registry().with(lines).try_init().context("failed to initialize logging")
+}
+
+/// Returns a layer that writes each event to `writer` as one line of text.
+pub fn text_layer(writer: LogWriter) -> impl Layer<Registry> {
+    fmt::layer()
+        // Internal errors would be printed to standard error, which panics if it is closed.
+        .log_internal_errors(false)
+        .fmt_fields(EscapedFields)
+        .with_writer(writer)
+        .with_ansi(std::io::stderr().is_terminal())
+}
+
+/// Formats the fields of a text log with control characters escaped, so that a value can neither
+/// forge a line nor control the terminal.
+struct EscapedFields;
+
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escaped(&text))
+    }
+}
+
+/// Warns about lines lost since the total was `reported`, and returns the new total.
+pub fn report_lost_lines(reported: u64) -> u64 {
+    let lost = log_writer::lost();
+    if lost > reported {
+        tracing::warn!(
+            lost = lost - reported,
+            "log lines were lost: standard error is blocked or not writable"
+        );
+    }
+    lost
+}
+
+/// Validates a log filter given on the command line.
+///
+/// # Errors
+/// Returns a message for clap if the filter is invalid.
+pub fn parse_filter(text: &str) -> Result<String, String> {
+    let read = EnvFilter::try_new(text);
+    read.map(|_| text.to_owned())
+        .map_err(|error| format!("{error}; expected a filter such as info or rsc_client=debug,info"))
+}

@@ -1,0 +1,379 @@
+//! `rsc consume`: a consumer with a simulated handler.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::Context;
+use bytesize::ByteSize;
+use clap::{Args, ValueEnum};
+use rsc_client::consumer::{
+    AckMode, BoxError, Consumer, ConsumerBuilder, Declined, FailureMode, Message, Order, Shard,
+};
+use rsc_protocol::FencingToken;
+use rsc_protocol::pluralize;
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use super::delivery_log::{DeliveryLog, Key, now_us};
+use super::start_error;
+use crate::connection::ConnectionArguments;
+use crate::process::log_writer::print_line;
+use crate::process::logging::report_lost_lines;
+use crate::process::signals::Signals;
+
+/// The exit code when shards were abandoned or their release was not confirmed.
+const EXIT_UNCLEAN: u8 = 3;
+/// The delivery limit if only `--dead-letter-stream` is given.
+const DEFAULT_MAX_DELIVERIES: u64 = 5;
+
+/// Consume and acknowledge messages as a member of a consumer group.
+///
+/// The handler waits for --handler-delay and then acknowledges the message. SIGTERM or SIGINT
+/// releases all shards and exits; a second signal exits immediately.
+///
+/// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown. A shutdown is
+/// unclean if shards were abandoned (messages may be redelivered) or the coordinator did not
+/// confirm their release (they are reassigned when the lease expires).
+#[derive(Args, Clone, Debug)]
+pub struct ConsumeArguments {
+    /// Stream prefix, such as orders
+    stream: String,
+    /// Consumer group
+    group: String,
+    /// Where the coordinators and Redis are.
+    #[command(flatten)]
+    pub connection: ConnectionArguments,
+    /// Member ID, unique among running consumers; a stable ID moves fewer shards after a
+    /// crash [default: host name plus a random suffix]
+    #[arg(long, value_name = "ID")]
+    member_id: Option<String>,
+    /// Number of messages handled at the same time
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    concurrency: u32,
+    /// Which messages are handled one at a time, in order
+    #[arg(long, value_enum, default_value_t = OrderArg::Key)]
+    order: OrderArg,
+    /// Maximum number of messages read ahead per shard [default: 128, and up to 10000 while all
+    /// buffered keys are busy]
+    #[arg(long, value_name = "N")]
+    batch: Option<usize>,
+    /// Memory for messages that are read ahead or being handled
+    #[arg(long, value_name = "SIZE", default_value = "64MiB")]
+    max_buffer_bytes: ByteSize,
+    /// Maximum number of connections to each Redis node; a single server needs three
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    max_connections: usize,
+    /// How long to wait for a message before checking an idle shard again
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    block: Duration,
+    /// Simulated processing time per message
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    handler_delay: Duration,
+    /// Time after which a handler is cancelled and counts as failed
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = humantime::parse_duration)]
+    handler_timeout: Duration,
+    /// Fail every Nth message on its first delivery [default: none]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    fail_every: Option<u64>,
+    /// Delay before the first retry of a failed message; it doubles with each attempt
+    #[arg(long, value_name = "DURATION", default_value = "250ms", value_parser = humantime::parse_duration)]
+    retry_delay: Duration,
+    /// Longest delay before a failed message is retried
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    redeliver_after: Duration,
+    /// How long a handler may keep running after its shard is revoked
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    drain_timeout: Duration,
+    /// How messages are acknowledged
+    #[arg(long, value_enum, default_value_t = AckModeArg::Xack)]
+    ack_mode: AckModeArg,
+    /// Action for failed messages
+    #[arg(long, value_enum, default_value_t = FailureModeArg::RetryInPlace)]
+    failure_mode: FailureModeArg,
+    /// Maximum duration of a heartbeat long poll; 0s disables it [default: the coordinator's limit]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    max_wait: Option<Duration>,
+    /// Stream for dead letters [default: STREAM:GROUP:dlq]
+    #[arg(long, value_name = "KEY")]
+    dead_letter_stream: Option<String>,
+    /// Dead-letter a message after N failed deliveries [default: 5 with --dead-letter-stream,
+    /// otherwise retry forever]
+    #[arg(long, value_name = "N")]
+    max_deliveries: Option<u64>,
+    /// Exit after handling N messages [default: no limit]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Append deliveries, assignments and revocations to this file as JSON lines (- for standard
+    /// output); keys that are not UTF-8 appear as keyBase64
+    #[arg(long, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// Filter for logs on standard error, such as info or rsc_client=debug
+    #[arg(long, value_name = "FILTER", default_value = "info", value_parser = crate::process::logging::parse_filter)]
+    log_filter: String,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum OrderArg {
+    /// Messages with the same key; messages without a key keep shard order
+    Key,
+    /// All messages of a shard
+    Shard,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum AckModeArg {
+    /// Keep the message in the stream
+    Xack,
+    /// Like xackdel if the server supports it, otherwise like xack
+    Auto,
+    /// Delete the message once every group has acknowledged it
+    Xackdel,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum FailureModeArg {
+    /// Retry with backoff while later messages with the same key wait
+    RetryInPlace,
+    /// Continue with later messages and retry after --redeliver-after, out of order
+    LeavePending,
+    /// Like leave-pending, but release the message to the group
+    Xnack,
+}
+
+/// One line of the `--log` output.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LogLine<'a> {
+    at_us: u64,
+    event: &'static str,
+    member: &'a str,
+    shard: u32,
+    stream: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fencing_token: Option<FencingToken>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deliveries: Option<u64>,
+    #[serde(flatten)]
+    key: Option<Key<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sequence: Option<u64>,
+}
+
+impl<'a> LogLine<'a> {
+    fn for_shard(event: &'static str, shard: &'a Shard) -> Self {
+        LogLine {
+            at_us: now_us(),
+            event,
+            member: shard.member_id(),
+            shard: shard.index(),
+            stream: shard.stream_key(),
+            fencing_token: shard.fencing_token(),
+            id: None,
+            deliveries: None,
+            key: None,
+            sequence: None,
+        }
+    }
+
+    fn for_message(event: &'static str, message: &'a Message) -> Self {
+        LogLine {
+            at_us: now_us(),
+            event,
+            member: message.member_id(),
+            shard: message.shard(),
+            stream: message.stream_key(),
+            fencing_token: message.fencing_token(),
+            id: Some(message.id()),
+            deliveries: Some(message.delivery_count()),
+            key: message.field("key").or(message.key()).map(Key::new),
+            sequence: message.text("sequence").ok().and_then(|text| text.parse().ok()),
+        }
+    }
+}
+
+/// Runs `rsc consume` and returns its exit code.
+///
+/// # Errors
+/// Fails if the arguments are invalid or the command cannot continue.
+pub fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
+    super::block_on(&arguments.log_filter, consume(arguments))
+}
+
+async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
+    let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let log = tokio::select! {
+        log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
+        () = signals.next() => return Ok(ExitCode::SUCCESS),
+    };
+    let handler = Arc::new(Handler {
+        log: Arc::clone(&log),
+        delay: arguments.handler_delay,
+        fail_every: arguments.fail_every,
+        count: arguments.count,
+        attempts: AtomicU64::new(0),
+        started: AtomicU64::new(0),
+        handled: AtomicU64::new(0),
+        count_reached: Notify::new(),
+    });
+    let shared = Arc::clone(&handler);
+    let builder = builder(arguments).credentials(arguments.connection.credentials()?);
+    let starting = callbacks(builder, &log).start(move |message: Message| {
+        let handler = Arc::clone(&shared);
+        async move { handler.handle(&message).await }
+    });
+    let consumer = tokio::select! {
+        consumer = starting => consumer.map_err(start_error)?,
+        () = signals.next() => return Ok(ExitCode::SUCCESS),
+    };
+    let ended: anyhow::Result<()> = tokio::select! {
+        () = signals.next() => Ok(()),
+        () = handler.count_reached.notified() => Ok(()),
+        // The error is reported after the summary.
+        _ = log.failed() => Ok(()),
+        ended = consumer.terminated() => ended.map_err(Into::into),
+    };
+    log.begin_shutdown();
+    let stopped = tokio::select! {
+        stopped = consumer.stop() => stopped,
+        () = signals.next() => anyhow::bail!("aborted by a second signal; shards are reassigned when the lease expires"),
+    };
+    let handled = handler.handled.load(Ordering::Relaxed);
+    let (drained, abandoned) = (stopped.drained.len() as u64, stopped.abandoned.len());
+    report_lost_lines(0);
+    let (handled, drained) = (pluralize(handled, "message"), pluralize(drained, "shard"));
+    let mut summary = format!("handled {handled}; released {drained}, abandoned {abandoned}");
+    if stopped.unconfirmed {
+        summary.push_str(
+            "; release not confirmed by the coordinator, so shards are reassigned when the lease expires",
+        );
+    }
+    print_line(&summary);
+    ended?;
+    if let Some(error) = log.error() {
+        return Err(error.into());
+    }
+    Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNCLEAN) })
+}
+
+/// The message handler.
+struct Handler {
+    log: Arc<DeliveryLog>,
+    delay: Duration,
+    fail_every: Option<u64>,
+    count: Option<u64>,
+    attempts: AtomicU64,
+    started: AtomicU64,
+    handled: AtomicU64,
+    count_reached: Notify,
+}
+
+/// Frees a slot of `--count` if its handler fails or is cancelled.
+struct Slot<'a>(&'a AtomicU64);
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Handler {
+    async fn handle(&self, message: &Message) -> Result<(), BoxError> {
+        // Handlers run concurrently, so reserve a slot first to avoid exceeding `--count`.
+        let slot = Slot(&self.started);
+        let started = self.started.fetch_add(1, Ordering::Relaxed);
+        if self.count.is_some_and(|count| started >= count) {
+            return Err(Declined.into());
+        }
+        self.process(message).await?;
+        std::mem::forget(slot);
+        Ok(())
+    }
+
+    async fn process(&self, message: &Message) -> Result<(), BoxError> {
+        self.log.write(&LogLine::for_message("delivered", message)).await?;
+        if !self.delay.is_zero() {
+            tokio::time::sleep(self.delay).await;
+        }
+        let attempt = self.attempts.fetch_add(1, Ordering::Relaxed) + 1;
+        if message.delivery_count() == 1 && self.fail_every.is_some_and(|every| attempt.is_multiple_of(every))
+        {
+            self.log.write(&LogLine::for_message("failed", message)).await?;
+            return Err(BoxError::from("--fail-every"));
+        }
+        self.log.write(&LogLine::for_message("handled", message)).await?;
+        let handled = self.handled.fetch_add(1, Ordering::Relaxed) + 1;
+        if self.count.is_some_and(|count| handled >= count) {
+            self.count_reached.notify_one();
+        }
+        Ok(())
+    }
+}
+
+fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
+    let connection = &arguments.connection;
+    let mut builder = Consumer::builder()
+        .redis_settings(connection.redis("rsc-consume"))
+        .stream(&arguments.stream)
+        .group(&arguments.group)
+        .concurrency(arguments.concurrency)
+        .order(match arguments.order {
+            OrderArg::Key => Order::Key,
+            OrderArg::Shard => Order::Shard,
+        })
+        .max_buffer_bytes(usize::try_from(arguments.max_buffer_bytes.as_u64()).unwrap_or(usize::MAX))
+        .max_connections(arguments.max_connections)
+        .handler_timeout(arguments.handler_timeout)
+        .retry_delay(arguments.retry_delay)
+        .block(arguments.block)
+        .redeliver_after(arguments.redeliver_after)
+        .drain_timeout(arguments.drain_timeout)
+        .ack_mode(match arguments.ack_mode {
+            AckModeArg::Auto => AckMode::Auto,
+            AckModeArg::Xack => AckMode::Xack,
+            AckModeArg::Xackdel => AckMode::XackDel,
+        })
+        .failure_mode(match arguments.failure_mode {
+            FailureModeArg::RetryInPlace => FailureMode::RetryInPlace,
+            FailureModeArg::LeavePending => FailureMode::LeavePending,
+            FailureModeArg::Xnack => FailureMode::Xnack,
+        });
+    for url in &connection.coordinator.coordinators {
+        builder = builder.coordinator(url);
+    }
+    if let Some(path) = &connection.coordinator.coordinator_ca_file {
+        builder = builder.coordinator_ca_file(path);
+    }
+    if let Some(id) = &arguments.member_id {
+        builder = builder.member_id(id);
+    }
+    if let Some(duration) = arguments.max_wait {
+        builder = builder.max_wait(duration);
+    }
+    if let Some(messages) = arguments.batch {
+        builder = builder.batch(messages);
+    }
+    match (&arguments.dead_letter_stream, arguments.max_deliveries) {
+        (Some(key), max) => builder.dead_letter_stream(max.unwrap_or(DEFAULT_MAX_DELIVERIES), key),
+        (None, Some(max)) => builder.max_deliveries(max),
+        (None, None) => builder,
+    }
+}
+
+fn callbacks(builder: ConsumerBuilder, log: &Arc<DeliveryLog>) -> ConsumerBuilder {
+    let log_event = |event: &'static str| {
+        let log = Arc::clone(log);
+        move |shard: Shard| {
+            let log = Arc::clone(&log);
+            async move {
+                // `consume` observes the error through `DeliveryLog::failed`.
+                let _ = log.write(&LogLine::for_shard(event, &shard)).await;
+            }
+        }
+    };
+    builder.on_assigned(log_event("assigned")).on_revoked(log_event("revoked")).on_lost(log_event("lost"))
+}

@@ -1,0 +1,49 @@
+//! `rsc consume` and `rsc produce`, which expose the client library for demos and tests.
+
+pub mod consume;
+pub(crate) mod delivery_log;
+mod message_source;
+pub mod produce;
+
+use std::process::ExitCode;
+
+use anyhow::Context;
+use rsc_client::StartError;
+
+use crate::args::UsageError;
+use crate::process::logging::init_text_logging;
+use crate::process::panic;
+
+/// Sets up logging and runs `command` on a new runtime.
+fn block_on(
+    log_filter: &str,
+    command: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> anyhow::Result<ExitCode> {
+    init_text_logging(log_filter)?;
+    panic::install_hook();
+    let runtime = tokio::runtime::Runtime::new().context("failed to start the runtime")?;
+    let result = runtime.block_on(command);
+    // Do not wait for a stuck handler.
+    runtime.shutdown_background();
+    result
+}
+
+/// Converts a startup error, naming the CLI flag instead of the builder method.
+pub(crate) fn start_error(error: StartError) -> anyhow::Error {
+    let message = match error {
+        StartError::InvalidSetting { setting, reason } => {
+            let flag = match setting {
+                "bearer_token" => "token",
+                "redis" => "redis-url",
+                "trim" => "max-len",
+                setting => &setting.replace('_', "-"),
+            };
+            format!("--{flag}: {reason}")
+        }
+        StartError::CoordinatorUrl(error) => format!("--coordinator: {error}"),
+        StartError::CoordinatorTls(error) => format!("--coordinator-ca-file: {error}"),
+        StartError::TokenFile(error) => format!("--token-file: {error}"),
+        other => return other.into(),
+    };
+    UsageError::new(message).into()
+}

@@ -1,0 +1,389 @@
+//! `rsc produce`: publishes generated messages or lines from standard input.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::Args;
+use rsc_client::producer::{Message, Producer, PublishError, Published, Trim};
+use rsc_protocol::pluralize;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::delivery_log::{DeliveryLog, Key, now_us};
+use super::message_source::{Input, MessageSource, Next};
+use super::start_error;
+use crate::connection::ConnectionArguments;
+use crate::process::log_writer::print_line;
+use crate::process::logging::report_lost_lines;
+use crate::process::signals::Signals;
+
+/// Publish messages to a stream.
+///
+/// Reads one message per line from standard input, as a key and a value separated by a tab, or
+/// generates messages with --count. Each message has the fields key, sequence, sent_at (Unix
+/// microseconds), and either value (standard input) or data (generated). Failed messages are
+/// reported and never published twice. SIGTERM or SIGINT finishes the current batch and exits; a
+/// second signal exits immediately.
+///
+/// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
+/// 2 invalid arguments.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:\n  rsc produce orders --count 1000 --rate 100/s --log published.jsonl\n  \
+    printf 'customer-7\\tinvoice\\n' | rsc produce orders")]
+pub struct ProduceArguments {
+    /// Stream prefix, such as orders
+    stream: String,
+    /// Consumer group to fetch routing through; only older coordinators need one
+    group: Option<String>,
+    /// Where the coordinators and Redis are.
+    #[command(flatten)]
+    pub connection: ConnectionArguments,
+    /// Generate N messages [default: read standard input]
+    #[arg(long, value_name = "N")]
+    count: Option<u64>,
+    /// Maximum messages per second, such as 100/s [default: no limit]
+    #[arg(long, value_name = "N/s", value_parser = rate)]
+    rate: Option<f64>,
+    /// Number of keys that generated messages cycle through
+    #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..), requires = "count")]
+    keys: u64,
+    /// Size of the data field in generated messages, up to 512 MiB
+    #[arg(long, value_name = "BYTES", default_value_t = 100, requires = "count", value_parser = clap::value_parser!(u64).range(..=512 << 20))]
+    size: u64,
+    /// Sequence number of the first message
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..1 << 62))]
+    first_sequence: u64,
+    /// Maximum number of messages per batch
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    batch: u64,
+    /// Trim each shard to about N messages, even if they are unread
+    #[arg(long, value_name = "N", conflicts_with = "capacity", value_parser = max_len)]
+    max_len: Option<u64>,
+    /// Reject messages for a shard that already holds N
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    capacity: Option<u64>,
+    /// How long a message may wait for routing or for Redis to be available
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = humantime::parse_duration)]
+    publish_timeout: Duration,
+    /// How long to wait for a reply from Redis
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    command_timeout: Duration,
+    /// Append each message's outcome to this file as JSON lines (- for standard output); keys that
+    /// are not UTF-8 appear as keyBase64
+    #[arg(long, value_name = "FILE")]
+    log: Option<PathBuf>,
+    /// Filter for logs on standard error, such as info or rsc_client=debug
+    #[arg(long, value_name = "FILTER", default_value = "warn", value_parser = crate::process::logging::parse_filter)]
+    log_filter: String,
+}
+
+/// Parses a rate written as `100/s` or `100`.
+fn rate(text: &str) -> Result<f64, String> {
+    let number = text.strip_suffix("/s").unwrap_or(text);
+    match number.parse::<f64>() {
+        Ok(rate) if rate.is_finite() && rate >= 0.001 => Ok(rate),
+        _ => Err("expected at least 0.001 messages per second, such as 100/s".to_owned()),
+    }
+}
+
+fn max_len(text: &str) -> Result<u64, String> {
+    match text.parse::<u64>() {
+        Ok(0) => Err("must be at least 1".to_owned()),
+        // Redis parses the length as a signed integer.
+        Ok(messages) if i64::try_from(messages).is_err() => Err(format!("must be at most {}", i64::MAX)),
+        Ok(messages) => Ok(messages),
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// One line of the `--log` output.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct LogLine<'a> {
+    at_us: u64,
+    event: &'static str,
+    sequence: u64,
+    #[serde(flatten)]
+    key: Key<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shard: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    may_be_published: Option<bool>,
+}
+
+/// Totals for the final summary.
+#[derive(Default)]
+struct Counts {
+    published: u64,
+    failed: u64,
+    /// Failed messages that may have been published.
+    unknown: u64,
+    last_error: Option<String>,
+}
+
+/// Runs `rsc produce` and returns its exit code.
+///
+/// # Errors
+/// Fails if the arguments are invalid or the command cannot continue.
+pub fn run(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
+    super::block_on(&arguments.log_filter, produce(arguments))
+}
+
+async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
+    let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let log = tokio::select! {
+        log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
+        () = signals.next() => return Ok(interrupted_at_startup()),
+    };
+    let started = builder(arguments).credentials(arguments.connection.credentials()?).start();
+    let producer = tokio::select! {
+        started = started => started.map_err(start_error)?,
+        () = signals.next() => return Ok(interrupted_at_startup()),
+    };
+    let mut source = match arguments.count {
+        Some(count) => MessageSource::generated(count, arguments.keys, usize::try_from(arguments.size)?),
+        None => MessageSource::standard_input()?,
+    };
+    let mut counts = Counts::default();
+    let (started, mut sequence) = (Instant::now(), arguments.first_sequence);
+    let mut limiter = RateLimiter { started, rate: arguments.rate, done: 0 };
+    let mut shutdown = Shutdown { signals, log: Arc::clone(&log), is_requested: false };
+    let (mut reached_end, mut fatal_error) = (false, None);
+    while !shutdown.is_requested {
+        let next = tokio::select! {
+            next = async { source.next(limiter.due(arguments.batch).await).await } => next,
+            () = shutdown.requested() => break,
+            error = producer.fatal_error() => {
+                fatal_error = Some(error);
+                break;
+            }
+        };
+        let lines = match next {
+            Next::Lines(lines) => lines,
+            Next::End => {
+                reached_end = true;
+                break;
+            }
+            Next::Failed(reason) => {
+                counts.failed += 1;
+                counts.last_error =
+                    Some(format!("standard input: {reason}; the remaining input was not published"));
+                break;
+            }
+        };
+        limiter.done += lines.len() as u64;
+        let first = sequence;
+        sequence += lines.len() as u64;
+        let publishing = publish(&producer, &lines, first, &mut counts);
+        let Some(outcomes) = shutdown.unless_forced(publishing).await else {
+            anyhow::bail!(
+                "aborted by a second signal after publishing {} messages; another {} from sequence {first} may have been published",
+                counts.published,
+                lines.len()
+            );
+        };
+        let log_lines: Vec<LogLine<'_>> = (first..)
+            .zip(&lines)
+            .zip(&outcomes)
+            .map(|((sequence, line), outcome)| log_line(sequence, &line.key, outcome))
+            .collect();
+        let Some(written) = shutdown.unless_forced(log.write_all(&log_lines)).await else {
+            anyhow::bail!(
+                "aborted by a second signal after publishing {} messages; --log output is incomplete from sequence {first}",
+                counts.published
+            );
+        };
+        if written.is_err() {
+            break;
+        }
+    }
+    let _ = shutdown.unless_forced(producer.close()).await;
+    let seconds = started.elapsed().as_secs_f64();
+    let Counts { published, failed, unknown, last_error } = counts;
+    report_lost_lines(0);
+    let mut summary = format!(
+        "published {} in {seconds:.1} s; {failed} failed, of which {unknown} may have been published",
+        pluralize(published, "message")
+    );
+    let interrupted = shutdown.is_requested && !reached_end && !source.is_exhausted();
+    if interrupted {
+        summary.push_str(match arguments.count {
+            Some(_) => "; interrupted before reaching --count",
+            None => "; interrupted with buffered input unpublished",
+        });
+    }
+    if let Some(error) = last_error {
+        summary.push_str(&format!("\nlast error: {error}"));
+    }
+    print_line(&summary);
+    if let Some(error) = fatal_error {
+        return Err(error.into());
+    }
+    if let Some(error) = log.error() {
+        return Err(error.into());
+    }
+    Ok(if failed == 0 && !interrupted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn interrupted_at_startup() -> ExitCode {
+    print_line("interrupted before any message was published");
+    ExitCode::FAILURE
+}
+
+/// Tracks shutdown signals. The first lets the current batch finish; the second aborts.
+struct Shutdown {
+    signals: Signals,
+    log: Arc<DeliveryLog>,
+    is_requested: bool,
+}
+
+impl Shutdown {
+    async fn requested(&mut self) {
+        self.signals.next().await;
+        if !std::mem::replace(&mut self.is_requested, true) {
+            tracing::info!("shutting down after the current batch");
+        }
+        self.log.begin_shutdown();
+    }
+
+    /// Awaits a future, or returns `None` if a second signal arrives first.
+    async fn unless_forced<T>(&mut self, working: impl Future<Output = T>) -> Option<T> {
+        tokio::pin!(working);
+        loop {
+            let was_requested = self.is_requested;
+            tokio::select! {
+                done = &mut working => return Some(done),
+                () = self.requested() => {}
+            }
+            if was_requested {
+                return None;
+            }
+        }
+    }
+}
+
+/// Publishes one batch and updates `counts`.
+async fn publish(
+    producer: &Producer,
+    lines: &[Input],
+    first: u64,
+    counts: &mut Counts,
+) -> Vec<Result<Published, PublishError>> {
+    let message = |(sequence, line): (u64, &Input)| {
+        let message = Message::new(&line.key)
+            .field("key", &line.key)
+            .field("sequence", sequence.to_string())
+            .field("sent_at", now_us().to_string());
+        message.field(line.name, &line.value)
+    };
+    let messages: Vec<Message> = (first..).zip(lines).map(message).collect();
+    let outcomes = producer.publish_batch(messages).await;
+    for outcome in &outcomes {
+        match outcome {
+            Ok(_) => counts.published += 1,
+            Err(error) => {
+                counts.failed += 1;
+                counts.unknown += u64::from(error.may_be_published());
+                counts.last_error = Some(error.to_string());
+            }
+        }
+    }
+    outcomes
+}
+
+fn log_line<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, PublishError>) -> LogLine<'a> {
+    let published = outcome.as_ref().ok();
+    let error = outcome.as_ref().err();
+    LogLine {
+        at_us: now_us(),
+        event: if published.is_some() { "published" } else { "failed" },
+        sequence,
+        key: Key::new(key),
+        shard: published.map(|published| published.shard),
+        stream: published.map(|published| published.stream_key.as_str()),
+        id: published.map(|published| published.id.as_str()),
+        error: error.map(ToString::to_string),
+        may_be_published: error.map(PublishError::may_be_published),
+    }
+}
+
+const FAR_FUTURE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// Enforces `--rate`.
+struct RateLimiter {
+    started: Instant,
+    rate: Option<f64>,
+    done: u64,
+}
+
+impl RateLimiter {
+    /// Waits until a message is due, and returns how many are due, up to `max`.
+    async fn due(&self, max: u64) -> usize {
+        let due = match self.rate {
+            None => max,
+            Some(rate) => {
+                #[expect(clippy::cast_precision_loss, reason = "counts stay below 2^52")]
+                let at = Duration::try_from_secs_f64(self.done as f64 / rate).unwrap_or(Duration::MAX);
+                let at = self.started.checked_add(at).unwrap_or_else(|| self.started + FAR_FUTURE);
+                tokio::time::sleep_until(at).await;
+                let so_far = (self.started.elapsed().as_secs_f64() * rate).min(1e15);
+                #[expect(
+                    clippy::cast_possible_truncation,
+                    clippy::cast_sign_loss,
+                    reason = "the value is between 0 and 1e15"
+                )]
+                let so_far = so_far as u64;
+                (so_far + 1).saturating_sub(self.done).clamp(1, max)
+            }
+        };
+        usize::try_from(due).unwrap_or(usize::MAX)
+    }
+}
+
+fn builder(arguments: &ProduceArguments) -> rsc_client::producer::ProducerBuilder {
+    let connection = &arguments.connection;
+    let mut builder = Producer::builder()
+        .redis_settings(connection.redis("rsc-produce"))
+        .stream(&arguments.stream)
+        .publish_timeout(arguments.publish_timeout)
+        .command_timeout(arguments.command_timeout);
+    if let Some(group) = &arguments.group {
+        builder = builder.group(group);
+    }
+    for url in &connection.coordinator.coordinators {
+        builder = builder.coordinator(url);
+    }
+    if let Some(path) = &connection.coordinator.coordinator_ca_file {
+        builder = builder.coordinator_ca_file(path);
+    }
+    if let Some(messages) = arguments.max_len {
+        builder = builder.trim(Trim::max_len(messages));
+    }
+    if let Some(messages) = arguments.capacity {
+        builder = builder.capacity(messages);
+    }
+    builder
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_rates() {
+        assert_eq!(rate("100/s"), Ok(100.0));
+        assert_eq!(rate("0.5"), Ok(0.5));
+        for wrong in ["0", "-1/s", "inf", "ten", "10/m", ""] {
+            assert!(rate(wrong).is_err(), "{wrong}");
+        }
+    }
+}
