@@ -26,20 +26,37 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
   let edits = 0;
-  const dialog = new Dialog(title, [h("p", {}, text), fields.map((item) => item.element), audit.fields, plan], [
-    { text: "Show plan", run: async () => {
-      const planned = edits;
-      const result = await send({ ...audit.body(), dryRun: true });
-      if (planned !== edits) return;
-      replace(plan, show(result), result.rejection ? h("p", { class: "error" }, `The request would be rejected: ${result.rejection.message}`) : null);
-      confirm.hidden = Boolean(result.rejection);
-    } },
-    { text: action, danger: true, run: async () => {
-      const result = await send(audit.body());
-      dialog.close();
-      onDone(result);
-    } },
-  ]);
+  const dialog = new Dialog(
+    title,
+    [h("p", {}, text), fields.map((item) => item.element), audit.fields, plan],
+    [
+      {
+        text: "Show plan",
+        run: async () => {
+          const planned = edits;
+          const result = await send({ ...audit.body(), dryRun: true });
+          if (planned !== edits) return;
+          replace(
+            plan,
+            show(result),
+            result.rejection
+              ? h("p", { class: "error" }, `The request would be rejected: ${result.rejection.message}`)
+              : null,
+          );
+          confirm.hidden = Boolean(result.rejection);
+        },
+      },
+      {
+        text: action,
+        danger: true,
+        run: async () => {
+          const result = await send(audit.body());
+          dialog.close();
+          onDone(result);
+        },
+      },
+    ],
+  );
   const confirm = dialog.buttons[1];
   confirm.hidden = true;
   for (const { input } of fields) {
@@ -53,12 +70,40 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
 
 /** Opens the scale dialog. The user must preview the plan before confirming. */
 export function scale({ group, shardCount, session, tags, onDone }) {
-  const target = field("New shard count", (id) => h("input", { id, type: "number", min: 1, step: 1, value: shardCount, required: true, inputmode: "numeric" }), ["The stream ", isolated(group.stream), ` has ${plural(shardCount, "shard")} now. All of its groups change together.`]);
-  const retire = field("After removed shards are drained", (id) => h("select", { id }, h("option", { value: "KEEP" }, "keep their keys"), h("option", { value: "DELETE" }, "delete their keys")));
+  const target = field(
+    "New shard count",
+    (id) =>
+      h("input", {
+        id,
+        type: "number",
+        min: 1,
+        step: 1,
+        value: shardCount,
+        required: true,
+        inputmode: "numeric",
+      }),
+    [
+      "The stream ",
+      isolated(group.stream),
+      ` has ${plural(shardCount, "shard")} now. All of its groups change together.`,
+    ],
+  );
+  const retire = field("After removed shards are drained", (id) =>
+    h(
+      "select",
+      { id },
+      h("option", { value: "KEEP" }, "keep their keys"),
+      h("option", { value: "DELETE" }, "delete their keys"),
+    ),
+  );
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
   const endpoint = `streams/${path(group.stream)}/scale`;
-  const request = () => ({ targetShardCount: Number(target.input.value), retire: retire.input.value, ...audit.body() });
+  const request = () => ({
+    targetShardCount: Number(target.input.value),
+    retire: retire.input.value,
+    ...audit.body(),
+  });
   let planned = null;
   const preview = {
     text: "Show plan",
@@ -79,15 +124,25 @@ export function scale({ group, shardCount, session, tags, onDone }) {
     danger: true,
     run: async (dialog) => {
       const body = request();
-      if (!planned || body.targetShardCount !== planned.targetShardCount || body.retire !== planned.retire) throw new Error("The inputs have changed. Preview the plan again.");
+      if (!planned || body.targetShardCount !== planned.targetShardCount || body.retire !== planned.retire)
+        throw new Error("The inputs have changed. Preview the plan again.");
       const result = await post(endpoint, body);
       dialog.close();
       onDone();
       showWarnings(result.warnings?.filter((text) => !plan.textContent.includes(text)));
     },
   };
-  const dialog = new Dialog(["Scale stream ", isolated(group.stream)],
-    [h("p", {}, "Review the plan, then confirm the change."), target.element, retire.element, audit.fields, plan], [preview, confirm]);
+  const dialog = new Dialog(
+    ["Scale stream ", isolated(group.stream)],
+    [
+      h("p", {}, "Review the plan, then confirm the change."),
+      target.element,
+      retire.element,
+      audit.fields,
+      plan,
+    ],
+    [preview, confirm],
+  );
   const change = dialog.buttons[1];
   change.hidden = true;
   for (const input of [target.input, retire.input]) {
@@ -106,18 +161,37 @@ export function warnings(result) {
 
 /** Shows the warnings of a completed change. */
 function showWarnings(texts) {
-  if (texts?.length) new Dialog("The change was made", warnings({ warnings: texts }), []).element.querySelector(".cancel").textContent = "Close";
+  if (texts?.length)
+    new Dialog("The change was made", warnings({ warnings: texts }), []).element.querySelector(
+      ".cancel",
+    ).textContent = "Close";
 }
 
 /** Renders the consumer groups that would block a migration. */
 function blockers(rows) {
   if (!rows?.length) return null;
-  return h("div", { class: "error" }, rows.map((row) => {
-    const backlog = `${row.recordsIsAtLeast ? "at least " : ""}${plural(row.records, "message")} left in ${shards(row.shards.map((item) => item.shardIndex))}`;
-    return h("p", {}, row.coordinated
-      ? ["The migration would stall: ", isolated(row.consumerGroup), ` has no consumers and ${backlog}. Start a consumer, or delete the group and run XGROUP DESTROY on these shards.`]
-      : ["The migration would wait for the unmanaged group ", isolated(row.consumerGroup), ` to read the ${backlog}. If it has no consumers, run XGROUP DESTROY on these shards.`]);
-  }));
+  return h(
+    "div",
+    { class: "error" },
+    rows.map((row) => {
+      const backlog = `${row.recordsIsAtLeast ? "at least " : ""}${plural(row.records, "message")} left in ${shards(row.shards.map((item) => item.shardIndex))}`;
+      return h(
+        "p",
+        {},
+        row.coordinated
+          ? [
+              "The migration would stall: ",
+              isolated(row.consumerGroup),
+              ` has no consumers and ${backlog}. Start a consumer, or delete the group and run XGROUP DESTROY on these shards.`,
+            ]
+          : [
+              "The migration would wait for the unmanaged group ",
+              isolated(row.consumerGroup),
+              ` to read the ${backlog}. If it has no consumers, run XGROUP DESTROY on these shards.`,
+            ],
+      );
+    }),
+  );
 }
 
 function showPlan(result, tags) {
@@ -126,50 +200,150 @@ function showPlan(result, tags) {
   const rows = [
     ["Shards", `${count(result.fromShardCount)} → ${count(result.targetShardCount)}`],
     result.addedShards.length ? ["Created", ranges(indexes(result.addedShards))] : null,
-    result.shardsToDrain.length ? ["Drained and removed", `${ranges(indexes(result.shardsToDrain))} (${result.retire === "DELETE" ? "keys are deleted" : "keys are kept"})`] : null,
-    ["Partition keys moved", `${Math.round(result.keysChangingShard * 1000) / 10} %: ${result.ordered ? "clients that support key order keep it. Producers cannot be listed, so check their clients" : "message order is not preserved for these keys"}`],
+    result.shardsToDrain.length
+      ? [
+          "Drained and removed",
+          `${ranges(indexes(result.shardsToDrain))} (${result.retire === "DELETE" ? "keys are deleted" : "keys are kept"})`,
+        ]
+      : null,
+    [
+      "Partition keys moved",
+      `${Math.round(result.keysChangingShard * 1000) / 10} %: ${result.ordered ? "clients that support key order keep it. Producers cannot be listed, so check their clients" : "message order is not preserved for these keys"}`,
+    ],
     ["Producers may use the old count for", duration(result.producerCacheWaitMs)],
     ["Groups", result.affectedConsumerGroups.map((item, at) => [at ? ", " : "", isolated(item)])],
   ].filter(Boolean);
   const groups = result.groups.map((item) => {
     const members = Object.entries(item.shardsPerMember);
-    return h("div", {}, h("p", {}, h("span", { class: "name" }, item.consumerGroup), `: ${plural(item.moves.length, "shard moves", "shards move")}`, members.length ? "; shards per member afterwards:" : "; no consumers"),
-      h("ul", { class: "inline" }, members.slice(0, MAX_MEMBERS).map(([id, number]) => h("li", {}, chip(tags, id), " ", isolated(id), ` ${count(number)}`)), members.length > MAX_MEMBERS ? h("li", {}, `and ${plural(members.length - MAX_MEMBERS, "more member")}`) : null));
+    return h(
+      "div",
+      {},
+      h(
+        "p",
+        {},
+        h("span", { class: "name" }, item.consumerGroup),
+        `: ${plural(item.moves.length, "shard moves", "shards move")}`,
+        members.length ? "; shards per member afterwards:" : "; no consumers",
+      ),
+      h(
+        "ul",
+        { class: "inline" },
+        members
+          .slice(0, MAX_MEMBERS)
+          .map(([id, number]) => h("li", {}, chip(tags, id), " ", isolated(id), ` ${count(number)}`)),
+        members.length > MAX_MEMBERS
+          ? h("li", {}, `and ${plural(members.length - MAX_MEMBERS, "more member")}`)
+          : null,
+      ),
+    );
   });
   return [
     h("h3", {}, "Plan"),
-    result.refusals?.length ? h("div", { class: "error" }, h("p", {}, "The request would be rejected:"), h("ul", {}, result.refusals.map((text) => h("li", {}, text)))) : null,
-    same ? h("p", { class: "error" }, "The stream already has this many shards.") : [blockers(result.blockedBy), warnings(result), h("dl", { class: "pairs" }, rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)])), groups],
+    result.refusals?.length
+      ? h(
+          "div",
+          { class: "error" },
+          h("p", {}, "The request would be rejected:"),
+          h(
+            "ul",
+            {},
+            result.refusals.map((text) => h("li", {}, text)),
+          ),
+        )
+      : null,
+    same
+      ? h("p", { class: "error" }, "The stream already has this many shards.")
+      : [
+          blockers(result.blockedBy),
+          warnings(result),
+          h(
+            "dl",
+            { class: "pairs" },
+            rows.map(([name, text]) => [h("dt", {}, name), h("dd", {}, text)]),
+          ),
+          groups,
+        ],
   ];
 }
 
 export function rollBack({ group, migration, session, onDone }) {
   const audit = auditFields(session);
-  new Dialog(["Roll back the migration of ", isolated(group.stream)], [
-    SWITCHES[migration.kind] ? h("p", {}, "The stream returns to its former mode. No messages are lost.") : h("p", {}, `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `, isolated(group.stream), `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`),
-    h("p", { class: "muted" }, "Migration ", h("span", { class: "name" }, migration.reshardingId), ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the migration completes.`),
-    blockers(migration.rollbackBlockedBy),
-    audit.fields,
-  ], [{ text: "Roll back", danger: true, run: async (dialog) => {
-    const result = await post(adminPath(group, "migrations", migration.reshardingId, "rollback"), audit.body());
-    dialog.close();
-    onDone();
-    showWarnings(result.warnings);
-  } }]);
+  new Dialog(
+    ["Roll back the migration of ", isolated(group.stream)],
+    [
+      SWITCHES[migration.kind]
+        ? h("p", {}, "The stream returns to its former mode. No messages are lost.")
+        : h(
+            "p",
+            {},
+            `Producers go back to ${plural(migration.fromShardCount, "shard")} in every group of `,
+            isolated(group.stream),
+            `; ${migration.toShardCount > migration.fromShardCount ? "the added shards are drained and removed" : "the shards being removed are kept"}. No messages are lost.`,
+          ),
+      h(
+        "p",
+        { class: "muted" },
+        "Migration ",
+        h("span", { class: "name" }, migration.reshardingId),
+        ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the migration completes.`,
+      ),
+      blockers(migration.rollbackBlockedBy),
+      audit.fields,
+    ],
+    [
+      {
+        text: "Roll back",
+        danger: true,
+        run: async (dialog) => {
+          const result = await post(
+            adminPath(group, "migrations", migration.reshardingId, "rollback"),
+            audit.body(),
+          );
+          dialog.close();
+          onDone();
+          showWarnings(result.warnings);
+        },
+      },
+    ],
+  );
 }
 
 export function evict({ group, member, remainingMembers, session, tags, onDone }) {
   const audit = auditFields(session);
   const owned = [...new Set([...member.reads, ...member.draining])].sort((a, b) => a - b);
-  new Dialog(["Evict a member of ", isolated(group.name), " of ", isolated(group.stream)], [
-    h("p", {}, chip(tags, member.id), " ", h("strong", { class: "name" }, member.id), " is fenced immediately. ", owned.length ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be on hold until its lease expires, then ${remainingMembers ? "reassigned" : "unowned until a consumer joins"}.` : "It owns no shards."),
-    h("p", { class: "muted" }, "The member can rejoin, which may end the hold early. Stop its process if it ignores fencing or must not rejoin."),
-    audit.fields,
-  ], [{ text: "Evict", danger: true, run: async (dialog) => {
-    await remove(adminPath(group, "members", member.id), audit.body());
-    dialog.close();
-    onDone();
-  } }]);
+  new Dialog(
+    ["Evict a member of ", isolated(group.name), " of ", isolated(group.stream)],
+    [
+      h(
+        "p",
+        {},
+        chip(tags, member.id),
+        " ",
+        h("strong", { class: "name" }, member.id),
+        " is fenced immediately. ",
+        owned.length
+          ? `Its ${plural(owned.length, "shard")} (${ranges(owned)}) will be on hold until its lease expires, then ${remainingMembers ? "reassigned" : "unowned until a consumer joins"}.`
+          : "It owns no shards.",
+      ),
+      h(
+        "p",
+        { class: "muted" },
+        "The member can rejoin, which may end the hold early. Stop its process if it ignores fencing or must not rejoin.",
+      ),
+      audit.fields,
+    ],
+    [
+      {
+        text: "Evict",
+        danger: true,
+        run: async (dialog) => {
+          await remove(adminPath(group, "members", member.id), audit.body());
+          dialog.close();
+          onDone();
+        },
+      },
+    ],
+  );
 }
 
 /** Opens the repair dialog with the coordinator's plan for the stream. */
@@ -178,36 +352,102 @@ export function repair({ group, session, onDone }) {
   const endpoint = `streams/${path(group.stream)}/repair`;
   const plan = h("div", { class: "plan", "aria-live": "polite" });
   const indexes = (list) => shards(list.map((item) => item.shardIndex));
-  new Dialog(["Repair the shards of ", isolated(group.stream)], [
-    h("p", {}, "Missing keys and Redis consumer groups are recreated for every group of the stream. A recreated group starts at the beginning of the shard, so no message is skipped, but messages may be processed again."),
-    audit.fields, plan,
-  ], [{ text: "Show plan", run: async () => {
-    const { createdShards, groups } = await post(endpoint, { ...audit.body(), dryRun: true });
-    replace(plan, createdShards.length ? h("p", {}, `Recreate ${indexes(createdShards)}, empty.`) : null,
-      groups.map((row) => h("p", {}, "Recreate ", isolated(row.consumerGroup), ` on ${indexes(row.shards)}, with ${plural(row.messages, "message")} to read.`)),
-      groups.length ? null : h("p", {}, "Nothing is missing."));
-  } }, { text: "Repair", danger: true, run: async (dialog) => {
-    await post(endpoint, audit.body());
-    dialog.close();
-    onDone();
-  } }]);
+  new Dialog(
+    ["Repair the shards of ", isolated(group.stream)],
+    [
+      h(
+        "p",
+        {},
+        "Missing keys and Redis consumer groups are recreated for every group of the stream. A recreated group starts at the beginning of the shard, so no message is skipped, but messages may be processed again.",
+      ),
+      audit.fields,
+      plan,
+    ],
+    [
+      {
+        text: "Show plan",
+        run: async () => {
+          const { createdShards, groups } = await post(endpoint, { ...audit.body(), dryRun: true });
+          replace(
+            plan,
+            createdShards.length ? h("p", {}, `Recreate ${indexes(createdShards)}, empty.`) : null,
+            groups.map((row) =>
+              h(
+                "p",
+                {},
+                "Recreate ",
+                isolated(row.consumerGroup),
+                ` on ${indexes(row.shards)}, with ${plural(row.messages, "message")} to read.`,
+              ),
+            ),
+            groups.length ? null : h("p", {}, "Nothing is missing."),
+          );
+        },
+      },
+      {
+        text: "Repair",
+        danger: true,
+        run: async (dialog) => {
+          await post(endpoint, audit.body());
+          dialog.close();
+          onDone();
+        },
+      },
+    ],
+  );
 }
 
 export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
   const audit = auditFields(session);
-  const name = textField(["Type the group name, ", isolated(group.name)], "", { required: true, spellcheck: "false" });
+  const name = textField(["Type the group name, ", isolated(group.name)], "", {
+    required: true,
+    spellcheck: "false",
+  });
   const force = checkField("Force deletion despite live members, a running migration or corrupt metadata");
-  new Dialog(["Delete the group ", isolated(group.name), " of ", isolated(group.stream)], [
-    h("p", {}, "The group ", h("strong", { class: "name" }, group.name), " of ", h("strong", { class: "name" }, group.stream), " is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed."),
-    liveMembers ? h("p", {}, badge(plural(liveMembers, "live member"), "bad"), " They stop after their next heartbeat.") : null,
-    backlog?.lag || backlog?.pending ? h("p", { class: "error" }, `The group leaves ${backlog.lagIsEstimate ? "about " : ""}${plural(backlog.lag + backlog.pending, "unprocessed message")}.`) : null,
-    name.element, force.element, audit.fields,
-  ], [{ text: "Delete group", danger: true, run: async (dialog) => {
-    // Compare escaped names, because invisible characters cannot be typed.
-    if (escapeInvisible(name.input.value) !== escapeInvisible(group.name)) throw new Error("The name does not match the group.");
-    await remove(adminPath(group), { ...audit.body(), force: force.input.checked });
-    dialog.close();
-    onDone();
-  } }]);
+  new Dialog(
+    ["Delete the group ", isolated(group.name), " of ", isolated(group.stream)],
+    [
+      h(
+        "p",
+        {},
+        "The group ",
+        h("strong", { class: "name" }, group.name),
+        " of ",
+        h("strong", { class: "name" }, group.stream),
+        " is deleted and its members stop reading. Messages are kept. The Redis consumer group also remains, and its backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed.",
+      ),
+      liveMembers
+        ? h(
+            "p",
+            {},
+            badge(plural(liveMembers, "live member"), "bad"),
+            " They stop after their next heartbeat.",
+          )
+        : null,
+      backlog?.lag || backlog?.pending
+        ? h(
+            "p",
+            { class: "error" },
+            `The group leaves ${backlog.lagIsEstimate ? "about " : ""}${plural(backlog.lag + backlog.pending, "unprocessed message")}.`,
+          )
+        : null,
+      name.element,
+      force.element,
+      audit.fields,
+    ],
+    [
+      {
+        text: "Delete group",
+        danger: true,
+        run: async (dialog) => {
+          // Compare escaped names, because invisible characters cannot be typed.
+          if (escapeInvisible(name.input.value) !== escapeInvisible(group.name))
+            throw new Error("The name does not match the group.");
+          await remove(adminPath(group), { ...audit.body(), force: force.input.checked });
+          dialog.close();
+          onDone();
+        },
+      },
+    ],
+  );
 }
-

@@ -78,7 +78,11 @@ export async function responseError(response, method) {
 async function send(method, endpoint, body, { signal, ignoreUnauthorized = false } = {}) {
   // The browser would remove the segment and send the request to another resource.
   if (/(^|\/)\.\.?(\/|$)/.test(endpoint.split("?")[0])) {
-    throw new ApiError(400, { errorCode: "INVALID_REQUEST", message: "no URL can address the name . or .." }, null);
+    throw new ApiError(
+      400,
+      { errorCode: "INVALID_REQUEST", message: "no URL can address the name . or .." },
+      null,
+    );
   }
   const signals = [AbortSignal.timeout(TIMEOUT_MS)];
   if (signal) signals.push(signal);
@@ -86,7 +90,11 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
   try {
     response = await fetch(url(endpoint), {
       method,
-      headers: { ...headers(), accept: "application/json", ...(body ? { "content-type": "application/json" } : {}) },
+      headers: {
+        ...headers(),
+        accept: "application/json",
+        ...(body ? { "content-type": "application/json" } : {}),
+      },
       body: body ? JSON.stringify(body) : undefined,
       cache: "no-store",
       credentials: "omit",
@@ -101,9 +109,16 @@ async function send(method, endpoint, body, { signal, ignoreUnauthorized = false
       if (error.status === 401 && !ignoreUnauthorized) unauthorizedHandler();
       throw error;
     }
-    const message = error.name === "TimeoutError" ? `timed out after ${TIMEOUT_MS / 1000} s` : "the coordinator is unreachable";
+    const message =
+      error.name === "TimeoutError"
+        ? `timed out after ${TIMEOUT_MS / 1000} s`
+        : "the coordinator is unreachable";
     const suffix = method === "GET" ? "" : UNKNOWN_OUTCOME;
-    throw new ApiError(0, { errorCode: "NO_ANSWER", message: message + suffix, inDoubt: method !== "GET" }, null);
+    throw new ApiError(
+      0,
+      { errorCode: "NO_ANSWER", message: message + suffix, inDoubt: method !== "GET" },
+      null,
+    );
   }
 }
 
@@ -114,9 +129,10 @@ export function get(endpoint, options) {
 /** Fetches all pages of a list and concatenates their arrays. */
 export async function getAll(endpoint, options) {
   const all = {};
-  for (let after = ""; after !== null; ) {
+  for (let after = ""; after !== null;) {
     const { next, ...page } = await get(`${endpoint}?limit=${PAGE_SIZE}${after}`, options);
-    for (const [name, value] of Object.entries(page)) all[name] = Array.isArray(value) ? (all[name] ?? []).concat(value) : value;
+    for (const [name, value] of Object.entries(page))
+      all[name] = Array.isArray(value) ? (all[name] ?? []).concat(value) : value;
     after = typeof next === "string" ? `&after=${encodeURIComponent(next)}` : null;
   }
   return all;

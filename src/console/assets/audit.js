@@ -6,7 +6,14 @@ import { count, isKnown, time } from "./format.js";
 import { PollStatus } from "./live.js";
 
 const PAGE_SIZE = 50;
-const KINDS = { DONE: "good", PLANNED: "", REFUSED: "bad", FAILED: "bad", UNKNOWN: "busy", UNANSWERED: "busy" };
+const KINDS = {
+  DONE: "good",
+  PLANNED: "",
+  REFUSED: "bad",
+  FAILED: "bad",
+  UNKNOWN: "busy",
+  UNANSWERED: "busy",
+};
 const REFRESH_MS = 5_000;
 
 export class AuditPage {
@@ -15,7 +22,14 @@ export class AuditPage {
     this.note = h("p", { class: "muted" });
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
-    this.element = h("div", {}, h("div", { class: "page-head" }, h("h1", {}, "Audit")), this.note, this.list, this.pager);
+    this.element = h(
+      "div",
+      {},
+      h("div", { class: "page-head" }, h("h1", {}, "Audit")),
+      this.note,
+      this.list,
+      this.pager,
+    );
     this.pages = [null];
     this.polling = new PollStatus();
   }
@@ -49,13 +63,49 @@ export class AuditPage {
     const renderKey = JSON.stringify(response);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
-    replace(this.note, response.sink === "redis" ? "Entries of all instances, from Redis." : "Recent entries of this instance only; see the logs for the rest (audit.sink).");
-    const rows = response.entries.map((row) => (row.entry ? this.row(row.entry) : [row.id, "", "", h("span", { class: "error" }, `cannot be read: ${row.unreadable ?? ""}`), "", ""]));
-    replace(this.list, rows.length ? table("Audit trail", ["Time", "User", "Action", "Reason", "Outcome", "Change"], rows, { class: "cards audit" }) : h("p", { class: "placeholder" }, response.sink === "redis" ? "Nothing has been changed." : "Nothing has been changed through this instance."));
+    replace(
+      this.note,
+      response.sink === "redis"
+        ? "Entries of all instances, from Redis."
+        : "Recent entries of this instance only; see the logs for the rest (audit.sink).",
+    );
+    const rows = response.entries.map((row) =>
+      row.entry
+        ? this.row(row.entry)
+        : [row.id, "", "", h("span", { class: "error" }, `cannot be read: ${row.unreadable ?? ""}`), "", ""],
+    );
+    replace(
+      this.list,
+      rows.length
+        ? table("Audit trail", ["Time", "User", "Action", "Reason", "Outcome", "Change"], rows, {
+            class: "cards audit",
+          })
+        : h(
+            "p",
+            { class: "placeholder" },
+            response.sink === "redis"
+              ? "Nothing has been changed."
+              : "Nothing has been changed through this instance.",
+          ),
+    );
     replace(this.pager, [
-      button("Newest", () => { this.pages = [null]; this.load(); }, { disabled: this.pages.length === 1, "data-key": "audit-newest" }),
+      button(
+        "Newest",
+        () => {
+          this.pages = [null];
+          this.load();
+        },
+        { disabled: this.pages.length === 1, "data-key": "audit-newest" },
+      ),
       h("span", {}, `page ${count(this.pages.length)}`),
-      button("Older", () => { this.pages.push(response.next); this.load(); }, { disabled: !response.next, "data-key": "audit-older" }),
+      button(
+        "Older",
+        () => {
+          this.pages.push(response.next);
+          this.load();
+        },
+        { disabled: !response.next, "data-key": "audit-older" },
+      ),
     ]);
   }
 
@@ -63,11 +113,32 @@ export class AuditPage {
     const user = entry.user ?? (entry.requestedBy ? null : "anonymous");
     return [
       time(entry.at),
-      [user ? h("strong", { class: "name" }, user) : null, entry.requestedBy && entry.requestedBy !== entry.user ? h("small", {}, entry.user ? "for " : "", entry.requestedBy) : null, entry.address ? h("small", { class: "address" }, entry.address) : null],
-      [h("strong", {}, entry.action.replaceAll("_", " ")), entry.dryRun ? [" ", badge("dry run")] : null, h("small", { class: "name path", title: `${entry.method} ${entry.path}` }, readable(entry.path))],
+      [
+        user ? h("strong", { class: "name" }, user) : null,
+        entry.requestedBy && entry.requestedBy !== entry.user
+          ? h("small", {}, entry.user ? "for " : "", entry.requestedBy)
+          : null,
+        entry.address ? h("small", { class: "address" }, entry.address) : null,
+      ],
+      [
+        h("strong", {}, entry.action.replaceAll("_", " ")),
+        entry.dryRun ? [" ", badge("dry run")] : null,
+        h("small", { class: "name path", title: `${entry.method} ${entry.path}` }, readable(entry.path)),
+      ],
       entry.reason ?? h("span", { class: "muted" }, "none given"),
-      [badge(entry.outcome, KINDS[entry.outcome]), entry.message ? h("small", { class: "why" }, entry.message) : null, h("small", { title: `request ${entry.requestId}, instance ${entry.instanceId}` }, entry.status ? `HTTP ${entry.status}` : "no response")],
-      [isKnown(entry.before) ? change("before", entry.before) : null, isKnown(entry.after) ? change("after", entry.after) : null],
+      [
+        badge(entry.outcome, KINDS[entry.outcome]),
+        entry.message ? h("small", { class: "why" }, entry.message) : null,
+        h(
+          "small",
+          { title: `request ${entry.requestId}, instance ${entry.instanceId}` },
+          entry.status ? `HTTP ${entry.status}` : "no response",
+        ),
+      ],
+      [
+        isKnown(entry.before) ? change("before", entry.before) : null,
+        isKnown(entry.after) ? change("after", entry.after) : null,
+      ],
     ];
   }
 

@@ -20,9 +20,21 @@ class Chart {
     this.unit = unit;
     this.series = series.map((name) => ({ name, points: [] }));
     this.value = h("span", { class: "chart-value" }, UNKNOWN);
-    this.drawing = svg("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, class: "chart", role: "img", preserveAspectRatio: "none", "aria-label": title });
+    this.drawing = svg("svg", {
+      viewBox: `0 0 ${WIDTH} ${HEIGHT}`,
+      class: "chart",
+      role: "img",
+      preserveAspectRatio: "none",
+      "aria-label": title,
+    });
     this.scale = h("small", { class: "chart-scale" });
-    this.element = h("figure", { class: "chart-box" }, h("figcaption", {}, h("span", {}, title), this.value), this.drawing, this.scale);
+    this.element = h(
+      "figure",
+      { class: "chart-box" },
+      h("figcaption", {}, h("span", {}, title), this.value),
+      this.drawing,
+      this.scale,
+    );
   }
 
   add(at, values, text) {
@@ -38,7 +50,9 @@ class Chart {
     const points = this.series[0].points;
     const first = points[0].at;
     const span = Math.max(30_000, points[points.length - 1].at - first);
-    const known = this.series.flatMap((item) => item.points.map((point) => point.value)).filter((value) => value !== null);
+    const known = this.series
+      .flatMap((item) => item.points.map((point) => point.value))
+      .filter((value) => value !== null);
     const max = Math.max(0, ...known);
     // Avoid a zero-height scale when all values are 0.
     const top = Math.max(1, max);
@@ -49,12 +63,21 @@ class Chart {
       let path = "";
       let previous = null;
       for (const point of item.points) {
-        if (point.value !== null) path += `${previous === null ? "M" : "L"}${x(point.at).toFixed(1)} ${y(point.value).toFixed(1)}`;
+        if (point.value !== null)
+          path += `${previous === null ? "M" : "L"}${x(point.at).toFixed(1)} ${y(point.value).toFixed(1)}`;
         previous = point.value;
       }
       const last = item.points[item.points.length - 1];
       drawn.push(svg("path", { d: path, class: `line line-${number}` }));
-      if (last.value !== null) drawn.push(svg("circle", { cx: x(last.at).toFixed(1), cy: y(last.value).toFixed(1), r: 2.5, class: `dot dot-${number}` }));
+      if (last.value !== null)
+        drawn.push(
+          svg("circle", {
+            cx: x(last.at).toFixed(1),
+            cy: y(last.value).toFixed(1),
+            r: 2.5,
+            class: `dot dot-${number}`,
+          }),
+        );
     });
     replace(this.drawing, drawn);
     const label = !known.length ? "no data" : max === 0 ? "always 0" : `up to ${rounded(max)}${this.unit}`;
@@ -80,9 +103,17 @@ export class Charts {
     const at = performance.now() - (total ? flow.sampleAgeMs : 0);
     this.lag.add(at, [total?.lag ?? null], lagText(total));
     this.pending.add(at, [total?.pending ?? null], count(total?.pending));
-    const counters = (sum) => (Number.isInteger(sum?.entriesAdded) ? [sum.entriesAdded, sum.entriesAdded - sum.lag] : null);
-    const [now, before] = [counters(total), flow.shards?.length === previous?.shards?.length ? counters(previous?.total) : null];
-    const rates = [0, 1].map((item) => (now && before && now[item] >= before[item] ? (now[item] - before[item]) / ((at - previous.at) / 1000) : null));
+    const counters = (sum) =>
+      Number.isInteger(sum?.entriesAdded) ? [sum.entriesAdded, sum.entriesAdded - sum.lag] : null;
+    const [now, before] = [
+      counters(total),
+      flow.shards?.length === previous?.shards?.length ? counters(previous?.total) : null,
+    ];
+    const rates = [0, 1].map((item) =>
+      now && before && now[item] >= before[item]
+        ? (now[item] - before[item]) / ((at - previous.at) / 1000)
+        : null,
+    );
     if (previous) this.rate.add(at, rates, `${rounded(rates[0])} written, ${rounded(rates[1])} read`);
     this.previous = { ...flow, total, at };
   }

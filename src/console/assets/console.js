@@ -51,8 +51,15 @@ function route() {
     decoded = [];
   }
   const isGroup = pageName === "group" && decoded.length === 2;
-  const next = isGroup ? new GroupPage({ stream: decoded[0], name: decoded[1], session }) : createPage(pageName);
-  for (const link of document.querySelectorAll("nav a")) setAttribute(link, "aria-current", link.dataset.page === (isGroup ? "" : pageName || "overview") ? "page" : null);
+  const next = isGroup
+    ? new GroupPage({ stream: decoded[0], name: decoded[1], session })
+    : createPage(pageName);
+  for (const link of document.querySelectorAll("nav a"))
+    setAttribute(
+      link,
+      "aria-current",
+      link.dataset.page === (isGroup ? "" : pageName || "overview") ? "page" : null,
+    );
   const moved = currentHash !== "" && currentHash !== location.hash;
   currentHash = location.hash || "#/";
   show(next);
@@ -108,7 +115,11 @@ function showState() {
   const element = byId("live");
   const banner = byId("banner");
   if (!session) return;
-  const { live: isLive, since: startedAt, reason } = state.live && page?.polling?.outage ? { live: false, ...page.polling.outage } : state;
+  const {
+    live: isLive,
+    since: startedAt,
+    reason,
+  } = state.live && page?.polling?.outage ? { live: false, ...page.polling.outage } : state;
   if (isLive) {
     setAttribute(element, "data-live", "yes");
     setText(element, "live");
@@ -125,7 +136,12 @@ function showState() {
   document.body.classList.add("stale");
   if (banner.hidden) {
     banner.hidden = false;
-    replace(banner, h("strong", {}, "Not live"), h("span", { "aria-hidden": "true", id: "banner-since" }), h("span", { id: "banner-why" }));
+    replace(
+      banner,
+      h("strong", {}, "Not live"),
+      h("span", { "aria-hidden": "true", id: "banner-since" }),
+      h("span", { id: "banner-why" }),
+    );
   }
   setText(byId("banner-since"), ` for ${duration(since)}, trying again.`);
   setText(byId("banner-why"), reason ? ` Data may be stale: ${reason}.` : " Data may be stale.");

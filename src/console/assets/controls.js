@@ -10,74 +10,153 @@ import { auditFields } from "./actions.js";
 export function controlBadges({ controls }, kind = "") {
   const pauses = controls?.pauses ?? [];
   const isWhole = pauses.some((pause) => !pause.shards && !pause.resumed);
-  return [pauses.length ? badge(isWhole ? "paused" : "partly paused", `${kind} off`) : null, controls?.seek ? badge("seeking", `${kind} busy`) : null];
+  return [
+    pauses.length ? badge(isWhole ? "paused" : "partly paused", `${kind} off`) : null,
+    controls?.seek ? badge("seeking", `${kind} busy`) : null,
+  ];
 }
 
 function shardsField() {
-  const { input, element } = textField("Shards", "", { pattern: " *\\d{1,9}( *, *\\d{1,9})* *" }, "Indexes, separated by commas. Leave empty for all shards.");
+  const { input, element } = textField(
+    "Shards",
+    "",
+    { pattern: " *\\d{1,9}( *, *\\d{1,9})* *" },
+    "Indexes, separated by commas. Leave empty for all shards.",
+  );
   return { input, element, value: () => (input.value ? input.value.split(",").map(Number) : null) };
 }
 
 function durationField(label, ms, unitMs, hint) {
-  const { input, element } = field(label, (id) => h("input", { id, type: "number", min: 0, step: "any", value: ms ? ms / unitMs : "" }), hint);
+  const { input, element } = field(
+    label,
+    (id) => h("input", { id, type: "number", min: 0, step: "any", value: ms ? ms / unitMs : "" }),
+    hint,
+  );
   return { element, value: () => (input.value === "" ? null : Math.round(Number(input.value) * unitMs)) };
 }
 
 /** Opens a dialog that sends `body()` to one of the group's endpoints. */
 function open({ group, session, onDone }, { title, text, content, endpoint, body, send = post }) {
   const audit = auditFields(session);
-  new Dialog([`${title} `, isolated(group.name)], [h("p", {}, text), content, audit.fields], [{ text: title, run: async (dialog) => {
-    await send(adminPath(group, endpoint), { ...body(), ...audit.body() });
-    dialog.close();
-    onDone();
-  } }]);
+  new Dialog(
+    [`${title} `, isolated(group.name)],
+    [h("p", {}, text), content, audit.fields],
+    [
+      {
+        text: title,
+        run: async (dialog) => {
+          await send(adminPath(group, endpoint), { ...body(), ...audit.body() });
+          dialog.close();
+          onDone();
+        },
+      },
+    ],
+  );
 }
 
 export function settings(context, controls = {}) {
   const hint = "Leave empty to use the coordinator's value.";
   const lease = durationField("Lease in seconds", controls.memberLeaseTtlMs, 1_000, hint);
   const timeout = durationField("Rebalance timeout in seconds", controls.rebalanceTimeoutMs, 1_000, hint);
-  open(context, { title: "Configure", text: "A shorter lease replaces a crashed consumer sooner, but tolerates shorter outages of the coordinator and Redis.", content: [lease.element, timeout.element], endpoint: "settings", body: () => ({ memberLeaseTtlMs: lease.value(), rebalanceTimeoutMs: timeout.value(), reset: true }) });
+  open(context, {
+    title: "Configure",
+    text: "A shorter lease replaces a crashed consumer sooner, but tolerates shorter outages of the coordinator and Redis.",
+    content: [lease.element, timeout.element],
+    endpoint: "settings",
+    body: () => ({ memberLeaseTtlMs: lease.value(), rebalanceTimeoutMs: timeout.value(), reset: true }),
+  });
 }
 
 export function pause(context) {
   const shards = shardsField();
   const length = durationField("Duration in minutes", null, 60_000, "Leave empty to pause until resumed.");
-  open(context, { title: "Pause", text: "Consumers finish the messages in flight and stay connected. Producers are not affected.", content: [shards.element, length.element], endpoint: "pause", body: () => ({ shards: shards.value(), durationMs: length.value() }) });
+  open(context, {
+    title: "Pause",
+    text: "Consumers finish the messages in flight and stay connected. Producers are not affected.",
+    content: [shards.element, length.element],
+    endpoint: "pause",
+    body: () => ({ shards: shards.value(), durationMs: length.value() }),
+  });
 }
 
 export function resume(context) {
   const shards = shardsField();
-  open(context, { title: "Resume", text: "Consumers continue where they stopped.", content: shards.element, endpoint: "resume", body: () => ({ shards: shards.value() }) });
+  open(context, {
+    title: "Resume",
+    text: "Consumers continue where they stopped.",
+    content: shards.element,
+    endpoint: "resume",
+    body: () => ({ shards: shards.value() }),
+  });
 }
 
 export function cancelSeek(context) {
-  open(context, { title: "Stop the seek of", text: "Cursors that have already moved stay there.", endpoint: "seek", send: remove, body: () => ({}) });
+  open(context, {
+    title: "Stop the seek of",
+    text: "Cursors that have already moved stay there.",
+    endpoint: "seek",
+    send: remove,
+    body: () => ({}),
+  });
 }
 
 /** Opens the seek dialog. The user must preview the effect before confirming. */
 export function seek({ group, session, onDone }) {
-  const position = textField("Position", "", { required: true, spellcheck: "false" }, "earliest, latest, a time such as 2026-01-31T12:00:00Z, or a message ID.");
+  const position = textField(
+    "Position",
+    "",
+    { required: true, spellcheck: "false" },
+    "earliest, latest, a time such as 2026-01-31T12:00:00Z, or a message ID.",
+  );
   const shards = shardsField();
   const audit = auditFields(session);
   const plan = h("div", { class: "plan", "aria-live": "polite" });
   const selection = () => ({ to: position.input.value.trim(), shards: shards.value() });
   const send = (dryRun) => post(adminPath(group, "seek"), { ...selection(), ...audit.body(), dryRun });
-  const preview = { text: "Show effect", run: async () => {
-    const previewed = JSON.stringify(selection());
-    const { impact } = await send(true);
-    if (previewed !== JSON.stringify(selection())) return;
-    const bound = impact.isAtLeast ? "at least " : "";
-    replace(plan, h("p", {}, `Skips ${bound}${plural(impact.skipped, "message")} and replays ${bound}${count(impact.replayed)}.`));
-    confirm.hidden = false;
-  } };
-  const dialog = new Dialog(["Seek ", isolated(group.name)],
-    [h("p", {}, "The group continues at the position, in order. Earlier messages count as processed, even if they are pending."), position.element, shards.element, audit.fields, plan],
-    [preview, { text: "Seek", danger: true, run: async () => {
-      await send(false);
-      dialog.close();
-      onDone();
-    } }]);
+  const preview = {
+    text: "Show effect",
+    run: async () => {
+      const previewed = JSON.stringify(selection());
+      const { impact } = await send(true);
+      if (previewed !== JSON.stringify(selection())) return;
+      const bound = impact.isAtLeast ? "at least " : "";
+      replace(
+        plan,
+        h(
+          "p",
+          {},
+          `Skips ${bound}${plural(impact.skipped, "message")} and replays ${bound}${count(impact.replayed)}.`,
+        ),
+      );
+      confirm.hidden = false;
+    },
+  };
+  const dialog = new Dialog(
+    ["Seek ", isolated(group.name)],
+    [
+      h(
+        "p",
+        {},
+        "The group continues at the position, in order. Earlier messages count as processed, even if they are pending.",
+      ),
+      position.element,
+      shards.element,
+      audit.fields,
+      plan,
+    ],
+    [
+      preview,
+      {
+        text: "Seek",
+        danger: true,
+        run: async () => {
+          await send(false);
+          dialog.close();
+          onDone();
+        },
+      },
+    ],
+  );
   const confirm = dialog.buttons[1];
   confirm.hidden = true;
   for (const { input } of [position, shards]) {

@@ -9,42 +9,110 @@ import { messageCells } from "./messages.js";
 
 const LIMIT = 20;
 const ACTIONS = [
-  { name: "Redrive", done: "redriven", text: "The messages return to the stream for this group. Clients that ignore rsc-only-group process them again in other groups too." },
+  {
+    name: "Redrive",
+    done: "redriven",
+    text: "The messages return to the stream for this group. Clients that ignore rsc-only-group process them again in other groups too.",
+  },
   { name: "Purge", done: "purged", text: "The dead letters are deleted permanently." },
 ];
-const skipped = (result) => (result.skipped ? ` Skipped ${plural(result.skipped, "dead letter")} without rsc-group, which may belong to another group. List them and select them one by one.` : "");
+const skipped = (result) =>
+  result.skipped
+    ? ` Skipped ${plural(result.skipped, "dead letter")} without rsc-group, which may belong to another group. List them and select them one by one.`
+    : "";
 
 export class DeadLetters {
   constructor(group, session) {
     this.group = group;
     this.session = session;
-    this.key = h("input", { id: "dead-letter-key", type: "text", placeholder: `${group.stream}:${group.name}:dlq`, autocomplete: "off" });
+    this.key = h("input", {
+      id: "dead-letter-key",
+      type: "text",
+      placeholder: `${group.stream}:${group.name}:dlq`,
+      autocomplete: "off",
+    });
     this.result = h("div", { "aria-live": "polite" });
-    const submit = (event) => { event.preventDefault(); this.load(); };
-    this.element = h("div", {},
-      h("form", { class: "line", on: { submit } }, h("label", {}, "Redis key ", this.key), h("button", { type: "submit" }, "List"), this.buttons(" all", () => ({ all: true, deadLetterKey: this.key.value || null }))),
-      this.result);
+    const submit = (event) => {
+      event.preventDefault();
+      this.load();
+    };
+    this.element = h(
+      "div",
+      {},
+      h(
+        "form",
+        { class: "line", on: { submit } },
+        h("label", {}, "Redis key ", this.key),
+        h("button", { type: "submit" }, "List"),
+        this.buttons(" all", () => ({ all: true, deadLetterKey: this.key.value || null })),
+      ),
+      this.result,
+    );
   }
 
   buttons(suffix, selection) {
     if (!canWrite(this.session)) return null;
-    return ACTIONS.map(({ name, done, text }) => [" ", button(name + suffix, () => confirmPlan({
-      title: [`${name} dead letters of `, isolated(this.group.name)], text, fields: [], action: name, session: this.session,
-      send: (body) => post(adminPath(this.group, "dead-letters", name.toLowerCase()), { ...body, ...selection() }),
-      show: (plan) => h("p", {}, `${plural(plan.count, "dead letter")} would be ${done} from `, isolated(plan.deadLetterKey), ".", skipped(plan)),
-      onDone: (result) => replace(this.result, h("p", {}, `${plural(result.count, "dead letter")} ${done}.`, skipped(result))),
-    }), { class: suffix ? "" : "small" })]);
+    return ACTIONS.map(({ name, done, text }) => [
+      " ",
+      button(
+        name + suffix,
+        () =>
+          confirmPlan({
+            title: [`${name} dead letters of `, isolated(this.group.name)],
+            text,
+            fields: [],
+            action: name,
+            session: this.session,
+            send: (body) =>
+              post(adminPath(this.group, "dead-letters", name.toLowerCase()), { ...body, ...selection() }),
+            show: (plan) =>
+              h(
+                "p",
+                {},
+                `${plural(plan.count, "dead letter")} would be ${done} from `,
+                isolated(plan.deadLetterKey),
+                ".",
+                skipped(plan),
+              ),
+            onDone: (result) =>
+              replace(
+                this.result,
+                h("p", {}, `${plural(result.count, "dead letter")} ${done}.`, skipped(result)),
+              ),
+          }),
+        { class: suffix ? "" : "small" },
+      ),
+    ]);
   }
 
   async load(after) {
-    const query = new URLSearchParams({ limit: LIMIT, ...(after && { after }), ...(this.key.value && { deadLetterKey: this.key.value }) });
+    const query = new URLSearchParams({
+      limit: LIMIT,
+      ...(after && { after }),
+      ...(this.key.value && { deadLetterKey: this.key.value }),
+    });
     try {
-      const { messages, next, deadLetterKey } = await get(`${monitoringPath(this.group, "dead-letters")}?${query}`);
+      const { messages, next, deadLetterKey } = await get(
+        `${monitoringPath(this.group, "dead-letters")}?${query}`,
+      );
       if (!messages.length && next) return await this.load(next);
-      const rows = messages.map((message) => [...messageCells(message), this.buttons("", () => ({ ids: [message.id], deadLetterKey }))]);
-      replace(this.result,
-        rows.length ? table("Dead letters", ["Id", "Time", "Fields", "Actions"], rows, { class: "cards messages" }) : h("p", { class: "placeholder" }, "No dead letters."),
-        next ? h("div", { class: "pager" }, button("Next page", () => this.load(next), { "data-key": "dead-letters-next" })) : null);
+      const rows = messages.map((message) => [
+        ...messageCells(message),
+        this.buttons("", () => ({ ids: [message.id], deadLetterKey })),
+      ]);
+      replace(
+        this.result,
+        rows.length
+          ? table("Dead letters", ["Id", "Time", "Fields", "Actions"], rows, { class: "cards messages" })
+          : h("p", { class: "placeholder" }, "No dead letters."),
+        next
+          ? h(
+              "div",
+              { class: "pager" },
+              button("Next page", () => this.load(next), { "data-key": "dead-letters-next" }),
+            )
+          : null,
+      );
     } catch (error) {
       replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
     }

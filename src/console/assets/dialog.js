@@ -8,11 +8,24 @@ let lastId = 0;
 export function field(label, createInput, hint) {
   const id = `field-${(lastId += 1)}`;
   const input = createInput(id);
-  return { input, element: h("div", { class: "field" }, h("label", { for: id }, label), input, hint ? h("small", {}, hint) : null) };
+  return {
+    input,
+    element: h(
+      "div",
+      { class: "field" },
+      h("label", { for: id }, label),
+      input,
+      hint ? h("small", {}, hint) : null,
+    ),
+  };
 }
 
 export function textField(label, value, properties, hint) {
-  return field(label, (id) => h("input", { id, type: "text", value, autocomplete: "off", ...properties }), hint);
+  return field(
+    label,
+    (id) => h("input", { id, type: "text", value, autocomplete: "off", ...properties }),
+    hint,
+  );
 }
 
 export function checkField(label) {
@@ -28,14 +41,31 @@ export class Dialog {
     this.opener = document.activeElement;
     this.message = h("div", { class: "dialog-message", role: "alert" });
     this.buttons = actions.map((action) => {
-      const element = button(action.text, () => this.run(action, element), { class: action.danger ? "danger" : "main" });
+      const element = button(action.text, () => this.run(action, element), {
+        class: action.danger ? "danger" : "main",
+      });
       return element;
     });
     // A form with several fields only submits on Enter if it has a submit button.
     const submit = h("button", { type: "submit", hidden: true });
-    this.element = h("dialog", { "aria-labelledby": id },
-      h("form", { method: "dialog", novalidate: true }, submit, h("h2", { id }, title), content, this.message,
-        h("div", { class: "dialog-buttons" }, button("Cancel", () => this.close(), { class: "cancel" }), this.buttons)));
+    this.element = h(
+      "dialog",
+      { "aria-labelledby": id },
+      h(
+        "form",
+        { method: "dialog", novalidate: true },
+        submit,
+        h("h2", { id }, title),
+        content,
+        this.message,
+        h(
+          "div",
+          { class: "dialog-buttons" },
+          button("Cancel", () => this.close(), { class: "cancel" }),
+          this.buttons,
+        ),
+      ),
+    );
     this.element.querySelector("form").addEventListener("submit", (event) => {
       // Enter triggers the first available action.
       event.preventDefault();
@@ -44,7 +74,12 @@ export class Dialog {
     this.element.addEventListener("close", () => {
       this.element.remove();
       if (this.opener?.isConnected) this.opener.focus();
-      else document.querySelector(this.opener?.dataset.key ? `[data-key="${CSS.escape(this.opener.dataset.key)}"]` : "#main")?.focus();
+      else
+        document
+          .querySelector(
+            this.opener?.dataset.key ? `[data-key="${CSS.escape(this.opener.dataset.key)}"]` : "#main",
+          )
+          ?.focus();
     });
     document.body.append(this.element);
     this.element.showModal();
@@ -61,7 +96,13 @@ export class Dialog {
     const fields = [...this.element.querySelectorAll("input, select, textarea")];
     const invalid = fields.find((item) => !item.checkValidity());
     if (invalid) {
-      this.setMessage(h("p", { class: "error" }, `${this.element.querySelector(`label[for="${invalid.id}"]`)?.textContent ?? "A field"}: ${invalid.validationMessage}`));
+      this.setMessage(
+        h(
+          "p",
+          { class: "error" },
+          `${this.element.querySelector(`label[for="${invalid.id}"]`)?.textContent ?? "A field"}: ${invalid.validationMessage}`,
+        ),
+      );
       invalid.focus();
       return;
     }
@@ -78,7 +119,18 @@ export class Dialog {
   }
 
   showError(error) {
-    this.setMessage(h("p", { class: "error" }, error.message), error.code ? h("p", { class: "muted" }, error.code, error.inDoubt ? " · outcome unknown" : "", error.requestId ? ` · request ${error.requestId}` : "") : null);
+    this.setMessage(
+      h("p", { class: "error" }, error.message),
+      error.code
+        ? h(
+            "p",
+            { class: "muted" },
+            error.code,
+            error.inDoubt ? " · outcome unknown" : "",
+            error.requestId ? ` · request ${error.requestId}` : "",
+          )
+        : null,
+    );
   }
 
   setMessage(...content) {

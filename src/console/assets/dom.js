@@ -3,7 +3,8 @@
 const SVG = "http://www.w3.org/2000/svg";
 
 /** The characters that the CLI escapes, except line breaks and tabs. */
-const INVISIBLE = /[\u{0}-\u{8}\u{b}\u{c}\u{e}-\u{1f}\u{7f}-\u{9f}\u{ad}\u{61c}\u{180e}\u{200b}-\u{200f}\u{2028}-\u{202e}\u{2060}-\u{2069}\u{feff}\u{fff9}-\u{fffb}\u{e0000}-\u{e007f}]/gu;
+const INVISIBLE =
+  /[\u{0}-\u{8}\u{b}\u{c}\u{e}-\u{1f}\u{7f}-\u{9f}\u{ad}\u{61c}\u{180e}\u{200b}-\u{200f}\u{2028}-\u{202e}\u{2060}-\u{2069}\u{feff}\u{fff9}-\u{fffb}\u{e0000}-\u{e007f}]/gu;
 const TEXT_ATTRIBUTES = ["title", "aria-label", "placeholder"];
 
 /** Escapes control, bidirectional and zero-width characters as `\u{202e}`. */
@@ -20,7 +21,8 @@ export function isolated(text) {
 function fill(element, properties, children) {
   for (const [name, value] of Object.entries(properties || {})) {
     if (value === null || value === undefined || value === false) continue;
-    if (name === "on") for (const [event, handler] of Object.entries(value)) element.addEventListener(event, handler);
+    if (name === "on")
+      for (const [event, handler] of Object.entries(value)) element.addEventListener(event, handler);
     else setAttribute(element, name, value === true ? "" : value);
   }
   append(element, children);
@@ -45,7 +47,9 @@ export function svg(name, properties, ...children) {
 
 /** Replaces the children, restoring focus to the element with the same `data-key`. */
 export function replace(element, ...children) {
-  const focused = element.contains(document.activeElement) ? document.activeElement.closest("[data-key]") : null;
+  const focused = element.contains(document.activeElement)
+    ? document.activeElement.closest("[data-key]")
+    : null;
   const key = focused && focused.dataset.key;
   element.replaceChildren();
   append(element, children);
@@ -75,16 +79,38 @@ export function button(text, onClick, properties) {
  * Cells carry their column name for the card layout on narrow screens.
  */
 export function table(caption, columns, rows, properties) {
-  const head = columns.map((column) => h("th", { scope: "col", class: column.class, role: "columnheader", "aria-sort": column.sort }, column.head ?? column.name ?? column));
+  const head = columns.map((column) =>
+    h(
+      "th",
+      { scope: "col", class: column.class, role: "columnheader", "aria-sort": column.sort },
+      column.head ?? column.name ?? column,
+    ),
+  );
   const body = rows.map((row) => {
     const cells = Array.isArray(row) ? row : row.cells;
-    return h("tr", { class: row.class, role: "row", "data-row": row.key },
-      cells.map((cell, at) => h("td", { "data-label": columns[at].name ?? columns[at], class: columns[at].class, role: "cell" }, cell)));
+    return h(
+      "tr",
+      { class: row.class, role: "row", "data-row": row.key },
+      cells.map((cell, at) =>
+        h(
+          "td",
+          { "data-label": columns[at].name ?? columns[at], class: columns[at].class, role: "cell" },
+          cell,
+        ),
+      ),
+    );
   });
-  return h("div", { class: "scroll" }, h("table", { role: "table", ...properties },
-    h("caption", { class: "sr-only" }, caption),
-    h("thead", { role: "rowgroup" }, h("tr", { role: "row" }, head)),
-    h("tbody", { role: "rowgroup" }, body)));
+  return h(
+    "div",
+    { class: "scroll" },
+    h(
+      "table",
+      { role: "table", ...properties },
+      h("caption", { class: "sr-only" }, caption),
+      h("thead", { role: "rowgroup" }, h("tr", { role: "row" }, head)),
+      h("tbody", { role: "rowgroup" }, body),
+    ),
+  );
 }
 
 export function badge(text, kind) {
@@ -99,7 +125,15 @@ export function fact(name, value) {
 /** Creates a titled panel, with optional `tools` next to the title. */
 export function panel(title, content, tools, properties) {
   const id = `panel-${title.toLowerCase().replace(/[^a-z]+/g, "-")}`;
-  return h("section", { class: "panel", "aria-labelledby": id, ...properties },
-    h("div", { class: "panel-head" }, h("h2", { id }, title), tools ? h("div", { class: "tools" }, tools) : null),
-    content);
+  return h(
+    "section",
+    { class: "panel", "aria-labelledby": id, ...properties },
+    h(
+      "div",
+      { class: "panel-head" },
+      h("h2", { id }, title),
+      tools ? h("div", { class: "tools" }, tools) : null,
+    ),
+    content,
+  );
 }

@@ -4,7 +4,11 @@ import { h, setText } from "./dom.js";
 import { storeNow } from "./clock.js";
 
 const numberFormat = new Intl.NumberFormat();
-const clockTime = new Intl.DateTimeFormat(undefined, { hour: "2-digit", minute: "2-digit", second: "2-digit" });
+const clockTime = new Intl.DateTimeFormat(undefined, {
+  hour: "2-digit",
+  minute: "2-digit",
+  second: "2-digit",
+});
 const dayAndTime = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
 
 export const UNKNOWN = "unknown";
@@ -24,7 +28,11 @@ export function unknown(reason) {
 /** Renders a number. If it is unknown, `reason` becomes the tooltip. */
 export function amount(value, { atLeast = false, reason } = {}) {
   if (!isKnown(value)) return unknown(reason || "not reported by Redis");
-  return h("span", { class: "number", title: String(value) }, (atLeast ? "≥ " : "") + numberFormat.format(value));
+  return h(
+    "span",
+    { class: "number", title: String(value) },
+    (atLeast ? "≥ " : "") + numberFormat.format(value),
+  );
 }
 
 export function plural(number, item, many) {
@@ -85,7 +93,11 @@ export function countdown(until, after = "now") {
   const at = instant(until);
   if (at === null) return unknown();
   const exact = new Date(at).toISOString();
-  return h("time", { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" }, remaining(at, after));
+  return h(
+    "time",
+    { datetime: exact, title: exact, "data-until": at, "data-after": after, class: "number" },
+    remaining(at, after),
+  );
 }
 
 function remaining(at, after) {
@@ -114,7 +126,11 @@ export function ranges(numbers, limit = 8) {
     if (last && last[1] + 1 === number) last[1] = number;
     else found.push([number, number]);
   }
-  const shown = found.slice(0, limit).map(([first, last]) => (first === last ? `${first}` : last === first + 1 ? `${first}, ${last}` : `${first}–${last}`));
+  const shown = found
+    .slice(0, limit)
+    .map(([first, last]) =>
+      first === last ? `${first}` : last === first + 1 ? `${first}, ${last}` : `${first}–${last}`,
+    );
   const rest = found.slice(limit).reduce((sum, [first, last]) => sum + last - first + 1, 0);
   return shown.join(", ") + (rest ? ` and ${count(rest)} more` : "");
 }

@@ -43,35 +43,111 @@ export class GroupPage {
     this.messages = new Messages(this.group);
     this.map = new ShardMap(this.tags, { onOpen: (shard) => this.messages.open(shard) });
     this.reasons = new Reasons(this.tags, { onRepair: write ? () => actions.repair(this.context()) : null });
-    this.orderWait = new OrderWait(this.tags, { onSkip: write ? (epoch) => skipWait(this.context(), epoch) : null });
+    this.orderWait = new OrderWait(this.tags, {
+      onSkip: write ? (epoch) => skipWait(this.context(), epoch) : null,
+    });
     this.shardTable = new ShardTable(this.tags);
-    this.members = new Members(this.tags, { canWrite: write, onEvict: (member) => actions.evict({ ...this.context(), member, remainingMembers: this.model.members.some((other) => other.live && other.state !== "LEAVING" && other.id !== member.id) }) });
+    this.members = new Members(this.tags, {
+      canWrite: write,
+      onEvict: (member) =>
+        actions.evict({
+          ...this.context(),
+          member,
+          remainingMembers: this.model.members.some(
+            (other) => other.live && other.state !== "LEAVING" && other.id !== member.id,
+          ),
+        }),
+    });
     this.history = new History(this.group, this.tags);
-    this.migrations = new Migrations(this.group, this.tags, { canWrite: write, onRollback: (migration) => actions.rollBack({ ...this.context(), migration }) });
+    this.migrations = new Migrations(this.group, this.tags, {
+      canWrite: write,
+      onRollback: (migration) => actions.rollBack({ ...this.context(), migration }),
+    });
     this.charts = new Charts();
     this.polling = new PollStatus();
     this.memberNote = h("span", { class: "muted" });
-    this.resumeButton = button("Resume", () => controls.resume(this.context()), { "data-key": "resume", hidden: true });
-    this.seekButton = button("Seek", () => (this.summary?.controls?.seek ? controls.cancelSeek : controls.seek)(this.context()), { "data-key": "seek" });
-    this.tools = h("div", { class: "tools" }, write ? [
-      button("Pause", () => controls.pause(this.context()), { "data-key": "pause" }),
-      this.resumeButton,
-      this.seekButton,
-      button("Settings", () => controls.settings(this.context(), this.summary?.controls), { "data-key": "settings" }),
-      button("Change shard count", () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }), { "data-key": "scale" }),
-      button("Delete group", () => actions.removeGroup({ ...this.context(), liveMembers: this.summary?.liveMembers ?? 0, backlog: this.summary?.flow?.total, onDone: () => { if (!this.abort.signal.aborted) location.hash = "#/"; } }), { class: "danger-text", "data-key": "delete" }),
-    ] : null);
-    this.staleNotice = h("p", { class: "muted", hidden: true }, "Showing the last persisted state. It cannot change until writes succeed again.");
-    this.body = h("div", { class: "group-body", hidden: true }, this.staleNotice,
-      h("div", { class: "watch" }, panel("Shards", this.map.element, null, { class: "panel shards" }), panel("Status", [this.reasons.element, this.orderWait.element], null, { class: "panel why" })),
-      h("div", { class: "watch" }, panel("Members", this.members.element, [this.memberNote, this.members.search], { class: "panel members-panel" }), panel("History", this.history.element, null, { class: "panel history" })),
+    this.resumeButton = button("Resume", () => controls.resume(this.context()), {
+      "data-key": "resume",
+      hidden: true,
+    });
+    this.seekButton = button(
+      "Seek",
+      () => (this.summary?.controls?.seek ? controls.cancelSeek : controls.seek)(this.context()),
+      { "data-key": "seek" },
+    );
+    this.tools = h(
+      "div",
+      { class: "tools" },
+      write
+        ? [
+            button("Pause", () => controls.pause(this.context()), { "data-key": "pause" }),
+            this.resumeButton,
+            this.seekButton,
+            button("Settings", () => controls.settings(this.context(), this.summary?.controls), {
+              "data-key": "settings",
+            }),
+            button(
+              "Change shard count",
+              () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }),
+              { "data-key": "scale" },
+            ),
+            button(
+              "Delete group",
+              () =>
+                actions.removeGroup({
+                  ...this.context(),
+                  liveMembers: this.summary?.liveMembers ?? 0,
+                  backlog: this.summary?.flow?.total,
+                  onDone: () => {
+                    if (!this.abort.signal.aborted) location.hash = "#/";
+                  },
+                }),
+              { class: "danger-text", "data-key": "delete" },
+            ),
+          ]
+        : null,
+    );
+    this.staleNotice = h(
+      "p",
+      { class: "muted", hidden: true },
+      "Showing the last persisted state. It cannot change until writes succeed again.",
+    );
+    this.body = h(
+      "div",
+      { class: "group-body", hidden: true },
+      this.staleNotice,
+      h(
+        "div",
+        { class: "watch" },
+        panel("Shards", this.map.element, null, { class: "panel shards" }),
+        panel("Status", [this.reasons.element, this.orderWait.element], null, { class: "panel why" }),
+      ),
+      h(
+        "div",
+        { class: "watch" },
+        panel("Members", this.members.element, [this.memberNote, this.members.search], {
+          class: "panel members-panel",
+        }),
+        panel("History", this.history.element, null, { class: "panel history" }),
+      ),
       panel("Lag and throughput", [this.charts.element, this.shardTable.element]),
       panel("Migrations", this.migrations.element),
       panel("Dead letters", new DeadLetters(this.group, session).element),
-      panel("Messages", this.messages.element));
-    this.element = h("div", { class: "group-page" },
-      h("div", { class: "page-head" }, h("h1", {}, h("span", { class: "name" }, name), h("small", {}, " of ", stream)), this.tools),
-      this.head, this.errorBox, this.body);
+      panel("Messages", this.messages.element),
+    );
+    this.element = h(
+      "div",
+      { class: "group-page" },
+      h(
+        "div",
+        { class: "page-head" },
+        h("h1", {}, h("span", { class: "name" }, name), h("small", {}, " of ", stream)),
+        this.tools,
+      ),
+      this.head,
+      this.errorBox,
+      this.body,
+    );
   }
 
   context() {
@@ -88,7 +164,8 @@ export class GroupPage {
   }
 
   event(event) {
-    if (event.data.streamPrefix === this.group.stream && event.data.consumerGroup === this.group.name) this.requestRefresh();
+    if (event.data.streamPrefix === this.group.stream && event.data.consumerGroup === this.group.name)
+      this.requestRefresh();
   }
 
   requestRefresh() {
@@ -104,14 +181,21 @@ export class GroupPage {
       if (!document.hidden) await this.refresh().catch((error) => this.failed(error));
       const elapsed = performance.now() - startedAt;
       await this.sleep(Math.max(COALESCE_MS, Math.min(elapsed * BACKOFF_FACTOR, MAX_BACKOFF_MS)), false);
-      if (!this.refreshRequested) await this.sleep(Math.max((this.isBusy ? BUSY_POLL_MS : IDLE_POLL_MS) - COALESCE_MS, 0), true);
+      if (!this.refreshRequested)
+        await this.sleep(Math.max((this.isBusy ? BUSY_POLL_MS : IDLE_POLL_MS) - COALESCE_MS, 0), true);
     }
   }
 
   sleep(ms, interruptible) {
     return new Promise((resolve) => {
       const timer = setTimeout(resolve, ms);
-      this.wake = interruptible || this.abort.signal.aborted ? () => { clearTimeout(timer); resolve(); } : null;
+      this.wake =
+        interruptible || this.abort.signal.aborted
+          ? () => {
+              clearTimeout(timer);
+              resolve();
+            }
+          : null;
     });
   }
 
@@ -134,20 +218,32 @@ export class GroupPage {
       this.showHead(null);
       throw unhealthy(summary);
     }
-    const [[assignments, members], actor, flow, ordering] = await Promise.all([blockedState ?? this.readState(read), read(["actor"]), read(["lag"]),
-      summary.ordered ? read(["ordering"]).catch(() => null) : null]);
+    const [[assignments, members], actor, flow, ordering] = await Promise.all([
+      blockedState ?? this.readState(read),
+      read(["actor"]),
+      read(["lag"]),
+      summary.ordered ? read(["ordering"]).catch(() => null) : null,
+    ]);
     if (signal.aborted) return;
     observeStoreTime(millis(members.readAt));
     this.model = groupModel(assignments, members, flow, ordering);
     this.summary.flow = { ...flow, shards: undefined };
     for (const member of this.model.members) this.tags.of(member.id);
-    this.isBusy = assignments.state !== "STABLE" || this.model.counts.DRAINING > 0 || Boolean(summary.activeMigration || ordering?.waitingFor.length);
+    this.isBusy =
+      assignments.state !== "STABLE" ||
+      this.model.counts.DRAINING > 0 ||
+      Boolean(summary.activeMigration || ordering?.waitingFor.length);
     if (!blockedState) replace(this.errorBox);
     this.staleNotice.hidden = !this.model.isBlocked;
     this.body.hidden = false;
     this.showHead(actor, assignments);
     this.map.update(this.model);
-    this.reasons.update(assignments, this.model, summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : [], flow.problems);
+    this.reasons.update(
+      assignments,
+      this.model,
+      summary.activeMigration && !this.model.isBlocked ? this.migrations.stalled : [],
+      flow.problems,
+    );
     this.orderWait.update(ordering);
     this.charts.update(flow);
     this.shardTable.update(flow);
@@ -159,7 +255,11 @@ export class GroupPage {
       this.migrationsDue(summary) ? this.migrations.refresh({ signal }) : null,
     ]);
     // For a blocked group, report the health error below instead of these failures.
-    await (blockedState ? more.catch(() => { this.migrationKey = null; }) : more);
+    await (blockedState
+      ? more.catch(() => {
+          this.migrationKey = null;
+        })
+      : more);
     this.polling.succeeded();
     if (blockedState) throw unhealthy(summary);
   }
@@ -174,7 +274,8 @@ export class GroupPage {
   async readState(read) {
     for (let tries = 1; ; tries += 1) {
       const [assignments, members] = await Promise.all([read(["assignments"]), read(["members"])]);
-      if (assignments.metadataVersion === members.metadataVersion || tries === MAX_ATTEMPTS) return [assignments, members];
+      if (assignments.metadataVersion === members.metadataVersion || tries === MAX_ATTEMPTS)
+        return [assignments, members];
     }
   }
 
@@ -206,23 +307,68 @@ export class GroupPage {
     if (renderKey === this.headKey) return;
     this.headKey = renderKey;
     const assigned = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
-    replace(this.head,
-      summary.healthy ? badge(summary.state, `big ${stateKind(summary.state)}`) : badge(summary.errorCode || "UNHEALTHY", "big bad"),
+    replace(
+      this.head,
+      summary.healthy
+        ? badge(summary.state, `big ${stateKind(summary.state)}`)
+        : badge(summary.errorCode || "UNHEALTHY", "big bad"),
       summary.healthy ? flowBadge(summary.flow, "big") : null,
       controls.controlBadges(summary, "big"),
       summary.metadataSyncInProgress ? badge("metadata correction", "big bad") : null,
       summary.warnings?.length ? badge("needs attention", "big bad") : null,
       summary.activeMigration ? badge("migration running", "big busy") : null,
-      summary.healthy || assignments ? h("dl", { class: "facts" },
-        fact("Lag", lagOf(summary.flow?.total)), fact("Oldest", oldestOf(summary.flow?.total)), fact("Sampled", sampleAge(summary.flow, storeNow())),
-        fact("Shards", amount(summary.shardCount)), fact("Mode", summary.ordered ? "ordered" : "unordered"), fact("Assigned", amount(assigned)), fact("Members", amount(summary.liveMembers)),
-        fact("Version", h("span", { class: "number", title: `token ${summary.metadataToken}` }, String(summary.metadataVersion))),
-        fact("Epochs", h("span", { class: "number", title: "group epoch, assignment epoch" }, `${summary.groupEpoch} / ${summary.assignmentEpoch}`)),
-        summary.controls?.memberLeaseTtlMs ? fact("Lease", duration(summary.controls.memberLeaseTtlMs)) : null,
-        fact("Updated", ago(summary.updatedAt)),
-        actor ? fact("Actor", h("span", { title: `revision ${actor.revision}, ${actor.transactions} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes` }, `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTransactionMs === null ? "" : `, last transaction ${count(actor.lastTransactionMs)} ms`}`)) : null,
-        actor?.redisTimeBehindMs ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`) : null,
-        actor && actor.running && !actor.expiryEnabled && !assignments?.servedByOtherInstance ? fact("This instance", "expiry grace period") : null) : null);
+      summary.healthy || assignments
+        ? h(
+            "dl",
+            { class: "facts" },
+            fact("Lag", lagOf(summary.flow?.total)),
+            fact("Oldest", oldestOf(summary.flow?.total)),
+            fact("Sampled", sampleAge(summary.flow, storeNow())),
+            fact("Shards", amount(summary.shardCount)),
+            fact("Mode", summary.ordered ? "ordered" : "unordered"),
+            fact("Assigned", amount(assigned)),
+            fact("Members", amount(summary.liveMembers)),
+            fact(
+              "Version",
+              h(
+                "span",
+                { class: "number", title: `token ${summary.metadataToken}` },
+                String(summary.metadataVersion),
+              ),
+            ),
+            fact(
+              "Epochs",
+              h(
+                "span",
+                { class: "number", title: "group epoch, assignment epoch" },
+                `${summary.groupEpoch} / ${summary.assignmentEpoch}`,
+              ),
+            ),
+            summary.controls?.memberLeaseTtlMs
+              ? fact("Lease", duration(summary.controls.memberLeaseTtlMs))
+              : null,
+            fact("Updated", ago(summary.updatedAt)),
+            actor
+              ? fact(
+                  "Actor",
+                  h(
+                    "span",
+                    {
+                      title: `revision ${actor.revision}, ${actor.transactions} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes`,
+                    },
+                    `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTransactionMs === null ? "" : `, last transaction ${count(actor.lastTransactionMs)} ms`}`,
+                  ),
+                )
+              : null,
+            actor?.redisTimeBehindMs
+              ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`)
+              : null,
+            actor && actor.running && !actor.expiryEnabled && !assignments?.servedByOtherInstance
+              ? fact("This instance", "expiry grace period")
+              : null,
+          )
+        : null,
+    );
   }
 
   /** Called once per second. */
@@ -242,6 +388,24 @@ function unhealthy({ message }) {
   return new Error(message || "the group metadata is unusable");
 }
 
-function headOf({ state, shardCount, metadataVersion, groupEpoch, assignmentEpoch, updatedAt, metadataCorrection, grantedAssignments }) {
-  return { state, shardCount, metadataVersion, groupEpoch, assignmentEpoch, updatedAt, metadataSyncInProgress: Boolean(metadataCorrection), liveMembers: Object.keys(grantedAssignments).length };
+function headOf({
+  state,
+  shardCount,
+  metadataVersion,
+  groupEpoch,
+  assignmentEpoch,
+  updatedAt,
+  metadataCorrection,
+  grantedAssignments,
+}) {
+  return {
+    state,
+    shardCount,
+    metadataVersion,
+    groupEpoch,
+    assignmentEpoch,
+    updatedAt,
+    metadataSyncInProgress: Boolean(metadataCorrection),
+    liveMembers: Object.keys(grantedAssignments).length,
+  };
 }

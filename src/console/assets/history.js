@@ -16,26 +16,61 @@ const MAX_TRANSITIONS = 8;
 function describe(item) {
   const member = { member: item.memberId };
   switch (item.type) {
-    case "GROUP_CREATED": return [`the group was created with ${plural(item.shardCount, "shard")}`];
-    case "MEMBER_JOINED": return [member, " joined"];
-    case "MEMBER_REJOINED": return [member, " rejoined"];
-    case "MEMBER_RESTARTED": return [member, " restarted"];
-    case "MEMBER_SUPERSEDED": return [member, ` was superseded by another process; on hold: ${item.held || "nothing"}`];
-    case "MEMBER_LEAVING": return [member, " started leaving"];
-    case "MEMBER_GONE": return [member, ` was removed: ${CAUSES[item.cause] || item.cause}; it owned ${item.held || "nothing"}`];
-    case "TARGET_CHANGED": return [item.members === 0 ? "no members are left to own shards" : `new target assignment: ${plural(item.moved, "shard moves", "shards move")} across ${plural(item.members, "member")}`];
-    case "GRANTED": return [member, ` was granted ${item.shards}`];
-    case "RELEASED": return [member, ` released ${item.shards}`];
-    case "CORRECTION_BEGUN": return [`metadata correction ${item.again ? "restarted" : "started"} (a client reported version ${count(item.observedMetadataVersion)})`];
-    case "CORRECTION_ENDED": return ["metadata correction completed"];
-    case "HELD": return ["on hold for ", member, `: ${item.shards}`];
-    case "MIGRATION_STEP": return [`migration ${item.reshardingId} is ${migrationState(item.state)} after step ${item.step}; producers use ${plural(item.shardCount, "shard")}`];
-    case "WATERMARK_RAISED": return [item.overridden ? `an operator gave up key order for the resize with epoch ${item.watermark}` : `messages before epoch ${item.watermark} are finished`];
-    case "CONTROLS_CHANGED": return [item.message];
-    case "GROUP_STABLE": return ["rebalance completed"];
-    case "WARNING": return [`warning: ${item.message}`];
-    case "RESTORED": return ["metadata was restored from a backup"];
-    default: return [JSON.stringify(item)];
+    case "GROUP_CREATED":
+      return [`the group was created with ${plural(item.shardCount, "shard")}`];
+    case "MEMBER_JOINED":
+      return [member, " joined"];
+    case "MEMBER_REJOINED":
+      return [member, " rejoined"];
+    case "MEMBER_RESTARTED":
+      return [member, " restarted"];
+    case "MEMBER_SUPERSEDED":
+      return [member, ` was superseded by another process; on hold: ${item.held || "nothing"}`];
+    case "MEMBER_LEAVING":
+      return [member, " started leaving"];
+    case "MEMBER_GONE":
+      return [
+        member,
+        ` was removed: ${CAUSES[item.cause] || item.cause}; it owned ${item.held || "nothing"}`,
+      ];
+    case "TARGET_CHANGED":
+      return [
+        item.members === 0
+          ? "no members are left to own shards"
+          : `new target assignment: ${plural(item.moved, "shard moves", "shards move")} across ${plural(item.members, "member")}`,
+      ];
+    case "GRANTED":
+      return [member, ` was granted ${item.shards}`];
+    case "RELEASED":
+      return [member, ` released ${item.shards}`];
+    case "CORRECTION_BEGUN":
+      return [
+        `metadata correction ${item.again ? "restarted" : "started"} (a client reported version ${count(item.observedMetadataVersion)})`,
+      ];
+    case "CORRECTION_ENDED":
+      return ["metadata correction completed"];
+    case "HELD":
+      return ["on hold for ", member, `: ${item.shards}`];
+    case "MIGRATION_STEP":
+      return [
+        `migration ${item.reshardingId} is ${migrationState(item.state)} after step ${item.step}; producers use ${plural(item.shardCount, "shard")}`,
+      ];
+    case "WATERMARK_RAISED":
+      return [
+        item.overridden
+          ? `an operator gave up key order for the resize with epoch ${item.watermark}`
+          : `messages before epoch ${item.watermark} are finished`,
+      ];
+    case "CONTROLS_CHANGED":
+      return [item.message];
+    case "GROUP_STABLE":
+      return ["rebalance completed"];
+    case "WARNING":
+      return [`warning: ${item.message}`];
+    case "RESTORED":
+      return ["metadata was restored from a backup"];
+    default:
+      return [JSON.stringify(item)];
   }
 }
 
@@ -61,7 +96,11 @@ export class History {
     this.tries -= 1;
     await this.refresh(options);
     const newest = this.entries[0]?.entry;
-    if (newest?.metadataVersion > metadataVersion || (newest?.metadataVersion === metadataVersion && newest.state === state)) this.tries = 0;
+    if (
+      newest?.metadataVersion > metadataVersion ||
+      (newest?.metadataVersion === metadataVersion && newest.state === state)
+    )
+      this.tries = 0;
   }
 
   /** Prepends new entries. */
@@ -81,27 +120,77 @@ export class History {
   async loadOlder() {
     if (!this.next) return;
     const last = this.entries[this.entries.length - 1]?.id;
-    const page = await get(`${monitoringPath(this.group, "history")}?limit=${PAGE_SIZE}&before=${last ?? this.next}`);
+    const page = await get(
+      `${monitoringPath(this.group, "history")}?limit=${PAGE_SIZE}&before=${last ?? this.next}`,
+    );
     this.entries = [...this.entries, ...page.entries];
     this.next = page.next;
     this.show();
   }
 
   show(newest) {
-    replace(this.list, this.entries.length ? this.entries.map((entry) => this.row(entry, newest !== undefined && compareIds(entry.id, newest) > 0)) : h("li", { class: "placeholder" }, "No events yet."));
-    replace(this.more, this.next ? button("Older", () => this.loadOlder().catch((error) => replace(this.more, error.message)), { "data-key": "history-older" }) : null);
+    replace(
+      this.list,
+      this.entries.length
+        ? this.entries.map((entry) =>
+            this.row(entry, newest !== undefined && compareIds(entry.id, newest) > 0),
+          )
+        : h("li", { class: "placeholder" }, "No events yet."),
+    );
+    replace(
+      this.more,
+      this.next
+        ? button("Older", () => this.loadOlder().catch((error) => replace(this.more, error.message)), {
+            "data-key": "history-older",
+          })
+        : null,
+    );
   }
 
   row({ id, entry }, isNew) {
     const at = entry?.at ?? Number(id.split("-")[0]);
     const transitions = Array.isArray(entry?.transitions) ? entry.transitions : [];
     const lines = transitions.length
-      ? transitions.slice(0, MAX_TRANSITIONS).map((item) => h("li", { "data-type": item.type }, describe(item).map((part) => (typeof part === "string" ? part : namedChip(this.tags, part.member)))))
-      : [h("li", {}, typeof entry === "object" && entry !== null && "state" in entry ? "metadata updated" : JSON.stringify(entry))];
-    if (transitions.length > MAX_TRANSITIONS) lines.push(h("li", { class: "muted" }, `and ${count(transitions.length - MAX_TRANSITIONS)} more`));
-    return h("li", { class: isNew ? "changed" : "" },
-      h("div", { class: "timeline-head" }, time(at), entry?.state ? badge(entry.state, stateKind(entry.state)) : null, entry?.metadataVersion === undefined ? null : h("small", { title: `version ${entry.metadataVersion}, group epoch ${entry.groupEpoch}, assignment epoch ${entry.assignmentEpoch}` }, `v${entry.metadataVersion}`)),
-      h("ul", {}, lines));
+      ? transitions.slice(0, MAX_TRANSITIONS).map((item) =>
+          h(
+            "li",
+            { "data-type": item.type },
+            describe(item).map((part) =>
+              typeof part === "string" ? part : namedChip(this.tags, part.member),
+            ),
+          ),
+        )
+      : [
+          h(
+            "li",
+            {},
+            typeof entry === "object" && entry !== null && "state" in entry
+              ? "metadata updated"
+              : JSON.stringify(entry),
+          ),
+        ];
+    if (transitions.length > MAX_TRANSITIONS)
+      lines.push(h("li", { class: "muted" }, `and ${count(transitions.length - MAX_TRANSITIONS)} more`));
+    return h(
+      "li",
+      { class: isNew ? "changed" : "" },
+      h(
+        "div",
+        { class: "timeline-head" },
+        time(at),
+        entry?.state ? badge(entry.state, stateKind(entry.state)) : null,
+        entry?.metadataVersion === undefined
+          ? null
+          : h(
+              "small",
+              {
+                title: `version ${entry.metadataVersion}, group epoch ${entry.groupEpoch}, assignment epoch ${entry.assignmentEpoch}`,
+              },
+              `v${entry.metadataVersion}`,
+            ),
+      ),
+      h("ul", {}, lines),
+    );
   }
 }
 

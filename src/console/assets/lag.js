@@ -14,16 +14,23 @@ export function isDegraded(flow) {
 
 export function flowBadge(flow, size = "") {
   const status = flow?.status ?? "UNKNOWN";
-  return badge(status === "UNKNOWN" ? "not sampled" : status.toLowerCase(), `${size} ${KINDS[status] ?? "off"}`);
+  return badge(
+    status === "UNKNOWN" ? "not sampled" : status.toLowerCase(),
+    `${size} ${KINDS[status] ?? "off"}`,
+  );
 }
 
 export function lagOf(backlog) {
-  return backlog ? h("span", { class: "number", title: backlog.lagIsEstimate ? "estimate" : null }, lagText(backlog)) : amount(null);
+  return backlog
+    ? h("span", { class: "number", title: backlog.lagIsEstimate ? "estimate" : null }, lagText(backlog))
+    : amount(null);
 }
 
 export function oldestOf(backlog) {
   if (!backlog || (backlog.lag + backlog.pending && !backlog.oldestUnackedAgeMs)) return amount(null);
-  return backlog.lag + backlog.pending ? h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs)) : h("span", { class: "muted" }, "none");
+  return backlog.lag + backlog.pending
+    ? h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs))
+    : h("span", { class: "muted" }, "none");
 }
 
 /** Renders the age of the sample. It keeps counting if the coordinator stops responding. */
@@ -48,7 +55,14 @@ const LEFT = ["Shard", "Owner"];
 
 export class ShardTable {
   constructor(tags) {
-    Object.assign(this, { tags, rows: [], sort: "Lag", descending: true, page: 0, element: h("div", { class: "shard-lag" }) });
+    Object.assign(this, {
+      tags,
+      rows: [],
+      sort: "Lag",
+      descending: true,
+      page: 0,
+      element: h("div", { class: "shard-lag" }),
+    });
   }
 
   update(flow) {
@@ -66,9 +80,12 @@ export class ShardTable {
   }
 
   show() {
-    if (!this.rows.length) return replace(this.element, h("p", { class: "placeholder" }, "No shard has been sampled."));
+    if (!this.rows.length)
+      return replace(this.element, h("p", { class: "placeholder" }, "No shard has been sampled."));
     const value = COLUMNS[this.sort];
-    const sorted = this.rows.toSorted((a, b) => ((value(a) > value(b)) - (value(a) < value(b))) * (this.descending ? -1 : 1));
+    const sorted = this.rows.toSorted(
+      (a, b) => ((value(a) > value(b)) - (value(a) < value(b))) * (this.descending ? -1 : 1),
+    );
     const pages = Math.ceil(sorted.length / PAGE_SIZE);
     this.page = Math.min(this.page, pages - 1);
     const columns = Object.keys(COLUMNS).map((name) => ({
@@ -77,16 +94,51 @@ export class ShardTable {
       sort: name === this.sort ? (this.descending ? "descending" : "ascending") : null,
       head: button(name, () => this.sortBy(name), { class: "sort", "data-key": `sort-${name}` }),
     }));
-    const rows = sorted.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE).map(({ shardIndex, owner, backlog, hot, paused, waiting, problem }) => ({
-      key: shardIndex,
-      cells: [
-        [String(shardIndex), " ", problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null, paused ? badge("paused", "off") : null, waiting ? badge("waiting", "busy") : null, hot ? badge("hot", "busy") : null],
-        owner === null ? h("span", { class: "muted" }, "none") : namedChip(this.tags, owner),
-        lagOf(backlog), amount(backlog?.pending), amount(backlog?.length), oldestOf(backlog),
-      ],
-    }));
-    const turn = (text, by) => button(text, () => { this.page += by; this.show(); }, { disabled: !sorted[(this.page + by) * PAGE_SIZE], "data-key": `lag-${text}` });
-    replace(this.element, table("Lag by shard", columns, rows),
-      pages > 1 ? h("div", { class: "pager" }, turn("Previous", -1), h("span", {}, `page ${count(this.page + 1)} of ${count(pages)}, ${plural(sorted.length, "shard")}`), turn("Next", 1)) : null);
+    const rows = sorted
+      .slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE)
+      .map(({ shardIndex, owner, backlog, hot, paused, waiting, problem }) => ({
+        key: shardIndex,
+        cells: [
+          [
+            String(shardIndex),
+            " ",
+            problem ? badge(PROBLEMS[problem] ?? problem, "bad") : null,
+            paused ? badge("paused", "off") : null,
+            waiting ? badge("waiting", "busy") : null,
+            hot ? badge("hot", "busy") : null,
+          ],
+          owner === null ? h("span", { class: "muted" }, "none") : namedChip(this.tags, owner),
+          lagOf(backlog),
+          amount(backlog?.pending),
+          amount(backlog?.length),
+          oldestOf(backlog),
+        ],
+      }));
+    const turn = (text, by) =>
+      button(
+        text,
+        () => {
+          this.page += by;
+          this.show();
+        },
+        { disabled: !sorted[(this.page + by) * PAGE_SIZE], "data-key": `lag-${text}` },
+      );
+    replace(
+      this.element,
+      table("Lag by shard", columns, rows),
+      pages > 1
+        ? h(
+            "div",
+            { class: "pager" },
+            turn("Previous", -1),
+            h(
+              "span",
+              {},
+              `page ${count(this.page + 1)} of ${count(pages)}, ${plural(sorted.length, "shard")}`,
+            ),
+            turn("Next", 1),
+          )
+        : null,
+    );
   }
 }

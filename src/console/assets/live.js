@@ -20,7 +20,9 @@ export class PollStatus {
   /** `{since, reason}` during an outage, otherwise null. */
   get outage() {
     if (this.failure) return { since: this.last, reason: this.failure };
-    return this.startedAt !== null && Date.now() - this.startedAt > SLOW_MS ? { since: this.last, reason: "no response yet" } : null;
+    return this.startedAt !== null && Date.now() - this.startedAt > SLOW_MS
+      ? { since: this.last, reason: "no response yet" }
+      : null;
   }
 
   started() {

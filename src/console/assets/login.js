@@ -15,18 +15,36 @@ export function canWrite(session) {
 
 export class LoginPage {
   constructor({ reason, onDone }) {
-    const name = textField("User", "", { required: true, autocomplete: "username", autocapitalize: "none", spellcheck: "false" });
+    const name = textField("User", "", {
+      required: true,
+      autocomplete: "username",
+      autocapitalize: "none",
+      spellcheck: "false",
+    });
     const password = textField("Password", "", { required: true, autocomplete: "current-password" });
     password.input.type = "password";
     const message = h("div", { role: "alert" }, reason ? h("p", { class: "error" }, reason) : null);
     const submit = h("button", { type: "submit", class: "main" }, "Log in");
-    const form = h("form", { class: "login" }, h("h1", {}, "Log in"), h("p", { class: "muted" }, "Use an account from this coordinator's security.users."), name.element, password.element, message, submit);
+    const form = h(
+      "form",
+      { class: "login" },
+      h("h1", {}, "Log in"),
+      h("p", { class: "muted" }, "Use an account from this coordinator's security.users."),
+      name.element,
+      password.element,
+      message,
+      submit,
+    );
     form.addEventListener("submit", async (event) => {
       event.preventDefault();
       submit.disabled = true;
       message.replaceChildren();
       try {
-        const response = await post("auth/login", { username: name.input.value, password: password.input.value }, { ignoreUnauthorized: true });
+        const response = await post(
+          "auth/login",
+          { username: name.input.value, password: password.input.value },
+          { ignoreUnauthorized: true },
+        );
         setToken(response.accessToken);
         onDone();
       } catch (error) {
@@ -53,11 +71,20 @@ export class LoginPage {
 /** Renders the user name, roles and logout button. */
 export function renderUser(element, session, onLogout) {
   if (!session.authenticationRequired) {
-    replace(element, h("span", { title: "started with --insecure: authentication is disabled" }, "no login needed"));
+    replace(
+      element,
+      h("span", { title: "started with --insecure: authentication is disabled" }, "no login needed"),
+    );
     return;
   }
   replace(element, [
-    h("span", {}, h("strong", {}, session.user ?? "anonymous"), " ", h("small", {}, session.roles.join(", "))),
+    h(
+      "span",
+      {},
+      h("strong", {}, session.user ?? "anonymous"),
+      " ",
+      h("small", {}, session.roles.join(", ")),
+    ),
     hasToken() ? button("Log out", onLogout, { class: "small" }) : null,
   ]);
 }

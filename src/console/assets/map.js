@@ -16,8 +16,11 @@ function describe(shard) {
     shard.heldFor && `on hold for: ${shard.heldFor}`,
     note(shard),
     shard.sample?.backlog && `lag ${lagText(shard.sample.backlog)}`,
-    shard.until !== null && `${shard.state === "PAUSED" ? "resumes in" : "free in at most"} ${duration(shard.until - storeNow())}`,
-  ].filter(Boolean).join(", ");
+    shard.until !== null &&
+      `${shard.state === "PAUSED" ? "resumes in" : "free in at most"} ${duration(shard.until - storeNow())}`,
+  ]
+    .filter(Boolean)
+    .join(", ");
 }
 
 export class ShardMap {
@@ -40,8 +43,11 @@ export class ShardMap {
       const at = Math.floor(event.offsetY / size) * columns + Math.floor(event.offsetX / size);
       if (this.shards[at]) this.toggleSelection(this.shards[at].index);
     });
-    for (const element of [this.grid, this.canvas]) element.addEventListener("keydown", (event) => this.onKeyDown(event));
-    new ResizeObserver(() => this.shards && this.canvas.hidden === false && this.draw()).observe(this.element);
+    for (const element of [this.grid, this.canvas])
+      element.addEventListener("keydown", (event) => this.onKeyDown(event));
+    new ResizeObserver(() => this.shards && this.canvas.hidden === false && this.draw()).observe(
+      this.element,
+    );
   }
 
   update(model) {
@@ -61,8 +67,24 @@ export class ShardMap {
       seen.add(shard.index);
       let cell = this.cells.get(shard.index);
       if (!cell) {
-        const parts = { index: h("span", { class: "index" }), tag: h("span", { class: "tag" }), note: h("span", { class: "note" }), age: h("span", { class: "note" }) };
-        cell = { ...parts, element: h("div", { class: "cell", role: "option", id: `shard-${shard.index}`, "data-shard": shard.index }, parts.index, parts.tag, parts.note, parts.age), shown: "" };
+        const parts = {
+          index: h("span", { class: "index" }),
+          tag: h("span", { class: "tag" }),
+          note: h("span", { class: "note" }),
+          age: h("span", { class: "note" }),
+        };
+        cell = {
+          ...parts,
+          element: h(
+            "div",
+            { class: "cell", role: "option", id: `shard-${shard.index}`, "data-shard": shard.index },
+            parts.index,
+            parts.tag,
+            parts.note,
+            parts.age,
+          ),
+          shown: "",
+        };
         this.cells.set(shard.index, cell);
       }
       this.show(cell, shard);
@@ -83,7 +105,7 @@ export class ShardMap {
 
   show(cell, shard) {
     const { element } = cell;
-    const memberId = shard.state === "HELD" ? shard.heldFor : shard.holder ?? shard.target;
+    const memberId = shard.state === "HELD" ? shard.heldFor : (shard.holder ?? shard.target);
     const from = memberId === null ? null : this.tags.of(memberId);
     const moves = shard.state === "DRAINING" && shard.target !== null && shard.target !== shard.holder;
     const to = moves ? this.tags.of(shard.target) : null;
@@ -125,8 +147,16 @@ export class ShardMap {
     const context = this.canvas.getContext("2d");
     context.scale(scale, scale);
     const style = getComputedStyle(this.element);
-    const colours = Array.from({ length: COLOURS }, (_, at) => style.getPropertyValue(`--member-${at}`).trim());
-    const theme = { hot: style.getPropertyValue("--busy").trim(), HELD: style.getPropertyValue("--held").trim(), empty: style.getPropertyValue("--line").trim(), alarm: style.getPropertyValue("--alarm").trim(), text: style.getPropertyValue("--text").trim() };
+    const colours = Array.from({ length: COLOURS }, (_, at) =>
+      style.getPropertyValue(`--member-${at}`).trim(),
+    );
+    const theme = {
+      hot: style.getPropertyValue("--busy").trim(),
+      HELD: style.getPropertyValue("--held").trim(),
+      empty: style.getPropertyValue("--line").trim(),
+      alarm: style.getPropertyValue("--alarm").trim(),
+      text: style.getPropertyValue("--text").trim(),
+    };
     for (let at = 0; at < this.shards.length; at += 1) {
       const shard = this.shards[at];
       const x = (at % columns) * size;
@@ -146,7 +176,12 @@ export class ShardMap {
         context.lineTo(x, y + inner);
         context.fill();
       } else {
-        context.strokeStyle = shard.state === "HELD" ? theme.HELD : shard.state === "PENDING" || shard.state === "PAUSED" ? colour(shard.target) : theme.alarm;
+        context.strokeStyle =
+          shard.state === "HELD"
+            ? theme.HELD
+            : shard.state === "PENDING" || shard.state === "PAUSED"
+              ? colour(shard.target)
+              : theme.alarm;
         context.lineWidth = 2;
         context.strokeRect(x + 1, y + 1, inner - 2, inner - 2);
       }
@@ -168,10 +203,25 @@ export class ShardMap {
   updateLegend(model) {
     const rows = Object.entries(STATES)
       .filter(([state]) => model.counts[state] > 0 || state === "OWNED")
-      .map(([state, label]) => h("li", {}, h("span", { class: "cell sample", "data-state": state, "data-colour": state === "UNOWNED" || state === "PAUSED" ? null : 0, "data-to": state === "DRAINING" ? 1 : null }), `${count(model.counts[state])} ${label}`));
+      .map(([state, label]) =>
+        h(
+          "li",
+          {},
+          h("span", {
+            class: "cell sample",
+            "data-state": state,
+            "data-colour": state === "UNOWNED" || state === "PAUSED" ? null : 0,
+            "data-to": state === "DRAINING" ? 1 : null,
+          }),
+          `${count(model.counts[state])} ${label}`,
+        ),
+      );
     for (const mark of ["hot", "degraded"]) {
       const marked = model.shards.filter((shard) => flowMark(shard) === mark).length;
-      if (marked) rows.push(h("li", {}, h("span", { class: "cell sample", "data-flow": mark }), `${count(marked)} ${mark}`));
+      if (marked)
+        rows.push(
+          h("li", {}, h("span", { class: "cell sample", "data-flow": mark }), `${count(marked)} ${mark}`),
+        );
     }
     const text = rows.map((row) => row.textContent).join();
     if (text === this.legendText) return;
@@ -182,8 +232,13 @@ export class ShardMap {
   toggleSelection(number) {
     this.selected = this.selected === number ? null : number;
     if (this.canvas.hidden) {
-      for (const [at, cell] of this.cells) setAttribute(cell.element, "aria-selected", at === this.selected ? "true" : "false");
-      setAttribute(this.grid, "aria-activedescendant", this.selected === null ? null : `shard-${this.selected}`);
+      for (const [at, cell] of this.cells)
+        setAttribute(cell.element, "aria-selected", at === this.selected ? "true" : "false");
+      setAttribute(
+        this.grid,
+        "aria-activedescendant",
+        this.selected === null ? null : `shard-${this.selected}`,
+      );
       this.cells.get(this.selected)?.element.scrollIntoView({ block: "nearest" });
     } else this.draw();
     this.updateDetail();
@@ -222,19 +277,55 @@ export class ShardMap {
     if (!shard) return replace(this.detail);
     const row = (name, ...value) => [h("dt", {}, name), h("dd", {}, value)];
     const member = (id) => (id === null ? "none" : [chip(this.tags, id), " ", isolated(id)]);
-    replace(this.detail,
-      h("div", { class: "detail-head" }, h("strong", {}, `Shard ${shard.index}`), h("span", { class: "badge", "data-state": shard.state }, STATES[shard.state]),
+    replace(
+      this.detail,
+      h(
+        "div",
+        { class: "detail-head" },
+        h("strong", {}, `Shard ${shard.index}`),
+        h("span", { class: "badge", "data-state": shard.state }, STATES[shard.state]),
         button("Messages", () => this.onOpen(shard.index), { "data-key": "open-shard" }),
-        button("Close", () => this.toggleSelection(shard.index), { "data-key": "close-shard" })),
-      h("dl", {},
+        button("Close", () => this.toggleSelection(shard.index), { "data-key": "close-shard" }),
+      ),
+      h(
+        "dl",
+        {},
         row("Owner", member(shard.holder)),
         row("Target owner", member(shard.target)),
-        shard.state === "DRAINING" ? [row("In flight", amount(shard.inFlight, { reason: "not reported by the member" })), row("Draining for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)), shard.silentSince === null ? row("Fenced in", countdown(shard.fencedAt, "any moment")) : row("No heartbeat for", duration(storeNow() - shard.silentSince)), row("Free in at most", countdown(shard.until, "any moment"))] : null,
-        shard.reason === "PAUSED" ? row("Resumes", shard.until === null ? "on request" : ["in ", countdown(shard.until, "any moment")]) : null,
-        shard.sample?.backlog ? row("Lag", `${lagText(shard.sample.backlog)}, and ${count(shard.sample.backlog.pending)} pending`) : null,
-        shard.isReplayed ? row("Replaying", "removed, and read again until the group has finished it") : shard.isRemoved ? row("Being removed", "hidden from producers and read until it is drained") : null,
-        shard.state === "HELD" ? [row("On hold for", member(shard.heldFor)), row("Cause", CAUSES[shard.cause] || "fenced"), row("Free in", countdown(shard.until, "any moment"))] : null,
-        shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null));
+        shard.state === "DRAINING"
+          ? [
+              row("In flight", amount(shard.inFlight, { reason: "not reported by the member" })),
+              row("Draining for", shard.since === null ? "unknown" : duration(storeNow() - shard.since)),
+              shard.silentSince === null
+                ? row("Fenced in", countdown(shard.fencedAt, "any moment"))
+                : row("No heartbeat for", duration(storeNow() - shard.silentSince)),
+              row("Free in at most", countdown(shard.until, "any moment")),
+            ]
+          : null,
+        shard.reason === "PAUSED"
+          ? row(
+              "Resumes",
+              shard.until === null ? "on request" : ["in ", countdown(shard.until, "any moment")],
+            )
+          : null,
+        shard.sample?.backlog
+          ? row("Lag", `${lagText(shard.sample.backlog)}, and ${count(shard.sample.backlog.pending)} pending`)
+          : null,
+        shard.isReplayed
+          ? row("Replaying", "removed, and read again until the group has finished it")
+          : shard.isRemoved
+            ? row("Being removed", "hidden from producers and read until it is drained")
+            : null,
+        shard.state === "HELD"
+          ? [
+              row("On hold for", member(shard.heldFor)),
+              row("Cause", CAUSES[shard.cause] || "fenced"),
+              row("Free in", countdown(shard.until, "any moment")),
+            ]
+          : null,
+        shard.reason ? row("Reason", REASONS[shard.reason] || shard.reason) : null,
+      ),
+    );
   }
 }
 
@@ -252,7 +343,8 @@ export function namedChip(tags, id) {
 /** Returns the short status shown inside a cell. */
 function note(shard) {
   if (shard.state === "DRAINING") return `${shard.inFlight === null ? "?" : count(shard.inFlight)} in flight`;
-  if (shard.state === "HELD") return shard.until === null ? "on hold" : `hold ${duration(shard.until - storeNow())}`;
+  if (shard.state === "HELD")
+    return shard.until === null ? "on hold" : `hold ${duration(shard.until - storeNow())}`;
   if (shard.state === "OWNED" && shard.isRemoved) return shard.isReplayed ? "replaying" : "being removed";
   return PROBLEMS[shard.sample?.problem] ?? REASONS[shard.reason] ?? "";
 }
@@ -265,4 +357,3 @@ function age(shard) {
   if (shard.state === "DRAINING" && shard.since !== null) return `for ${duration(storeNow() - shard.since)}`;
   return shard.sample?.hot ? `hot: ${lagText(shard.sample.backlog)}` : "";
 }
-

@@ -16,14 +16,30 @@ function sortRank(member) {
 export class Members {
   constructor(tags, { canWrite, onEvict }) {
     Object.assign(this, { tags, canWrite, onEvict, page: 0, filter: "" });
-    this.search = h("input", { type: "search", id: "member-filter", placeholder: "Filter by id", "aria-label": "Filter members by id", on: { input: () => { this.filter = this.search.value; this.page = 0; this.show(); } } });
+    this.search = h("input", {
+      type: "search",
+      id: "member-filter",
+      placeholder: "Filter by id",
+      "aria-label": "Filter members by id",
+      on: {
+        input: () => {
+          this.filter = this.search.value;
+          this.page = 0;
+          this.show();
+        },
+      },
+    });
     this.body = h("div");
     this.pager = h("div", { class: "pager" });
     this.element = h("div", {}, this.body, this.pager);
   }
 
   update(model, { reasons }) {
-    this.reportedShards = new Map(reasons.filter((row) => row.reason === "ZOMBIE" || row.reason === "FENCED_AGAIN").map((row) => [row.memberId, row.shardIndexes]));
+    this.reportedShards = new Map(
+      reasons
+        .filter((row) => row.reason === "ZOMBIE" || row.reason === "FENCED_AGAIN")
+        .map((row) => [row.memberId, row.shardIndexes]),
+    );
     this.model = model;
     this.show();
   }
@@ -31,55 +47,195 @@ export class Members {
   show() {
     const query = this.filter.toLowerCase();
     const matches = this.model.members
-      .filter((member) => !query || member.id.toLowerCase().includes(query) || (member.name || "").toLowerCase().includes(query))
+      .filter(
+        (member) =>
+          !query ||
+          member.id.toLowerCase().includes(query) ||
+          (member.name || "").toLowerCase().includes(query),
+      )
       .sort((a, b) => sortRank(a) - sortRank(b) || (a.id < b.id ? -1 : 1));
     const pages = Math.max(1, Math.ceil(matches.length / PAGE_SIZE));
     this.page = Math.min(this.page, pages - 1);
     const shown = matches.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
     this.search.hidden = this.model.members.length <= 8 && !this.filter;
-    const renderKey = JSON.stringify([this.page, pages, matches.length, shown, this.model.members.length, [...this.reportedShards]]);
+    const renderKey = JSON.stringify([
+      this.page,
+      pages,
+      matches.length,
+      shown,
+      this.model.members.length,
+      [...this.reportedShards],
+    ]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
     const columns = ["Member", "State", "Lease", "Assigned", "Revoking", "Epoch", "Last heartbeat"];
     if (this.canWrite) columns.push({ name: "Actions", class: "actions" });
-    const rows = shown.map((member) => ({ key: member.id, class: member.live ? "" : "over", cells: this.cells(member) }));
-    replace(this.body, shown.length ? table("Members", columns, rows, { class: "cards members" }) : h("p", { class: "placeholder" }, this.filter ? "No members match the filter." : "No members yet. A consumer joins with its first heartbeat."));
-    replace(this.pager, pages > 1 ? [
-      button("Previous", () => { this.page -= 1; this.show(); }, { disabled: this.page === 0, "data-key": "members-previous" }),
-      h("span", {}, `${count(this.page * PAGE_SIZE + 1)}–${count(this.page * PAGE_SIZE + shown.length)} of ${count(matches.length)}`),
-      button("Next", () => { this.page += 1; this.show(); }, { disabled: this.page === pages - 1, "data-key": "members-next" }),
-    ] : null);
+    const rows = shown.map((member) => ({
+      key: member.id,
+      class: member.live ? "" : "over",
+      cells: this.cells(member),
+    }));
+    replace(
+      this.body,
+      shown.length
+        ? table("Members", columns, rows, { class: "cards members" })
+        : h(
+            "p",
+            { class: "placeholder" },
+            this.filter
+              ? "No members match the filter."
+              : "No members yet. A consumer joins with its first heartbeat.",
+          ),
+    );
+    replace(
+      this.pager,
+      pages > 1
+        ? [
+            button(
+              "Previous",
+              () => {
+                this.page -= 1;
+                this.show();
+              },
+              { disabled: this.page === 0, "data-key": "members-previous" },
+            ),
+            h(
+              "span",
+              {},
+              `${count(this.page * PAGE_SIZE + 1)}–${count(this.page * PAGE_SIZE + shown.length)} of ${count(matches.length)}`,
+            ),
+            button(
+              "Next",
+              () => {
+                this.page += 1;
+                this.show();
+              },
+              { disabled: this.page === pages - 1, "data-key": "members-next" },
+            ),
+          ]
+        : null,
+    );
     this.tick();
   }
 
   cells(member) {
     const cells = [
-      h("span", { class: "member" }, chip(this.tags, member.id), h("span", { class: "name" }, member.id), member.name && member.name !== member.id ? h("small", {}, member.name) : null),
-      [badge(member.termination === "LEFT" ? "LEFT" : member.state, member.live ? (member.draining.length ? "busy" : "good") : "off"), member.termination && member.termination !== "LEFT" ? h("small", {}, CAUSES[member.termination] || member.termination) : null],
-      member.live ? this.leaseBar(member) : h("small", {}, "ended ", member.endedAt === null ? "" : ago(member.endedAt)),
-      !member.live && this.reportedShards.has(member.id) ? h("span", { class: "alarm-text" }, `still reports ${ranges(this.reportedShards.get(member.id), 4)}`) : [h("span", { class: "number", title: member.reads.join(", ") }, plural(member.reads.length, "shard")), member.live && member.target.length !== member.reads.length ? h("small", { title: "shards in the target assignment" }, ` target ${count(member.target.length)}`) : null, member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
-        member.unconfirmed.length ? h("small", { class: "alarm-text" }, `granted ${ranges(member.unconfirmed, 4)}, not reading yet`, member.unconfirmedSince === null ? "" : [", for ", elapsed(member.unconfirmedSince)]) : null],
-      member.draining.length ? h("span", { class: "alarm-text" },
-        plural(member.draining.length, "shard"), h("small", {}, ranges(member.draining, 4)),
-        h("small", {}, amount(member.inFlight, { reason: "not reported by the member" }), " in flight"),
-        member.isBlocked ? null : h("small", {}, member.silentSince === null ? ["fenced in ", countdown(member.fencedAt, "any moment")] : ["no heartbeats: expires in ", countdown(member.freeAt, "any moment")])) : h("span", { class: "muted" }, "none"),
-      [h("span", { class: "number", title: `epoch ${member.epoch}, confirmed ${member.confirmedEpoch}; version ${member.version}` }, String(member.epoch)), member.confirmedEpoch !== member.epoch && member.live ? h("small", {}, `confirmed ${member.confirmedEpoch}`) : null],
+      h(
+        "span",
+        { class: "member" },
+        chip(this.tags, member.id),
+        h("span", { class: "name" }, member.id),
+        member.name && member.name !== member.id ? h("small", {}, member.name) : null,
+      ),
+      [
+        badge(
+          member.termination === "LEFT" ? "LEFT" : member.state,
+          member.live ? (member.draining.length ? "busy" : "good") : "off",
+        ),
+        member.termination && member.termination !== "LEFT"
+          ? h("small", {}, CAUSES[member.termination] || member.termination)
+          : null,
+      ],
+      member.live
+        ? this.leaseBar(member)
+        : h("small", {}, "ended ", member.endedAt === null ? "" : ago(member.endedAt)),
+      !member.live && this.reportedShards.has(member.id)
+        ? h("span", { class: "alarm-text" }, `still reports ${ranges(this.reportedShards.get(member.id), 4)}`)
+        : [
+            h(
+              "span",
+              { class: "number", title: member.reads.join(", ") },
+              plural(member.reads.length, "shard"),
+            ),
+            member.live && member.target.length !== member.reads.length
+              ? h(
+                  "small",
+                  { title: "shards in the target assignment" },
+                  ` target ${count(member.target.length)}`,
+                )
+              : null,
+            member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
+            member.unconfirmed.length
+              ? h(
+                  "small",
+                  { class: "alarm-text" },
+                  `granted ${ranges(member.unconfirmed, 4)}, not reading yet`,
+                  member.unconfirmedSince === null ? "" : [", for ", elapsed(member.unconfirmedSince)],
+                )
+              : null,
+          ],
+      member.draining.length
+        ? h(
+            "span",
+            { class: "alarm-text" },
+            plural(member.draining.length, "shard"),
+            h("small", {}, ranges(member.draining, 4)),
+            h("small", {}, amount(member.inFlight, { reason: "not reported by the member" }), " in flight"),
+            member.isBlocked
+              ? null
+              : h(
+                  "small",
+                  {},
+                  member.silentSince === null
+                    ? ["fenced in ", countdown(member.fencedAt, "any moment")]
+                    : ["no heartbeats: expires in ", countdown(member.freeAt, "any moment")],
+                ),
+          )
+        : h("span", { class: "muted" }, "none"),
+      [
+        h(
+          "span",
+          {
+            class: "number",
+            title: `epoch ${member.epoch}, confirmed ${member.confirmedEpoch}; version ${member.version}`,
+          },
+          String(member.epoch),
+        ),
+        member.confirmedEpoch !== member.epoch && member.live
+          ? h("small", {}, `confirmed ${member.confirmedEpoch}`)
+          : null,
+      ],
       member.isBlocked ? time(member.lastHeartbeatAt) : ago(member.lastHeartbeatAt),
     ];
-    if (this.canWrite) cells.push(member.live ? button("Evict", () => this.onEvict(member), { class: "small", "data-key": `evict-${member.id}`, "aria-label": `Evict ${member.id}` }) : "");
+    if (this.canWrite)
+      cells.push(
+        member.live
+          ? button("Evict", () => this.onEvict(member), {
+              class: "small",
+              "data-key": `evict-${member.id}`,
+              "aria-label": `Evict ${member.id}`,
+            })
+          : "",
+      );
     return cells;
   }
 
   leaseBar(member) {
     if (member.isBlocked) return h("small", {}, "as last persisted");
-    const leaseBar = h("span", { class: "bar", "data-ends": member.leaseEndsAt, "data-length": member.leaseEndsAt - member.lastHeartbeatAt }, h("span", { class: "filled" }));
-    return h("span", { class: "lease", title: `the lease ends at ${new Date(member.leaseEndsAt).toISOString()}` }, leaseBar, countdown(member.leaseEndsAt, "expired"));
+    const leaseBar = h(
+      "span",
+      {
+        class: "bar",
+        "data-ends": member.leaseEndsAt,
+        "data-length": member.leaseEndsAt - member.lastHeartbeatAt,
+      },
+      h("span", { class: "filled" }),
+    );
+    return h(
+      "span",
+      { class: "lease", title: `the lease ends at ${new Date(member.leaseEndsAt).toISOString()}` },
+      leaseBar,
+      countdown(member.leaseEndsAt, "expired"),
+    );
   }
 
   tick() {
     const now = storeNow();
     for (const leaseBar of this.element.querySelectorAll(".bar")) {
-      const share = Math.max(0, Math.min(1, (Number(leaseBar.dataset.ends) - now) / Math.max(1, Number(leaseBar.dataset.length))));
+      const share = Math.max(
+        0,
+        Math.min(1, (Number(leaseBar.dataset.ends) - now) / Math.max(1, Number(leaseBar.dataset.length))),
+      );
       leaseBar.firstChild.style.setProperty("--share", share.toFixed(3));
       setAttribute(leaseBar, "data-low", share < 0.25 ? "" : null);
     }
@@ -92,6 +248,8 @@ export function leaseSummary(model) {
   const live = model.members.filter((member) => member.live);
   if (!live.length) return "no live members";
   if (model.isBlocked) return `${plural(live.length, "live member")}, as last persisted`;
-  return [`${plural(live.length, "live member")}, earliest lease expiry: `, countdown(Math.min(...live.map((member) => member.leaseEndsAt)), "now")];
+  return [
+    `${plural(live.length, "live member")}, earliest lease expiry: `,
+    countdown(Math.min(...live.map((member) => member.leaseEndsAt)), "now"),
+  ];
 }
-

@@ -19,22 +19,39 @@ function text(part) {
 
 function value(part) {
   const full = text(part);
-  const element = h("span", { class: typeof part === "string" ? "" : "bytes" }, full.length > PREVIEW_LENGTH ? `${full.slice(0, PREVIEW_LENGTH)}…` : full);
+  const element = h(
+    "span",
+    { class: typeof part === "string" ? "" : "bytes" },
+    full.length > PREVIEW_LENGTH ? `${full.slice(0, PREVIEW_LENGTH)}…` : full,
+  );
   if (full.length <= PREVIEW_LENGTH) return element;
-  const more = button(`all ${full.length} characters`, () => {
-    setText(element, full);
-    more.remove();
-  }, { class: "small" });
+  const more = button(
+    `all ${full.length} characters`,
+    () => {
+      setText(element, full);
+      more.remove();
+    },
+    { class: "small" },
+  );
   return [element, " ", more];
 }
 
 export function messageCells(message) {
   return [
-    [h("span", { class: "name" }, message.id), message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null],
+    [
+      h("span", { class: "name" }, message.id),
+      message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null,
+    ],
     time(Number(message.id.split("-")[0])),
     [
-      h("dl", { class: "fields" }, message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))])),
-      "omittedBytes" in message ? h("p", { class: "muted" }, `Too large to show: ${plural(message.omittedBytes, "byte")} omitted.`) : null,
+      h(
+        "dl",
+        { class: "fields" },
+        message.fields.map(([name, content]) => [h("dt", {}, text(name)), h("dd", {}, value(content))]),
+      ),
+      "omittedBytes" in message
+        ? h("p", { class: "muted" }, `Too large to show: ${plural(message.omittedBytes, "byte")} omitted.`)
+        : null,
     ],
   ];
 }
@@ -50,16 +67,34 @@ export class Messages {
   constructor(group) {
     this.group = group;
     this.shard = h("input", { id: "messages-shard", type: "number", min: 0, step: 1, placeholder: "all" });
-    this.order = h("select", { id: "messages-order" }, h("option", { value: "desc" }, "newest first"), h("option", { value: "asc" }, "oldest first"));
-    const input = (name, placeholder) => h("input", { id: `messages-${name}`, type: "text", placeholder, autocomplete: "off" });
+    this.order = h(
+      "select",
+      { id: "messages-order" },
+      h("option", { value: "desc" }, "newest first"),
+      h("option", { value: "asc" }, "oldest first"),
+    );
+    const input = (name, placeholder) =>
+      h("input", { id: `messages-${name}`, type: "text", placeholder, autocomplete: "off" });
     this.since = input("since", "10m, a time or an id");
     this.until = input("until", "10m, a time or an id");
     this.key = input("key", "rsc-key");
     this.follow = h("input", { id: "messages-follow", type: "checkbox", on: { change: () => this.load() } });
-    this.result = h("div", { "aria-live": "polite" }, h("p", { class: "placeholder" }, "Choose a shard, or show all of them."));
-    const form = h("form", { class: "line" },
-      h("label", {}, "Shard ", this.shard), h("label", {}, "Order ", this.order), h("label", {}, "Since ", this.since), h("label", {}, "Until ", this.until),
-      h("label", {}, "Key ", this.key), h("label", {}, this.follow, " Follow"), h("button", { type: "submit" }, "Show"));
+    this.result = h(
+      "div",
+      { "aria-live": "polite" },
+      h("p", { class: "placeholder" }, "Choose a shard, or show all of them."),
+    );
+    const form = h(
+      "form",
+      { class: "line" },
+      h("label", {}, "Shard ", this.shard),
+      h("label", {}, "Order ", this.order),
+      h("label", {}, "Since ", this.since),
+      h("label", {}, "Until ", this.until),
+      h("label", {}, "Key ", this.key),
+      h("label", {}, this.follow, " Follow"),
+      h("button", { type: "submit" }, "Show"),
+    );
     form.addEventListener("submit", (event) => {
       event.preventDefault();
       this.load();
@@ -78,7 +113,16 @@ export class Messages {
   /** Starts a search with the form's values, which ends the previous one. */
   async load() {
     const follow = this.follow.checked;
-    const search = { follow, shard: this.shard.value, order: follow ? "desc" : this.order.value, key: this.key.value, from: bound(this.since.value.trim()), to: follow ? "" : bound(this.until.value.trim()), ranges: new Map(), shown: [] };
+    const search = {
+      follow,
+      shard: this.shard.value,
+      order: follow ? "desc" : this.order.value,
+      key: this.key.value,
+      from: bound(this.since.value.trim()),
+      to: follow ? "" : bound(this.until.value.trim()),
+      ranges: new Map(),
+      shown: [],
+    };
     this.search = search;
     do {
       await this.nextPage(search);
@@ -90,13 +134,23 @@ export class Messages {
   async read(search, shard, range, limit) {
     const found = [];
     for (let rest = range; rest && found.length < limit && this.search === search;) {
-      const query = Object.entries({ limit, order: search.order, key: search.key, ...rest }).filter(([, item]) => item);
-      const page = await get(`${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`).catch((error) => {
+      const query = Object.entries({ limit, order: search.order, key: search.key, ...rest }).filter(
+        ([, item]) => item,
+      );
+      const page = await get(
+        `${monitoringPath(this.group, "shards", shard, "messages")}?${new URLSearchParams(query)}`,
+      ).catch((error) => {
         // The offsets also list shards whose metadata Redis has lost, but their messages are not shown.
         if (error.code !== "NOT_FOUND" || search.shard) throw error;
       });
       if (!page) break;
-      found.push(...page.messages.map((message) => ({ ...message, shard, streamKey: search.shard ? null : page.streamKey })));
+      found.push(
+        ...page.messages.map((message) => ({
+          ...message,
+          shard,
+          streamKey: search.shard ? null : page.streamKey,
+        })),
+      );
       search.page = page;
       rest = page.next && { ...rest, [search.order === "asc" ? "from" : "to"]: page.next };
     }
@@ -105,37 +159,65 @@ export class Messages {
 
   async nextPage(search) {
     const { follow, order } = search;
-    const [limit, ranges, found] = [follow ? FOLLOW_LIMIT : LIMIT, new Map(search.ranges), follow ? [...search.shown] : []];
+    const [limit, ranges, found] = [
+      follow ? FOLLOW_LIMIT : LIMIT,
+      new Map(search.ranges),
+      follow ? [...search.shown] : [],
+    ];
     const range = (shard) => ranges.get(shard) ?? { from: search.from, to: search.to };
     try {
       // The offsets list added and removed shards too.
       const all = search.shard && !follow ? [] : (await get(monitoringPath(this.group, "offsets"))).shards;
-      const shards = search.shard && !follow ? [{ shardIndex: search.shard }] : all.filter((item) => item.lastId && (!search.shard || item.shardIndex === Number(search.shard)));
+      const shards =
+        search.shard && !follow
+          ? [{ shardIndex: search.shard }]
+          : all.filter((item) => item.lastId && (!search.shard || item.shardIndex === Number(search.shard)));
       for (const { shardIndex, lastId } of shards) {
-        if (!follow) found.push(...await this.read(search, shardIndex, range(shardIndex), limit + 1));
+        if (!follow) found.push(...(await this.read(search, shardIndex, range(shardIndex), limit + 1)));
         else if (range(shardIndex).from !== `(${lastId}`) {
-          found.push(...await this.read(search, shardIndex, { ...range(shardIndex), to: lastId }, limit));
+          found.push(...(await this.read(search, shardIndex, { ...range(shardIndex), to: lastId }, limit)));
           ranges.set(shardIndex, { from: `(${lastId}` });
         }
       }
     } catch (error) {
       search.isCurrent = false;
-      if (this.search === search) replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
+      if (this.search === search)
+        replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
       return;
     }
-    if (this.search !== search || (follow && search.isCurrent && found.length === search.shown.length)) return;
+    if (this.search !== search || (follow && search.isCurrent && found.length === search.shown.length))
+      return;
     found.sort((one, other) => compareIds(one.id, other.id) * (order === "asc" ? 1 : -1));
     Object.assign(search, { ranges, shown: found.slice(0, limit), isCurrent: true });
-    if (!follow) for (const { shard, id } of search.shown) ranges.set(shard, { ...range(shard), [order === "asc" ? "from" : "to"]: `(${id}` });
+    if (!follow)
+      for (const { shard, id } of search.shown)
+        ranges.set(shard, { ...range(shard), [order === "asc" ? "from" : "to"]: `(${id}` });
     this.show(search, !follow && found.length > limit);
   }
 
   show(search, hasMore) {
     const page = search.shard ? search.page : null;
-    const emptyText = !page || page.keyType === "stream" ? "No messages." : page.exists ? `The key holds a ${page.keyType}, not a stream.` : `The key ${page.streamKey} does not exist.`;
-    replace(this.result,
+    const emptyText =
+      !page || page.keyType === "stream"
+        ? "No messages."
+        : page.exists
+          ? `The key holds a ${page.keyType}, not a stream.`
+          : `The key ${page.streamKey} does not exist.`;
+    replace(
+      this.result,
       page ? h("p", { class: "muted" }, "key ", h("span", { class: "name" }, page.streamKey)) : null,
-      search.shown.length ? table("Messages", ["Id", "Time", "Fields"], search.shown.map(messageCells), { class: "cards messages" }) : h("p", { class: "placeholder" }, emptyText),
-      hasMore ? h("div", { class: "pager" }, button("Next page", () => this.nextPage(search), { "data-key": "messages-next" })) : null);
+      search.shown.length
+        ? table("Messages", ["Id", "Time", "Fields"], search.shown.map(messageCells), {
+            class: "cards messages",
+          })
+        : h("p", { class: "placeholder" }, emptyText),
+      hasMore
+        ? h(
+            "div",
+            { class: "pager" },
+            button("Next page", () => this.nextPage(search), { "data-key": "messages-next" }),
+          )
+        : null,
+    );
   }
 }

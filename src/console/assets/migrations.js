@@ -32,7 +32,12 @@ export class Migrations {
     this.renderKey = renderKey;
     this.unowned = unowned;
     const rows = [...found.migrations].reverse();
-    replace(this.element, rows.length ? rows.slice(0, 10).map((row) => this.row(row, row.reshardingId === found.activeReshardingId)) : h("p", { class: "placeholder" }, "The shard count has not been changed."));
+    replace(
+      this.element,
+      rows.length
+        ? rows.slice(0, 10).map((row) => this.row(row, row.reshardingId === found.activeReshardingId))
+        : h("p", { class: "placeholder" }, "The shard count has not been changed."),
+    );
   }
 
   /**
@@ -42,16 +47,24 @@ export class Migrations {
   async unownedInOtherGroups({ migrations, activeReshardingId: id }, options) {
     const running = (found) => found.migrations.find((row) => row.reshardingId === id)?.drain ?? [];
     const waits = id ? running({ migrations }).flatMap((row) => row.waitsFor) : [];
-    const others = new Set(waits.filter((wait) => wait.coordinated && wait.consumerGroup !== this.group.name).map((wait) => wait.consumerGroup));
-    const unowned = await Promise.all([...others].map(async (name) => {
-      try {
-        const rows = running(await get(monitoringPath({ ...this.group, name }, "migrations"), options));
-        return rows.filter((row) => row.owner === null && !row.nextOwner).map((row) => `${row.shardIndex} ${name}`);
-      } catch (error) {
-        if (options?.signal?.aborted) throw error;
-        return []; // It may have been deleted.
-      }
-    }));
+    const others = new Set(
+      waits
+        .filter((wait) => wait.coordinated && wait.consumerGroup !== this.group.name)
+        .map((wait) => wait.consumerGroup),
+    );
+    const unowned = await Promise.all(
+      [...others].map(async (name) => {
+        try {
+          const rows = running(await get(monitoringPath({ ...this.group, name }, "migrations"), options));
+          return rows
+            .filter((row) => row.owner === null && !row.nextOwner)
+            .map((row) => `${row.shardIndex} ${name}`);
+        } catch (error) {
+          if (options?.signal?.aborted) throw error;
+          return []; // It may have been deleted.
+        }
+      }),
+    );
     return new Set(unowned.flat());
   }
 
@@ -59,30 +72,92 @@ export class Migrations {
     const isRollback = row.state === "ROLLING_BACK" || row.state === "ROLLED_BACK";
     const steps = isRollback ? ["ROLLING_BACK", "ROLLED_BACK"] : STEPS;
     const reached = steps.indexOf(row.state);
-    return h("article", { class: `migration ${isActive ? "active" : "over"}`, "data-migration": row.reshardingId },
-      h("div", { class: "migration-head" },
+    return h(
+      "article",
+      { class: `migration ${isActive ? "active" : "over"}`, "data-migration": row.reshardingId },
+      h(
+        "div",
+        { class: "migration-head" },
         h("strong", {}, migrationTitle(row)),
-        badge(migrationState(row.state), isActive ? "busy" : "off"), h("small", { class: "name" }, row.reshardingId),
-        isActive && !isRollback && row.canBeRolledBack !== false && this.canWrite ? button("Roll back", () => this.onRollback(row), { "data-key": `rollback-${row.reshardingId}` }) : null),
-      h("ol", { class: "steps" }, steps.map((step, number) => h("li", { class: number < reached ? "done" : number === reached ? "now" : "", "aria-current": number === reached ? "step" : null }, migrationState(step).toLowerCase().replaceAll("_", " ")))),
-      h("p", {}, "requested by ", h("span", { class: "name" }, row.requestedBy), ": ", row.reason, " · ", time(row.createdAt)),
-      row.rollback ? h("p", {}, "rolled back by ", h("span", { class: "name" }, row.rollback.requestedBy), ": ", row.rollback.reason, " · ", time(row.rollback.requestedAt)) : null,
+        badge(migrationState(row.state), isActive ? "busy" : "off"),
+        h("small", { class: "name" }, row.reshardingId),
+        isActive && !isRollback && row.canBeRolledBack !== false && this.canWrite
+          ? button("Roll back", () => this.onRollback(row), { "data-key": `rollback-${row.reshardingId}` })
+          : null,
+      ),
+      h(
+        "ol",
+        { class: "steps" },
+        steps.map((step, number) =>
+          h(
+            "li",
+            {
+              class: number < reached ? "done" : number === reached ? "now" : "",
+              "aria-current": number === reached ? "step" : null,
+            },
+            migrationState(step).toLowerCase().replaceAll("_", " "),
+          ),
+        ),
+      ),
+      h(
+        "p",
+        {},
+        "requested by ",
+        h("span", { class: "name" }, row.requestedBy),
+        ": ",
+        row.reason,
+        " · ",
+        time(row.createdAt),
+      ),
+      row.rollback
+        ? h(
+            "p",
+            {},
+            "rolled back by ",
+            h("span", { class: "name" }, row.rollback.requestedBy),
+            ": ",
+            row.rollback.reason,
+            " · ",
+            time(row.rollback.requestedAt),
+          )
+        : null,
       row.waitsFor ? h("p", { class: "message" }, row.waitsFor) : null,
-      row.deprecatedAfter && isActive ? h("p", {}, "can be rolled back for at least ", countdown(millis(row.deprecatedAfter), "0 s")) : null,
-      row.retiredShards.length ? h("p", {}, `drained: ${ranges(row.retiredShards.map((item) => item.shardIndex))}; `, row.retire === "DELETE" ? "their keys are deleted, after the replay window if retention is on" : "their keys are kept") : null,
-      row.drain.length ? this.drain(row) : null);
+      row.deprecatedAfter && isActive
+        ? h("p", {}, "can be rolled back for at least ", countdown(millis(row.deprecatedAfter), "0 s"))
+        : null,
+      row.retiredShards.length
+        ? h(
+            "p",
+            {},
+            `drained: ${ranges(row.retiredShards.map((item) => item.shardIndex))}; `,
+            row.retire === "DELETE"
+              ? "their keys are deleted, after the replay window if retention is on"
+              : "their keys are kept",
+          )
+        : null,
+      row.drain.length ? this.drain(row) : null,
+    );
   }
 
   /** Renders a shard's owner and, during a handoff, its next owner. */
   holder(row, isRetired) {
     const next = row.nextOwner ? h("small", {}, "next: ", namedChip(this.tags, row.nextOwner)) : null;
     if (row.owner === null) return ["none", next ? [" yet", next] : null];
-    return [namedChip(this.tags, row.owner), next || isRetired ? h("small", { class: "alarm-text" }, "has not released it") : null, next];
+    return [
+      namedChip(this.tags, row.owner),
+      next || isRetired ? h("small", { class: "alarm-text" }, "has not released it") : null,
+      next,
+    ];
   }
 
   /** Returns whether this group's owner of the shard is making no progress. */
   isStalled(row, wait) {
-    return Boolean(wait.stalledSince) && wait.consumerGroup === this.group.name && row.owner !== null && !row.nextOwner;
+    return (
+      Boolean(wait.stalledSince) &&
+      wait.consumerGroup === this.group.name &&
+      row.owner !== null &&
+      !row.nextOwner
+    );
   }
 
   stallHint({ owner }) {
@@ -100,18 +175,38 @@ export class Migrations {
       item.since = Math.max(item.since, millis(wait.stalledSince));
       found.set(row.owner, item);
     }
-    return [...found.values()].map(({ row, numbers, since }) => `No progress on ${shards(numbers)} since ${timeText(since)}: ${this.stallHint(row)}`);
+    return [...found.values()].map(
+      ({ row, numbers, since }) =>
+        `No progress on ${shards(numbers)} since ${timeText(since)}: ${this.stallHint(row)}`,
+    );
   }
 
   /** Merges rows that differ only in shard and counts. `numbers` lists the merged shards. */
   mergeSimilar(rows, retired) {
     const found = new Map();
     for (const row of rows) {
-      const waits = row.waitsFor.map((wait) => [wait.consumerGroup, wait.reason, wait.stalledSince, wait.paused, this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`)]);
-      const key = JSON.stringify([row.owner, row.nextOwner, row.since, row.empty, retired.has(row.shardIndex), waits]);
+      const waits = row.waitsFor.map((wait) => [
+        wait.consumerGroup,
+        wait.reason,
+        wait.stalledSince,
+        wait.paused,
+        this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`),
+      ]);
+      const key = JSON.stringify([
+        row.owner,
+        row.nextOwner,
+        row.since,
+        row.empty,
+        retired.has(row.shardIndex),
+        waits,
+      ]);
       const item = found.get(key);
       if (!item) {
-        found.set(key, { ...row, numbers: [row.shardIndex], waitsFor: row.waitsFor.map((wait) => ({ ...wait })) });
+        found.set(key, {
+          ...row,
+          numbers: [row.shardIndex],
+          waitsFor: row.waitsFor.map((wait) => ({ ...wait })),
+        });
         continue;
       }
       item.numbers.push(row.shardIndex);
@@ -130,10 +225,27 @@ export class Migrations {
     const removal = `run XGROUP DESTROY ${row.streamKey} ${wait.consumerGroup}${row.numbers.length > 1 ? " (repeat for each of these shards)" : ""}`;
     if (!wait.coordinated) return h("small", {}, `Let its consumers finish. If it has none, ${removal}`);
     if (wait.paused) return h("small", {}, "Paused in this group: the drain continues after a resume.");
-    if (this.isStalled(row, wait)) return h("small", { class: "alarm-text" }, "No progress since ", time(wait.stalledSince), `: ${this.stallHint(row)}`);
+    if (this.isStalled(row, wait))
+      return h(
+        "small",
+        { class: "alarm-text" },
+        "No progress since ",
+        time(wait.stalledSince),
+        `: ${this.stallHint(row)}`,
+      );
     const isOwn = wait.consumerGroup === this.group.name;
-    const isUnowned = isOwn ? row.owner === null && !row.nextOwner : this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`);
-    return isUnowned ? h("small", { class: "alarm-text" }, "No consumers: start one, or delete the group ", h("a", { href: `#/group/${path(this.group.stream, wait.consumerGroup)}` }, wait.consumerGroup), ` and ${removal}`) : null;
+    const isUnowned = isOwn
+      ? row.owner === null && !row.nextOwner
+      : this.unowned.has(`${row.shardIndex} ${wait.consumerGroup}`);
+    return isUnowned
+      ? h(
+          "small",
+          { class: "alarm-text" },
+          "No consumers: start one, or delete the group ",
+          h("a", { href: `#/group/${path(this.group.stream, wait.consumerGroup)}` }, wait.consumerGroup),
+          ` and ${removal}`,
+        )
+      : null;
   }
 
   drain({ drain, retiredShards }) {
@@ -143,12 +255,40 @@ export class Migrations {
       h("span", { title: row.streamKey }, ranges(row.numbers)),
       this.holder(row, retired.has(row.shardIndex)),
       row.since ? ago(row.since) : h("span", { class: "muted" }, "not yet: producers may still write to it"),
-      row.empty ? badge(row.owner !== null && retired.has(row.shardIndex) ? "empty" : "no backlog", "good") : row.waitsFor.length ? h("ul", { class: "plain" }, row.waitsFor.map((wait) => h("li", {},
-        h("span", { class: "name" }, wait.consumerGroup), wait.coordinated ? "" : " (unmanaged)", ": ", BLOCKERS[wait.reason] || wait.reason, " · ",
-        amount(wait.undelivered, { atLeast: wait.undeliveredIsAtLeast }), " undelivered, ",
-        wait.pendingIsAtMost ? "≤ " : "", amount(wait.pending), " pending",
-        wait.pendingWithoutRecord ? [", ", amount(wait.pendingWithoutRecord), " for deleted messages"] : null, this.hint(row, wait)))) : "not checked yet",
+      row.empty
+        ? badge(row.owner !== null && retired.has(row.shardIndex) ? "empty" : "no backlog", "good")
+        : row.waitsFor.length
+          ? h(
+              "ul",
+              { class: "plain" },
+              row.waitsFor.map((wait) =>
+                h(
+                  "li",
+                  {},
+                  h("span", { class: "name" }, wait.consumerGroup),
+                  wait.coordinated ? "" : " (unmanaged)",
+                  ": ",
+                  BLOCKERS[wait.reason] || wait.reason,
+                  " · ",
+                  amount(wait.undelivered, { atLeast: wait.undeliveredIsAtLeast }),
+                  " undelivered, ",
+                  wait.pendingIsAtMost ? "≤ " : "",
+                  amount(wait.pending),
+                  " pending",
+                  wait.pendingWithoutRecord
+                    ? [", ", amount(wait.pendingWithoutRecord), " for deleted messages"]
+                    : null,
+                  this.hint(row, wait),
+                ),
+              ),
+            )
+          : "not checked yet",
     ]);
-    return [table("Backlog of removed shards", ["Shard", "Owner", "Draining since", "Backlog"], shown, { class: "cards" }), rows.length > MAX_ROWS ? h("p", { class: "muted" }, `and ${count(rows.length - MAX_ROWS)} more`) : null];
+    return [
+      table("Backlog of removed shards", ["Shard", "Owner", "Draining since", "Backlog"], shown, {
+        class: "cards",
+      }),
+      rows.length > MAX_ROWS ? h("p", { class: "muted" }, `and ${count(rows.length - MAX_ROWS)} more`) : null,
+    ];
   }
 }

@@ -64,7 +64,10 @@ export function migrationState(state) {
 export const SWITCHES = { ORDERING_ON: "switch to ordered", ORDERING_OFF: "switch to unordered" };
 
 export function migrationTitle({ kind, fromShardCount, toShardCount }) {
-  return SWITCHES[kind] ?? `${kind === "REPAIR" ? "repair to" : `${count(fromShardCount)} →`} ${plural(toShardCount, "shard")}`;
+  return (
+    SWITCHES[kind] ??
+    `${kind === "REPAIR" ? "repair to" : `${count(fromShardCount)} →`} ${plural(toShardCount, "shard")}`
+  );
 }
 
 /** Formats a backlog's lag, marking an estimate with "~". */
@@ -74,7 +77,9 @@ export function lagText(backlog) {
 
 /** Compares two stream entry IDs, for sorting. */
 export function compareIds(one, other) {
-  const [a, b] = [one, other].map((id) => id.split("-").reduce((sum, part) => (sum << 64n) + BigInt(part), 0n));
+  const [a, b] = [one, other].map((id) =>
+    id.split("-").reduce((sum, part) => (sum << 64n) + BigInt(part), 0n),
+  );
   return Number(a - b);
 }
 
@@ -111,8 +116,12 @@ export function groupModel(assignments, members, flow, ordering) {
   const samples = new Map(flow.shards?.map((row) => [row.shardIndex, row]));
   // Deadlines are not enforced while writes are blocked, so no timers are shown.
   const isBlocked = Boolean(assignments.blocked);
-  const withoutDeadlines = isBlocked ? { isBlocked, unconfirmedSince: null, drainingSince: null, leaseEndsAt: null } : {};
-  const byId = new Map(members.members.map((row) => [row.memberId, { ...memberModel(row, assignments), ...withoutDeadlines }]));
+  const withoutDeadlines = isBlocked
+    ? { isBlocked, unconfirmedSince: null, drainingSince: null, leaseEndsAt: null }
+    : {};
+  const byId = new Map(
+    members.members.map((row) => [row.memberId, { ...memberModel(row, assignments), ...withoutDeadlines }]),
+  );
   const shards = assignments.shards.map((row) => {
     const holder = byId.get(row.holderMemberId);
     return {
@@ -161,7 +170,9 @@ function memberModel(row, assignments) {
     unconfirmedSince: millis(row.unreadSince),
     draining: draining.map(index),
     // The sum is unknown if any shard's count is.
-    inFlight: draining.some((item) => item.inFlight === null) ? null : draining.reduce((sum, item) => sum + item.inFlight, 0),
+    inFlight: draining.some((item) => item.inFlight === null)
+      ? null
+      : draining.reduce((sum, item) => sum + item.inFlight, 0),
     drainingSince: drainingSince(row),
     fencedAt: millis(draining[0]?.deadline),
     freeAt: millis(draining[0]?.until),

@@ -20,17 +20,35 @@ export class OrderWait {
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
     const blocking = status?.waitingFor ?? [];
-    const rows = blocking.slice(0, MAX_ROWS).map(({ shardIndex, owner, paused, remaining, remainingIsEstimate }) => [
-      String(shardIndex),
-      paused ? "paused" : owner === null ? "none" : namedChip(this.tags, owner),
-      `${remainingIsEstimate ? "~" : ""}${count(remaining)}`,
-    ]);
-    replace(this.element, rows.length ? [
-      h("p", { class: "message" }, `To keep key order across a resize, newer messages wait for ${plural(blocking.length, "shard")}.`),
-      table("Shards that the group is waiting for", ["Shard", "Owner", "Messages left"], rows),
-      blocking.length > MAX_ROWS ? h("p", { class: "muted" }, `and ${count(blocking.length - MAX_ROWS)} more`) : null,
-      this.onSkip ? button("Skip the wait", () => this.onSkip(status.nextEpoch), { class: "danger-text", "data-key": "skip-wait" }) : null,
-    ] : null);
+    const rows = blocking
+      .slice(0, MAX_ROWS)
+      .map(({ shardIndex, owner, paused, remaining, remainingIsEstimate }) => [
+        String(shardIndex),
+        paused ? "paused" : owner === null ? "none" : namedChip(this.tags, owner),
+        `${remainingIsEstimate ? "~" : ""}${count(remaining)}`,
+      ]);
+    replace(
+      this.element,
+      rows.length
+        ? [
+            h(
+              "p",
+              { class: "message" },
+              `To keep key order across a resize, newer messages wait for ${plural(blocking.length, "shard")}.`,
+            ),
+            table("Shards that the group is waiting for", ["Shard", "Owner", "Messages left"], rows),
+            blocking.length > MAX_ROWS
+              ? h("p", { class: "muted" }, `and ${count(blocking.length - MAX_ROWS)} more`)
+              : null,
+            this.onSkip
+              ? button("Skip the wait", () => this.onSkip(status.nextEpoch), {
+                  class: "danger-text",
+                  "data-key": "skip-wait",
+                })
+              : null,
+          ]
+        : null,
+    );
   }
 }
 
@@ -38,11 +56,20 @@ export function skipWait({ group, session, onDone }, epoch) {
   confirmPlan({
     title: ["Skip the wait of ", isolated(group.name)],
     text: "The group gives up key order for one resize. No message is lost, but a key's newer messages can be processed before its older ones.",
-    fields: [], action: "Give up key order", session, onDone,
+    fields: [],
+    action: "Give up key order",
+    session,
+    onDone,
     send: (body) => post(adminPath(group, "skip-wait"), { ...body, epoch }),
-    show: ({ skipped, hasLaterResize }) => h("p", {},
-      skipped.length ? `Newer messages can overtake those left in ${shards(skipped.map((item) => item.shardIndex))}.` : "No older messages are left.",
-      hasLaterResize ? " The group may still wait for a later resize." : null),
+    show: ({ skipped, hasLaterResize }) =>
+      h(
+        "p",
+        {},
+        skipped.length
+          ? `Newer messages can overtake those left in ${shards(skipped.map((item) => item.shardIndex))}.`
+          : "No older messages are left.",
+        hasLaterResize ? " The group may still wait for a later resize." : null,
+      ),
   });
 }
 
@@ -50,12 +77,27 @@ export function skipWait({ group, session, onDone }, epoch) {
 export function switchMode({ stream, ordered, session, onDone }) {
   confirmPlan({
     title: ["Key order of ", isolated(stream)],
-    text: ordered ? "Producers publish with plain XADD, and a resize can reorder the messages of a key." : "Each key keeps its order when the shard count changes. Producers publish through a script.",
-    fields: [], action: ordered ? "Make unordered" : "Make ordered", session, onDone,
+    text: ordered
+      ? "Producers publish with plain XADD, and a resize can reorder the messages of a key."
+      : "Each key keeps its order when the shard count changes. Producers publish through a script.",
+    fields: [],
+    action: ordered ? "Make unordered" : "Make ordered",
+    session,
+    onDone,
     send: async (body) => {
       const result = await post(`streams/${path(stream)}/scale`, { ...body, ordered: !ordered });
-      return { ...result, rejection: result.refusals?.length ? { message: result.refusals.join("; ") } : null };
+      return {
+        ...result,
+        rejection: result.refusals?.length ? { message: result.refusals.join("; ") } : null,
+      };
     },
-    show: (plan) => [h("p", {}, `The stream keeps its ${plural(plan.targetShardCount, "shard")} and becomes ${plan.ordered ? "ordered. Producers cannot be listed, so check that their clients keep key order" : "unordered"}.`), warnings(plan)],
+    show: (plan) => [
+      h(
+        "p",
+        {},
+        `The stream keeps its ${plural(plan.targetShardCount, "shard")} and becomes ${plan.ordered ? "ordered. Producers cannot be listed, so check that their clients keep key order" : "unordered"}.`,
+      ),
+      warnings(plan),
+    ],
   });
 }

@@ -23,12 +23,36 @@ export class OverviewPage {
     this.blockers = new Map();
     this.missing = [];
     this.instance = h("div", { class: "instance" });
-    this.verdict = h("p", { class: "verdict", hidden: true }, h("strong", { role: "status" }), h("span", { class: "muted" }));
+    this.verdict = h(
+      "p",
+      { class: "verdict", hidden: true },
+      h("strong", { role: "status" }),
+      h("span", { class: "muted" }),
+    );
     this.errorBox = h("div");
     this.list = h("div");
     this.pager = h("div", { class: "pager" });
-    this.search = h("input", { type: "search", placeholder: "Filter", "aria-label": "Filter groups by name", on: { input: () => { this.page = 0; this.show(); } } });
-    this.element = h("div", { class: "overview" }, h("div", { class: "page-head" }, h("h1", {}, "Groups"), this.search), this.verdict, this.errorBox, this.list, this.pager, this.instance);
+    this.search = h("input", {
+      type: "search",
+      placeholder: "Filter",
+      "aria-label": "Filter groups by name",
+      on: {
+        input: () => {
+          this.page = 0;
+          this.show();
+        },
+      },
+    });
+    this.element = h(
+      "div",
+      { class: "overview" },
+      h("div", { class: "page-head" }, h("h1", {}, "Groups"), this.search),
+      this.verdict,
+      this.errorBox,
+      this.list,
+      this.pager,
+      this.instance,
+    );
     this.abort = new AbortController();
     this.polling = new PollStatus();
   }
@@ -48,7 +72,9 @@ export class OverviewPage {
       const startedAt = performance.now();
       if (!document.hidden) await work().catch((error) => this.failed(error));
       // A timeout does not indicate server load, so it does not extend the interval.
-      await this.wait(this.polling.outage ? interval : Math.max(interval, (performance.now() - startedAt) * 5));
+      await this.wait(
+        this.polling.outage ? interval : Math.max(interval, (performance.now() - startedAt) * 5),
+      );
     }
   }
 
@@ -75,7 +101,10 @@ export class OverviewPage {
   async refresh() {
     const { signal } = this.abort;
     this.polling.started();
-    const [list, health] = await Promise.all([getAll("monitoring/groups", { signal }).catch((error) => error), get("monitoring/health", { signal })]);
+    const [list, health] = await Promise.all([
+      getAll("monitoring/groups", { signal }).catch((error) => error),
+      get("monitoring/health", { signal }),
+    ]);
     if (signal.aborted) return;
     this.health = health;
     if (list instanceof Error) {
@@ -96,14 +125,23 @@ export class OverviewPage {
   async readBlockers() {
     if (this.readingBlockers || !this.groups) return;
     this.readingBlockers = true;
-    const migrating = new Map(this.groups.filter((group) => group.healthy && group.activeMigration).map((group) => [name(group), group]));
+    const migrating = new Map(
+      this.groups
+        .filter((group) => group.healthy && group.activeMigration)
+        .map((group) => [name(group), group]),
+    );
     const blockers = new Map();
     for (const group of new Map([...migrating.values()].map((item) => [item.streamPrefix, item])).values()) {
-      const found = await get(monitoringPath({ stream: group.streamPrefix, name: group.consumerGroup }, "migrations"), { signal: this.abort.signal }).catch(() => null);
+      const found = await get(
+        monitoringPath({ stream: group.streamPrefix, name: group.consumerGroup }, "migrations"),
+        { signal: this.abort.signal },
+      ).catch(() => null);
       const running = found?.migrations.find((row) => row.reshardingId === found.activeReshardingId);
       const waits = running?.drain.flatMap((row) => row.waitsFor) ?? [];
       // An unmanaged group has no row, so report it on the group that was queried.
-      const unmanaged = waits.find((wait) => !wait.coordinated && wait.undelivered + wait.pending)?.consumerGroup;
+      const unmanaged = waits.find(
+        (wait) => !wait.coordinated && wait.undelivered + wait.pending,
+      )?.consumerGroup;
       if (unmanaged) blockers.set(name(group), { unmanaged });
       for (const wait of waits) {
         const waiting = name({ streamPrefix: group.streamPrefix, consumerGroup: wait.consumerGroup });
@@ -111,7 +149,14 @@ export class OverviewPage {
         const isAtLeast = blockers.get(waiting)?.isAtLeast || wait.undeliveredIsAtLeast;
         const hasNoMembers = migrating.get(waiting)?.liveMembers === 0;
         const isPaused = blockers.get(waiting)?.isPaused || wait.paused;
-        if (wait.coordinated && backlog && (hasNoMembers || wait.stalledSince || isPaused)) blockers.set(waiting, { backlog, isAtLeast, hasNoMembers, isPaused, canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK" });
+        if (wait.coordinated && backlog && (hasNoMembers || wait.stalledSince || isPaused))
+          blockers.set(waiting, {
+            backlog,
+            isAtLeast,
+            hasNoMembers,
+            isPaused,
+            canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK",
+          });
       }
     }
     this.readingBlockers = false;
@@ -133,22 +178,67 @@ export class OverviewPage {
     const wanted = this.search.value.toLowerCase();
     const found = this.groups
       .filter((group) => !wanted || name(group).toLowerCase().includes(wanted))
-      .sort((a, b) => this.sortRank(a) - this.sortRank(b) || backlog(b) - backlog(a) || (name(a) < name(b) ? -1 : 1));
+      .sort(
+        (a, b) =>
+          this.sortRank(a) - this.sortRank(b) || backlog(b) - backlog(a) || (name(a) < name(b) ? -1 : 1),
+      );
     const pages = Math.max(1, Math.ceil(found.length / PAGE_SIZE));
     this.page = Math.min(this.page, pages - 1);
     this.shown = found.slice(this.page * PAGE_SIZE, (this.page + 1) * PAGE_SIZE);
     this.search.hidden = this.groups.length <= 8 && !wanted;
-    const renderKey = JSON.stringify([this.shown, this.shown.map((group) => this.blockers.get(name(group))), pages, wanted]);
+    const renderKey = JSON.stringify([
+      this.shown,
+      this.shown.map((group) => this.blockers.get(name(group))),
+      pages,
+      wanted,
+    ]);
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
-    const columns = ["Group", "Status", ...["Lag", "Pending", "Oldest", "Shards", "Members", "Sampled"].map((name) => ({ name, class: "right" }))];
-    replace(this.list, found.length ? table("Groups", columns, this.shown.map((group) => ({ key: name(group), class: group.healthy && !isDegraded(group.flow) ? "" : "broken", cells: this.cells(group) })), { class: "cards groups" })
-      : h("p", { class: "placeholder" }, wanted ? "No groups match the filter." : "No groups yet. Create one with rsc create STREAM."));
+    const columns = [
+      "Group",
+      "Status",
+      ...["Lag", "Pending", "Oldest", "Shards", "Members", "Sampled"].map((name) => ({
+        name,
+        class: "right",
+      })),
+    ];
+    replace(
+      this.list,
+      found.length
+        ? table(
+            "Groups",
+            columns,
+            this.shown.map((group) => ({
+              key: name(group),
+              class: group.healthy && !isDegraded(group.flow) ? "" : "broken",
+              cells: this.cells(group),
+            })),
+            { class: "cards groups" },
+          )
+        : h(
+            "p",
+            { class: "placeholder" },
+            wanted ? "No groups match the filter." : "No groups yet. Create one with rsc create STREAM.",
+          ),
+    );
     const changePage = (by) => () => {
       this.page += by;
       this.show();
     };
-    replace(this.pager, pages > 1 ? [button("Previous", changePage(-1), { disabled: this.page === 0, "data-key": "groups-previous" }), h("span", {}, `page ${count(this.page + 1)} of ${count(pages)}, ${plural(found.length, "group")}`), button("Next", changePage(1), { disabled: this.page === pages - 1, "data-key": "groups-next" })] : null);
+    replace(
+      this.pager,
+      pages > 1
+        ? [
+            button("Previous", changePage(-1), { disabled: this.page === 0, "data-key": "groups-previous" }),
+            h(
+              "span",
+              {},
+              `page ${count(this.page + 1)} of ${count(pages)}, ${plural(found.length, "group")}`,
+            ),
+            button("Next", changePage(1), { disabled: this.page === pages - 1, "data-key": "groups-next" }),
+          ]
+        : null,
+    );
   }
 
   showErrors() {
@@ -156,7 +246,23 @@ export class OverviewPage {
     const renderKey = JSON.stringify([this.missing, this.error?.message]);
     if (renderKey === this.errorKey) return;
     this.errorKey = renderKey;
-    replace(this.errorBox, this.error ? h("p", { class: "error" }, this.error.message) : null, this.missing.map((key) => h("div", { class: "missing" }, badge("MISSING", "bad"), missingName(key), h("p", {}, "This group's metadata is missing. Heartbeats are rejected until it is restored or the group is deleted."))));
+    replace(
+      this.errorBox,
+      this.error ? h("p", { class: "error" }, this.error.message) : null,
+      this.missing.map((key) =>
+        h(
+          "div",
+          { class: "missing" },
+          badge("MISSING", "bad"),
+          missingName(key),
+          h(
+            "p",
+            {},
+            "This group's metadata is missing. Heartbeats are rejected until it is restored or the group is deleted.",
+          ),
+        ),
+      ),
+    );
   }
 
   cells(group) {
@@ -164,11 +270,45 @@ export class OverviewPage {
     const wanted = Object.values(group.targetAssignmentSummary).reduce((sum, item) => sum + item, 0);
     const owned = Object.values(group.currentAssignmentSummary).reduce((sum, item) => sum + item, 0);
     return [
-      h("a", { href: `#/group/${path(group.streamPrefix, group.consumerGroup)}`, class: "group-link", "data-key": `group-${name(group)}` }, h("span", { class: "name" }, group.consumerGroup), h("small", {}, " of ", group.streamPrefix)),
-      group.healthy ? [flowBadge(flow), " ", badge(group.state, stateKind(group.state)), " ", controlBadges(group), group.activeMigration ? badge("migration running", "busy") : null, group.metadataSyncInProgress ? badge("metadata correction", "bad") : null, problems(flow), warning(group), this.blocker(group)]
+      h(
+        "a",
+        {
+          href: `#/group/${path(group.streamPrefix, group.consumerGroup)}`,
+          class: "group-link",
+          "data-key": `group-${name(group)}`,
+        },
+        h("span", { class: "name" }, group.consumerGroup),
+        h("small", {}, " of ", group.streamPrefix),
+      ),
+      group.healthy
+        ? [
+            flowBadge(flow),
+            " ",
+            badge(group.state, stateKind(group.state)),
+            " ",
+            controlBadges(group),
+            group.activeMigration ? badge("migration running", "busy") : null,
+            group.metadataSyncInProgress ? badge("metadata correction", "bad") : null,
+            problems(flow),
+            warning(group),
+            this.blocker(group),
+          ]
         : [badge(group.errorCode || "UNHEALTHY", "bad"), h("p", { class: "error" }, group.message)],
-      lagOf(flow?.total), amount(flow?.total?.pending), oldestOf(flow?.total),
-      group.healthy ? [amount(group.shardCount), group.state === "RECONCILING" ? h("small", { title: "shards that members read, of those in the target" }, `${count(owned)} of ${count(wanted)} read`) : null] : unknown(),
+      lagOf(flow?.total),
+      amount(flow?.total?.pending),
+      oldestOf(flow?.total),
+      group.healthy
+        ? [
+            amount(group.shardCount),
+            group.state === "RECONCILING"
+              ? h(
+                  "small",
+                  { title: "shards that members read, of those in the target" },
+                  `${count(owned)} of ${count(wanted)} read`,
+                )
+              : null,
+          ]
+        : unknown(),
       group.healthy ? amount(group.liveMembers) : unknown(),
       sampleAge(flow, this.receivedAt),
     ];
@@ -177,11 +317,31 @@ export class OverviewPage {
   blocker(group) {
     const blocker = this.blockers.get(name(group));
     const lag = group.liveMembers === 0 && !isDegraded(group.flow) ? group.flow?.total?.lag : 0;
-    if (!blocker && lag) return h("p", { class: "message" }, `No consumers: ${plural(lag, "message is", "messages are")} waiting.`);
-    if (blocker?.unmanaged) return h("p", { class: "error" }, "The migration is waiting for the unmanaged group ", h("span", { class: "name" }, blocker.unmanaged), ". Open the group for details.");
-    if (blocker?.isPaused) return h("p", { class: "error" }, "The group is paused, so the migration continues after a resume.");
-    if (blocker && !blocker.hasNoMembers) return h("p", { class: "error" }, "The migration has stalled. Open the group for details.");
-    return blocker ? h("p", { class: "error" }, `No consumers, so the migration is blocked by ${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`) : null;
+    if (!blocker && lag)
+      return h(
+        "p",
+        { class: "message" },
+        `No consumers: ${plural(lag, "message is", "messages are")} waiting.`,
+      );
+    if (blocker?.unmanaged)
+      return h(
+        "p",
+        { class: "error" },
+        "The migration is waiting for the unmanaged group ",
+        h("span", { class: "name" }, blocker.unmanaged),
+        ". Open the group for details.",
+      );
+    if (blocker?.isPaused)
+      return h("p", { class: "error" }, "The group is paused, so the migration continues after a resume.");
+    if (blocker && !blocker.hasNoMembers)
+      return h("p", { class: "error" }, "The migration has stalled. Open the group for details.");
+    return blocker
+      ? h(
+          "p",
+          { class: "error" },
+          `No consumers, so the migration is blocked by ${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`,
+        )
+      : null;
   }
 
   /** Order: unhealthy, degraded, needing attention, behind, changing, without members, stable. */
@@ -190,26 +350,58 @@ export class OverviewPage {
     if (isDegraded(group.flow)) return 1;
     if (this.blockers.has(name(group)) || group.metadataSyncInProgress || group.warnings?.length) return 2;
     if (group.flow?.status === "BEHIND") return 3;
-    return group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration ? 4 : group.liveMembers === 0 ? 5 : 6;
+    return group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration
+      ? 4
+      : group.liveMembers === 0
+        ? 5
+        : 6;
   }
 
   /** Answers "is anything behind or stuck?". Never says no without current samples. */
   showVerdict() {
     const groups = this.groups ?? [];
-    const counted = (test, one, many) => { const found = groups.filter(test).length; return found ? plural(found, `group ${one}`, `groups ${many}`) : null; };
+    const counted = (test, one, many) => {
+      const found = groups.filter(test).length;
+      return found ? plural(found, `group ${one}`, `groups ${many}`) : null;
+    };
     const status = (wanted) => (group) => group.healthy && (group.flow?.status ?? "UNKNOWN") === wanted;
     const bad = [
-      counted(status("DEGRADED"), "is degraded", "are degraded"), counted((group) => !group.healthy, "is unavailable", "are unavailable"),
-      this.missing.length ? plural(this.missing.length, "group has no metadata", "groups have no metadata") : null, counted(status("STALE"), "has a stale sample", "have stale samples"),
+      counted(status("DEGRADED"), "is degraded", "are degraded"),
+      counted((group) => !group.healthy, "is unavailable", "are unavailable"),
+      this.missing.length
+        ? plural(this.missing.length, "group has no metadata", "groups have no metadata")
+        : null,
+      counted(status("STALE"), "has a stale sample", "have stale samples"),
     ].filter(Boolean);
-    const [behind, unsampled] = [counted(status("BEHIND"), "is behind", "are behind"), counted(status("UNKNOWN"), "is not sampled", "are not sampled")];
+    const [behind, unsampled] = [
+      counted(status("BEHIND"), "is behind", "are behind"),
+      counted(status("UNKNOWN"), "is not sampled", "are not sampled"),
+    ];
     const found = [...bad, behind, unsampled].filter(Boolean);
     const flows = groups.map((group) => group.flow).filter((flow) => flow?.total);
-    const total = { lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0), lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate) };
-    const oldest = flows.reduce((worst, flow) => (flow.sampleAgeMs > worst.sampleAgeMs ? flow : worst), flows[0]);
-    setAttribute(this.verdict, "data-kind", bad.length || this.error ? "bad" : behind ? "busy" : unsampled ? null : "good");
-    setText(this.verdict.firstChild, this.error ? "Cannot tell whether anything is behind or stuck" : found.join(", ") || "Nothing is behind or stuck");
-    replace(this.verdict.lastChild, oldest ? ["Total lag ", lagOf(total), ", sampled ", sampleAge(oldest, this.receivedAt)] : null);
+    const total = {
+      lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0),
+      lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate),
+    };
+    const oldest = flows.reduce(
+      (worst, flow) => (flow.sampleAgeMs > worst.sampleAgeMs ? flow : worst),
+      flows[0],
+    );
+    setAttribute(
+      this.verdict,
+      "data-kind",
+      bad.length || this.error ? "bad" : behind ? "busy" : unsampled ? null : "good",
+    );
+    setText(
+      this.verdict.firstChild,
+      this.error
+        ? "Cannot tell whether anything is behind or stuck"
+        : found.join(", ") || "Nothing is behind or stuck",
+    );
+    replace(
+      this.verdict.lastChild,
+      oldest ? ["Total lag ", lagOf(total), ", sampled ", sampleAge(oldest, this.receivedAt)] : null,
+    );
     this.verdict.hidden = !groups.length && !this.missing.length;
   }
 
@@ -217,17 +409,33 @@ export class OverviewPage {
     const { health } = this;
     if (!health) return;
     const fields = [
-      ["Version", health.version], ["Instance", health.instanceId], ["Up for", duration(health.uptimeMs)],
-      ["Store", `${health.store.kind}${health.store.reachable ? "" : ", unreachable"}`], ["Groups", count(health.groupCount)],
+      ["Version", health.version],
+      ["Instance", health.instanceId],
+      ["Up for", duration(health.uptimeMs)],
+      ["Store", `${health.store.kind}${health.store.reachable ? "" : ", unreachable"}`],
+      ["Groups", count(health.groupCount)],
       health.unreplicatedGroups ? ["Groups without enough replicas", count(health.unreplicatedGroups)] : null,
     ].filter(Boolean);
     const kind = { UP: "good", DEGRADED: "bad", TERMINATING: "busy" }[health.status] || "";
     // A degraded group is already shown in the list.
-    this.element.classList.toggle("degraded", health.status !== "UP" && (!health.degradedGroups?.length || Boolean(this.error)));
-    replace(this.instance, h("section", { class: "panel", "aria-label": "This instance" },
-      h("div", { class: "panel-head" }, h("h2", {}, "This instance"), badge(health.status, kind)),
-      health.reason ? h("p", { class: "error" }, health.reason) : null,
-      h("dl", { class: "facts" }, fields.map(([key, value]) => fact(key, value)))));
+    this.element.classList.toggle(
+      "degraded",
+      health.status !== "UP" && (!health.degradedGroups?.length || Boolean(this.error)),
+    );
+    replace(
+      this.instance,
+      h(
+        "section",
+        { class: "panel", "aria-label": "This instance" },
+        h("div", { class: "panel-head" }, h("h2", {}, "This instance"), badge(health.status, kind)),
+        health.reason ? h("p", { class: "error" }, health.reason) : null,
+        h(
+          "dl",
+          { class: "facts" },
+          fields.map(([key, value]) => fact(key, value)),
+        ),
+      ),
+    );
   }
 
   tick() {
@@ -236,7 +444,9 @@ export class OverviewPage {
 }
 
 function problems(flow) {
-  return flow?.problems.slice(0, MAX_PROBLEMS).map(({ message, hint }) => h("p", { class: "error" }, `${message}. Hint: ${hint}.`));
+  return flow?.problems
+    .slice(0, MAX_PROBLEMS)
+    .map(({ message, hint }) => h("p", { class: "error" }, `${message}. Hint: ${hint}.`));
 }
 
 /** Only groups that are behind sort by backlog, so that the other rows stay in place. */
@@ -246,16 +456,20 @@ function backlog({ flow }) {
 
 function warning({ warnings = [] }) {
   if (!warnings.length) return null;
-  return [badge("needs attention", "bad"), h("p", { class: "error" }, "A consumer is misbehaving. Open the group for details.")];
+  return [
+    badge("needs attention", "bad"),
+    h("p", { class: "error" }, "A consumer is misbehaving. Open the group for details."),
+  ];
 }
 
 /** Links a metadata key to its group, unless extra colons make the names ambiguous. */
 function missingName(key) {
   const names = /\{([^{}]*)\}/.exec(key)?.[1].split(":") ?? [];
-  return names.length === 2 ? h("a", { class: "name", href: `#/group/${path(...names)}`, "data-key": `missing-${key}` }, key) : h("span", { class: "name" }, key);
+  return names.length === 2
+    ? h("a", { class: "name", href: `#/group/${path(...names)}`, "data-key": `missing-${key}` }, key)
+    : h("span", { class: "name" }, key);
 }
 
 function name(group) {
   return `${group.streamPrefix}/${group.consumerGroup}`;
 }
-

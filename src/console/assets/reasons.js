@@ -7,7 +7,16 @@ import { needsRepair } from "./lag.js";
 import { PROBLEMS, REASONS } from "./model.js";
 
 const MAX_REASONS = 12;
-const KINDS = { DRAINING: "busy", HOLD: "busy", CORRECTION: "busy", FENCED_AGAIN: "bad", ZOMBIE: "bad", DUPLICATE_ID: "bad", KEEPS_JOINING: "bad", NEVER_DRAINS: "bad" };
+const KINDS = {
+  DRAINING: "busy",
+  HOLD: "busy",
+  CORRECTION: "busy",
+  FENCED_AGAIN: "bad",
+  ZOMBIE: "bad",
+  DUPLICATE_ID: "bad",
+  KEEPS_JOINING: "bad",
+  NEVER_DRAINS: "bad",
+};
 
 export class Reasons {
   /** `onRepair` is null for users who may not repair shards. */
@@ -26,12 +35,38 @@ export class Reasons {
     if (renderKey === this.renderKey) return;
     this.renderKey = renderKey;
     const rows = reasons.slice(0, MAX_REASONS).map((row) => this.row(row, members));
-    if (reasons.length > MAX_REASONS) rows.push(h("li", { class: "muted" }, `and ${reasons.length - MAX_REASONS} more`));
+    if (reasons.length > MAX_REASONS)
+      rows.push(h("li", { class: "muted" }, `and ${reasons.length - MAX_REASONS} more`));
     rows.unshift(...problems.slice(0, MAX_REASONS).map((problem) => this.problem(problem)));
-    for (const violation of violations) rows.unshift(h("li", { class: "alarm" }, badge("invariant", "bad"), h("span", {}, `${violation.invariant}: ${violation.detail}. This is a bug: please report it with the group metadata.`)));
-    for (const text of stalled) rows.push(h("li", { "data-reason": "STALLED" }, h("div", { class: "reason-head" }, badge("drain stalled", "bad")), h("p", { class: "message" }, text)));
+    for (const violation of violations)
+      rows.unshift(
+        h(
+          "li",
+          { class: "alarm" },
+          badge("invariant", "bad"),
+          h(
+            "span",
+            {},
+            `${violation.invariant}: ${violation.detail}. This is a bug: please report it with the group metadata.`,
+          ),
+        ),
+      );
+    for (const text of stalled)
+      rows.push(
+        h(
+          "li",
+          { "data-reason": "STALLED" },
+          h("div", { class: "reason-head" }, badge("drain stalled", "bad")),
+          h("p", { class: "message" }, text),
+        ),
+      );
     if (!rows.length) {
-      const label = assignments.state === "STABLE" ? "Stable: every member owns its target assignment." : assignments.state === "EMPTY" ? "Empty: no members have joined." : "Nothing is pending.";
+      const label =
+        assignments.state === "STABLE"
+          ? "Stable: every member owns its target assignment."
+          : assignments.state === "EMPTY"
+            ? "Empty: no members have joined."
+            : "Nothing is pending.";
       rows.push(h("li", { class: "stable" }, label));
     }
     replace(this.list, rows);
@@ -39,10 +74,21 @@ export class Reasons {
 
   problem(problem) {
     const { kind, memberId, message, hint } = problem;
-    return h("li", { class: "alarm", "data-problem": kind },
-      h("div", { class: "reason-head" }, badge(PROBLEMS[kind] ?? kind, "bad"), memberId ? [chip(this.tags, memberId), h("span", { class: "name" }, memberId)] : null),
-      h("p", { class: "message" }, message), h("p", { class: "message" }, `Hint: ${hint}.`),
-      this.onRepair && needsRepair(problem) ? button("Repair shards", this.onRepair, { "data-key": `repair-${kind}-${memberId}` }) : null);
+    return h(
+      "li",
+      { class: "alarm", "data-problem": kind },
+      h(
+        "div",
+        { class: "reason-head" },
+        badge(PROBLEMS[kind] ?? kind, "bad"),
+        memberId ? [chip(this.tags, memberId), h("span", { class: "name" }, memberId)] : null,
+      ),
+      h("p", { class: "message" }, message),
+      h("p", { class: "message" }, `Hint: ${hint}.`),
+      this.onRepair && needsRepair(problem)
+        ? button("Repair shards", this.onRepair, { "data-key": `repair-${kind}-${memberId}` })
+        : null,
+    );
   }
 
   row(row, members) {
@@ -55,18 +101,33 @@ export class Reasons {
         fact("in flight", amount(row.inFlight ?? null, { reason: "not reported by the member" })),
         fact("for", since === null ? "unknown" : elapsed(since)),
         row.silentSince ? silence(row) : fact("fenced in", countdown(member.fencedAt, "any moment")),
-        fact("free in at most", countdown(millis(row.until), "any moment")));
+        fact("free in at most", countdown(millis(row.until), "any moment")),
+      );
     } else {
       if (row.shardIndexes?.length) stats.push(shardsOf(row));
       if (row.silentSince) stats.push(silence(row));
       else if (row.since) stats.push(fact("for", elapsed(millis(row.since))));
-      if (row.until) stats.push(fact(row.reason === "PAUSED" ? "resumes in" : "at most", countdown(millis(row.until), "any moment")));
+      if (row.until)
+        stats.push(
+          fact(
+            row.reason === "PAUSED" ? "resumes in" : "at most",
+            countdown(millis(row.until), "any moment"),
+          ),
+        );
     }
-    return h("li", { "data-reason": row.reason },
-      h("div", { class: "reason-head" }, badge(REASONS[row.reason] || row.reason, KINDS[row.reason] || ""), row.memberId ? [chip(this.tags, row.memberId), h("span", { class: "name" }, row.memberId)] : null),
+    return h(
+      "li",
+      { "data-reason": row.reason },
+      h(
+        "div",
+        { class: "reason-head" },
+        badge(REASONS[row.reason] || row.reason, KINDS[row.reason] || ""),
+        row.memberId ? [chip(this.tags, row.memberId), h("span", { class: "name" }, row.memberId)] : null,
+      ),
       stats.length ? h("dl", { class: "facts" }, stats) : null,
       h("p", { class: "message" }, row.message),
-      row.hint ? h("p", { class: "message" }, `Hint: ${row.hint}.`) : null);
+      row.hint ? h("p", { class: "message" }, `Hint: ${row.hint}.`) : null,
+    );
   }
 
   tick() {
