@@ -21,8 +21,6 @@ from .errors import ClosedError, Error, ForkError
 
 Result: TypeAlias = Awaitable[object] | None
 
-# The interval of the check for handlers to cancel. A timer per message would cost more.
-_CHECK_INTERVAL = 0.05
 # How long handlers that never suspend may keep the event loop.
 _TIME_SLICE = 0.001
 
@@ -37,9 +35,12 @@ class _Worker:
     task: asyncio.Task[None] | None = None
     # The batch of the running handler, until it is cancelled.
     batch: _native.Batch | None = None
+    # The batch of a handler that was cancelled, which it may ignore.
+    cancelled_batch: _native.Batch | None = None
     has_stopped: bool = False
 
     def cancel(self) -> bool:
+        self.cancelled_batch = self.batch
         self.batch = None
         return self.task is not None and self.task.cancel()
 
@@ -100,7 +101,7 @@ class AsyncConsumer(BaseConsumer[Result]):
     async def health(self) -> ConsumerHealth:
         """See `Consumer.health`."""
         native = self._native
-        return base.health_of(await _bridge.result_async(native.health()) if native else None)
+        return self._health(await _bridge.result_async(native.health()) if native else None)
 
     async def close(self) -> None:
         """See `Consumer.close`. It releases the unsettled deliveries of the calling task.
@@ -153,7 +154,7 @@ class AsyncConsumer(BaseConsumer[Result]):
         while not self._is_abandoned:
             self._serve_callbacks(native)
             tick()
-            if await _bridge.wait_async(stopped, _CHECK_INTERVAL):
+            if await _bridge.wait_async(stopped, base.CHECK_INTERVAL):
                 task = self._callback_task
                 if task and task.get_loop() is asyncio.get_running_loop():
                     await asyncio.wait([task], timeout=base.WORKER_GRACE)
@@ -170,7 +171,7 @@ class AsyncConsumer(BaseConsumer[Result]):
             operation = native.receive(limit, in_order, False)
             try:
                 # The loop that runs the callbacks can end while this one waits.
-                interval = _CHECK_INTERVAL if self._callbacks else float("inf")
+                interval = base.CHECK_INTERVAL if self._callbacks else float("inf")
                 while not await _bridge.wait_async(
                     operation, min(interval, deadline - time.monotonic())
                 ):
@@ -187,14 +188,18 @@ class AsyncConsumer(BaseConsumer[Result]):
     ) -> StopReport:
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
-        workers = [_Worker(asyncio.current_task()) for _ in range(self._concurrency)]
+        runner = asyncio.current_task()
+        workers = [_Worker(runner) for _ in range(self._concurrency)]
 
         def supervise() -> None:
-            for worker in workers:
-                if worker.task is None or (worker.task.done() and not worker.has_stopped):
+            for index, worker in enumerate(workers):
+                if self._overdue.add_if_overdue(worker.cancelled_batch):
+                    workers[index] = _Worker(runner)
+                elif worker.task is None or (worker.task.done() and not worker.has_stopped):
                     worker.task = _spawn(self._work(worker, native, handler, limit))
                 elif worker.batch is not None and worker.batch.is_interrupted():
                     worker.cancel()
+            self._overdue.update(native)
 
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
@@ -236,7 +241,8 @@ class AsyncConsumer(BaseConsumer[Result]):
                 worker.has_stopped = True
                 return
             for batch in batches:
-                worker.batch, raw = batch, batch.messages()
+                raw = batch.messages()
+                worker.batch = batch
                 try:
                     argument = list(map(Message, raw)) if limit else Message(raw[0])
                     await _in_own_context(_call(handler, argument))
@@ -250,9 +256,14 @@ class AsyncConsumer(BaseConsumer[Result]):
                         self._on_error(batch, error)
                 else:
                     # A handler that suppresses its cancellation may not have done its work.
-                    batch.cancel() if worker.was_cancelled() else batch.ack()
+                    if worker.was_cancelled():
+                        batch.cancel()
+                    else:
+                        batch.ack()
                 finally:
                     worker.batch = None
+                if batch.is_overdue():
+                    return
 
 
 def _spawn(coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -301,7 +312,7 @@ async def _invoke(call: _native.Call, callback: Callable[[Any], object]) -> None
     task = _spawn(_call(callback, base.argument_of(call)))
     try:
         while not task.done() and not call.is_cancelled():
-            await asyncio.wait([task], timeout=_CHECK_INTERVAL)
+            await asyncio.wait([task], timeout=base.CHECK_INTERVAL)
         if task.done():
             task.result()
             call.finish(None)

@@ -13,12 +13,14 @@ from . import _native
 from ._checks import Duration, Path
 from ._client import Client
 from ._message import Delivery, Message, Shard, caller, describe, fail
+from ._overdue import OverdueHandlers
 from ._settings import Credentials, RedisSettings, Urls, connection
 from .errors import ClosedError, ConfigError, Declined
 
 R = TypeVar("R")
 
 Callbacks: TypeAlias = dict[str, Callable[[Any], object]]
+NativeHealth: TypeAlias = tuple[bool, str, float, list[tuple[str, int | None, int, bool]]]
 
 logger = logging.getLogger("rsc.consumer")
 
@@ -27,6 +29,8 @@ current: contextvars.ContextVar[_native.Consumer] = contextvars.ContextVar("rsc.
 
 # How long `run` waits for its workers after the consumer has stopped.
 WORKER_GRACE = 1.0
+# The interval of the check for handlers to cancel or replace. A timer per message would cost more.
+CHECK_INTERVAL = 0.05
 # With `max_deliveries`, receiving takes a round trip to Redis, which a timeout must leave time for.
 _MIN_COUNTED_TIMEOUT = 0.1
 
@@ -61,7 +65,7 @@ class ConsumerHealth:
     """The health of a consumer's membership and shards."""
 
     is_ok: bool
-    """Whether there is a lease, and no shard is unreachable, stalled or blocked by a failure."""
+    """Whether there is a lease, no handler is past its timeout, and no shard has a problem."""
     description: str
     """`ok`, or one line per problem."""
     lease_remaining: float
@@ -157,7 +161,9 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             "on_lost": on_lost,
             "on_dead_letter": on_dead_letter,
         }
-        self._callbacks = {name: it for name, it in callbacks.items() if it is not None}
+        self._callbacks = {
+            name: callback for name, callback in callbacks.items() if callback is not None
+        }
         for name, callback in self._callbacks.items():
             self._check_callable(name, callback)
         if handler_timeout is None:
@@ -201,6 +207,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         super().__init__(_native.Consumer, settings)
         self._names = stream, group
         self._concurrency = concurrency
+        self._overdue = OverdueHandlers(concurrency)
         self._min_timeout = 0.0 if max_deliveries is None else _MIN_COUNTED_TIMEOUT
         self._deliveries = weakref.WeakValueDictionary[int, Delivery]()
         # What `run` raises after the drain, such as a handler's `SystemExit`.
@@ -270,9 +277,20 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         self.stop()
         # The caller cannot settle these while it waits.
         for reference in self._deliveries.valuerefs():
-            if (it := reference()) and it._owner == caller() and not it._is_settled:
-                it._batch.release()
+            delivery = reference()
+            if delivery and delivery._owner == caller() and not delivery._is_settled:
+                delivery._batch.release()
         return None if self._is_abandoned or current.get(None) is self._native else self._native
+
+    def _health(self, report: NativeHealth | None) -> ConsumerHealth:
+        if report is None:
+            return ConsumerHealth(False, "the consumer is not running", 0.0, [])
+        is_ok, description, lease_remaining, shards = report
+        if problem := self._overdue.problem():
+            description = problem if is_ok else f"{description}\n{problem}"
+            is_ok = False
+        shard_health = [ShardHealth(*shard) for shard in shards]
+        return ConsumerHealth(is_ok, description, lease_remaining, shard_health)
 
     def _report(self, report: tuple[list[int], list[int], list[int], bool]) -> StopReport:
         if self._fatal:
@@ -301,11 +319,3 @@ def fail_call(call: _native.Call, error: BaseException) -> None:
         logger.error("%s raised an exception", call.name, exc_info=error)
     finally:
         call.finish(describe(error))
-
-
-def health_of(
-    report: tuple[bool, str, float, list[tuple[str, int | None, int, bool]]] | None,
-) -> ConsumerHealth:
-    if report is None:
-        return ConsumerHealth(False, "the consumer is not running", 0.0, [])
-    return ConsumerHealth(*report[:3], [ShardHealth(*shard) for shard in report[3]])

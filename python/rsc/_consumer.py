@@ -1,8 +1,10 @@
 """The synchronous consumer, which runs handlers and callbacks in threads."""
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Self
 
 from . import _base_consumer as base
@@ -13,6 +15,13 @@ from ._checks import Duration
 from ._message import Delivery, Message, caller
 from ._signals import stop_on_signals
 from .errors import ClosedError, Error, ForkError
+
+
+@dataclass(slots=True)
+class _Worker:
+    thread: threading.Thread | None = None
+    # The batch of the running or last handler.
+    batch: _native.Batch | None = None
 
 
 class Consumer(BaseConsumer[None]):
@@ -38,6 +47,10 @@ class Consumer(BaseConsumer[None]):
 
         Returning acknowledges the message, and raising has it retried. A handler is never
         interrupted. If `message.is_current` becomes false, its result is discarded.
+
+        A handler that exceeds `handler_timeout` blocks its key until it returns, and a new thread
+        takes its place. With more than 10 such handlers, or `concurrency` if that is higher, the
+        consumer releases its shards until one of them returns.
 
         As in a `ThreadPoolExecutor`, the threads inherit no context variables from the caller, and
         each keeps its own between calls.
@@ -93,7 +106,7 @@ class Consumer(BaseConsumer[None]):
 
     def health(self) -> ConsumerHealth:
         """Returns a health report. Queries Redis for each shard's lag."""
-        return base.health_of(_bridge.result(self._native.health()) if self._native else None)
+        return self._health(_bridge.result(self._native.health()) if self._native else None)
 
     def close(self) -> None:
         """Finishes the running handlers, releases all shards and leaves the group.
@@ -130,32 +143,48 @@ class Consumer(BaseConsumer[None]):
     def _run(self, handler: Callable[[Any], None], limit: int | None, signals: bool) -> StopReport:
         self._check_callable("handler", handler)
         check.instance("handle_signals", signals, bool)
+
+        def start_worker(index: int) -> _Worker:
+            worker = _Worker()
+            name = f"rsc-handler-{index}"
+            worker.thread = _bridge.spawn(name, self._work, worker, native, handler, limit)
+            return worker
+
         with stop_on_signals(*[self] if signals else []):
             native = self._open()
             try:
-                workers = [
-                    _bridge.spawn(f"rsc-handler-{index}", self._work, native, handler, limit)
-                    for index in range(self._concurrency)
-                ]
-                _bridge.wait(stopped := native.stopped())
+                workers = [start_worker(index) for index in range(self._concurrency)]
+                stopped = native.stopped()
+                while not _bridge.wait(stopped, base.CHECK_INTERVAL):
+                    for index, worker in enumerate(workers):
+                        if self._overdue.add_if_overdue(worker.batch):
+                            workers[index] = start_worker(index)
+                    self._overdue.update(native)
             except BaseException:
                 self.close()
                 raise
             deadline = time.monotonic() + base.WORKER_GRACE
             for worker in workers:
-                worker.join(max(0, deadline - time.monotonic()))
+                if worker.thread:
+                    worker.thread.join(max(0, deadline - time.monotonic()))
         _bridge.flush_logs()
         return self._report(stopped.result())
 
     def _work(
-        self, native: _native.Consumer, handler: Callable[[Any], object], limit: int | None
+        self,
+        worker: _Worker,
+        native: _native.Consumer,
+        handler: Callable[[Any], object],
+        limit: int | None,
     ) -> None:
+        """Ends when the consumer stops, or after a handler for which the worker was replaced."""
         base.current.set(native)
         # `run` reports why the consumer has stopped.
         with contextlib.suppress(Error):
             while True:
                 for batch in _bridge.result(native.receive(limit or 1, True, True)):
                     raw = batch.messages()
+                    worker.batch = batch
                     try:
                         argument = list(map(Message, raw)) if limit else Message(raw[0])
                         result = handler(argument)
@@ -165,6 +194,8 @@ class Consumer(BaseConsumer[None]):
                         self._on_error(batch, error)
                     else:
                         batch.ack()
+                    if batch.is_overdue():
+                        return
 
 
 def _serve_callbacks(native: _native.Consumer, callbacks: base.Callbacks) -> None:

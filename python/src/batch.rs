@@ -1,5 +1,6 @@
 //! Messages, and the deliveries that Python settles together.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -16,14 +17,25 @@ use crate::running_keys::{KeyGuard, Owner};
 /// Decides whether a batch may still be acknowledged.
 #[derive(Default)]
 pub(crate) struct Validity {
-    /// The start of the handler and its timeout.
-    timeout: Option<(Instant, Duration)>,
+    /// `None` unless the batch belongs to a handler.
+    timer: Option<HandlerTimer>,
     /// Stays set even if the lease is renewed, because a handler that saw `is_current` fail may
     /// have returned without doing its work.
     is_cancelled: AtomicBool,
 }
 
+#[derive(Clone, Copy)]
+struct HandlerTimer {
+    started_at: Instant,
+    timeout: Duration,
+}
+
 impl Validity {
+    /// Returns the handler's timeout if it has been exceeded.
+    fn exceeded_timeout(&self) -> Option<Duration> {
+        self.timer.filter(|timer| timer.started_at.elapsed() >= timer.timeout).map(|timer| timer.timeout)
+    }
+
     fn check<'m>(
         &self,
         mut messages: impl Iterator<Item = &'m consumer::Message>,
@@ -32,9 +44,9 @@ impl Validity {
             self.is_cancelled.store(true, Ordering::Relaxed);
             return Err(Interrupted::Cancelled);
         }
-        match self.timeout {
-            Some((started, timeout)) if started.elapsed() >= timeout => Err(Interrupted::TimedOut(timeout)),
-            _ => Ok(()),
+        match self.exceeded_timeout() {
+            Some(timeout) => Err(Interrupted::TimedOut(timeout)),
+            None => Ok(()),
         }
     }
 }
@@ -141,19 +153,16 @@ impl Received {
         if !self.deliveries.iter().all(|delivery| delivery.is_current()) {
             return Vec::new();
         }
-        let (process, deliveries) = (self.process, std::mem::take(&mut self.deliveries));
-        let batch = |deliveries, keys, timeout| Batch {
-            unsettled: Local::new(process, Mutex::new(Unsettled { keys, deliveries })),
-            validity: Arc::new(Validity { timeout, ..Validity::default() }),
-        };
+        let process = self.process;
+        let deliveries = std::mem::take(&mut self.deliveries);
         let Some((owner, timeout)) = self.handler else {
-            return deliveries.into_iter().map(|delivery| batch(vec![delivery], None, None)).collect();
+            return deliveries.into_iter().map(|delivery| Batch::pulled(process, delivery)).collect();
         };
         if let Some(keys) = process.running_keys.acquire(owner, &deliveries) {
-            return vec![batch(deliveries, Some(keys), Some((Instant::now(), timeout)))];
+            return vec![Batch::for_handler(process, deliveries, keys, timeout)];
         }
         // Splitting a batch lets its other keys proceed.
-        let reason = "a handler of another consumer in this process is running the same key";
+        let reason = "another handler in this process is running the same key";
         let error = if deliveries.len() > 1 { reason.into() } else { Declined.into() };
         Delivery::settle_batch(deliveries, Err(error));
         Vec::new()
@@ -175,15 +184,40 @@ impl<'py> IntoPyObject<'py> for Received {
 pub(crate) struct Batch {
     unsettled: Local<Mutex<Unsettled>>,
     validity: Arc<Validity>,
+    /// Whether the handler's worker has been replaced.
+    is_overdue: AtomicBool,
 }
 
 #[derive(Default)]
 struct Unsettled {
+    /// Set until the handler returns, even if the deliveries are abandoned before that.
     keys: Option<KeyGuard>,
     deliveries: Vec<Delivery>,
 }
 
 impl Batch {
+    fn pulled(process: &'static Process, delivery: Delivery) -> Self {
+        Batch::new(process, Unsettled { keys: None, deliveries: vec![delivery] }, None)
+    }
+
+    fn for_handler(
+        process: &'static Process,
+        deliveries: Vec<Delivery>,
+        keys: KeyGuard,
+        timeout: Duration,
+    ) -> Self {
+        let timer = HandlerTimer { started_at: Instant::now(), timeout };
+        Batch::new(process, Unsettled { keys: Some(keys), deliveries }, Some(timer))
+    }
+
+    fn new(process: &'static Process, unsettled: Unsettled, timer: Option<HandlerTimer>) -> Self {
+        Batch {
+            unsettled: Local::new(process, Mutex::new(unsettled)),
+            validity: Arc::new(Validity { timer, ..Validity::default() }),
+            is_overdue: AtomicBool::new(false),
+        }
+    }
+
     fn take(&self) -> Result<Vec<Delivery>, Failure> {
         let Unsettled { keys, deliveries } = std::mem::take(&mut *self.unsettled.get()?.lock());
         drop(keys);
@@ -193,13 +227,17 @@ impl Batch {
     /// Applies `result` and returns `true`, unless the batch was interrupted.
     fn settle(&self, result: Result<(), BoxError>) -> Result<bool, Failure> {
         let deliveries = self.take()?;
-        let Err(interrupted) = self.validity.check(deliveries.iter().map(|it| &**it)) else {
+        let Err(interrupted) = self.validity.check(deliveries.iter().map(Deref::deref)) else {
             Delivery::settle_batch(deliveries, result);
             return Ok(true);
         };
         if let (Ok(()), Some(first)) = (result, deliveries.first()) {
-            let (stream, id) = (first.stream_key(), first.id());
-            tracing::warn!(stream, id, reason = %interrupted, "acknowledgement rejected");
+            tracing::warn!(
+                stream = first.stream_key(),
+                id = first.id(),
+                reason = %interrupted,
+                "acknowledgement rejected"
+            );
         }
         Delivery::settle_batch(deliveries, Err(interrupted.into()));
         Ok(false)
@@ -216,7 +254,45 @@ impl Batch {
     }
 
     fn is_interrupted(&self) -> Result<bool, Failure> {
-        Ok(self.validity.check(self.unsettled.get()?.lock().deliveries.iter().map(|it| &**it)).is_err())
+        let unsettled = self.unsettled.get()?.lock();
+        Ok(self.validity.check(unsettled.deliveries.iter().map(Deref::deref)).is_err())
+    }
+
+    fn is_running(&self) -> Result<bool, Failure> {
+        Ok(self.unsettled.get()?.lock().keys.is_some())
+    }
+
+    fn mark_overdue(&self) -> Result<bool, Failure> {
+        // Settling takes the same lock, so a worker that checks `is_overdue` afterwards sees the mark.
+        let unsettled = self.unsettled.get()?.lock();
+        let Some(timeout) = self.validity.exceeded_timeout() else { return Ok(false) };
+        let Some(first) = unsettled.deliveries.first() else { return Ok(false) };
+        self.is_overdue.store(true, Ordering::Relaxed);
+        tracing::warn!(
+            stream = first.stream_key(),
+            id = first.id(),
+            timeout_ms = timeout.as_millis(),
+            "handler timed out and cannot be stopped; its key is blocked and its worker is replaced"
+        );
+        Ok(true)
+    }
+
+    fn is_overdue(&self) -> bool {
+        self.is_overdue.load(Ordering::Relaxed)
+    }
+
+    fn abandon_if_lost(&self) -> Result<(), Failure> {
+        let mut unsettled = self.unsettled.get()?.lock();
+        if unsettled.deliveries.iter().all(|delivery| delivery.is_current()) {
+            return Ok(());
+        }
+        if let Some(keys) = &unsettled.keys {
+            keys.block_for_all();
+        }
+        let deliveries = std::mem::take(&mut unsettled.deliveries);
+        drop(unsettled);
+        Delivery::settle_batch(deliveries, Err(Interrupted::Cancelled.into()));
+        Ok(())
     }
 
     fn ack(&self) -> Result<bool, Failure> {

@@ -82,7 +82,8 @@ impl Calls {
         let forward = |name| {
             let calls = self.clone();
             move |shard: Shard| {
-                let (calls, token) = (calls.clone(), shard.fencing_token().map(|token| token.0));
+                let calls = calls.clone();
+                let token = shard.fencing_token().map(|token| token.0);
                 let fields =
                     (shard.index(), shard.stream_key().to_owned(), token, shard.member_id().to_owned());
                 // Python logs the error.
@@ -107,9 +108,11 @@ impl Calls {
         max: u64,
         concurrency: u32,
     ) -> ConsumerBuilder {
-        let (calls, permits) = (self.clone(), Arc::new(Semaphore::new(concurrency as usize)));
+        let calls = self.clone();
+        let permits = Arc::new(Semaphore::new(concurrency as usize));
         builder.dead_letters(max, move |message: consumer::Message| {
-            let (calls, permits) = (calls.clone(), Arc::clone(&permits));
+            let calls = calls.clone();
+            let permits = Arc::clone(&permits);
             async move {
                 let permit = permits.acquire_owned().await.ok();
                 let message = Message::new(calls.process, message, Arc::default());
@@ -128,6 +131,10 @@ impl Calls {
         let reply = Local::new(self.process, Mutex::new(Some(Reply { sender, _permit: permit })));
         let argument = Local::new(self.process, argument);
         self.queue.send_modify(|calls| calls.push(Call { name, argument, reply }));
-        receiver.await.map_err(|_| "the callback did not finish")?.map_or(Ok(()), |error| Err(error.into()))
+        match receiver.await {
+            Ok(None) => Ok(()),
+            Ok(Some(error)) => Err(error.into()),
+            Err(_) => Err("the callback did not finish".into()),
+        }
     }
 }

@@ -103,7 +103,8 @@ impl Consumer {
     #[new]
     fn new(py: Python<'_>, settings: Settings) -> PyResult<Self> {
         let process = Process::get(py)?;
-        let (calls, handler) = (Calls::new(process), (settings.owner(), settings.handler_timeout));
+        let calls = Calls::new(process);
+        let handler = (settings.owner(), settings.handler_timeout);
         let forwarded = calls.clone();
         // The builder draws the member ID. On this thread, forked siblings would draw the same one.
         let start = move |stop: StopSignal| async move {
@@ -137,7 +138,8 @@ impl Consumer {
     }
 
     fn receive(&self, max: usize, in_order: bool, for_handler: bool) -> Result<Operation, Failure> {
-        let (mut lifecycle, process) = (self.lifecycle.get()?.clone(), self.lifecycle.process);
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        let process = self.lifecycle.process;
         let handler = for_handler.then_some(self.handler);
         Ok(Operation::poll_or_spawn(process, async move {
             let receiver = lifecycle.started().await?.ok_or_else(closed)?;
@@ -151,7 +153,8 @@ impl Consumer {
     }
 
     fn calls_available(&self) -> Result<Operation, Failure> {
-        let (mut lifecycle, calls) = (self.lifecycle.get()?.clone(), self.calls.get()?.clone());
+        let mut lifecycle = self.lifecycle.get()?.clone();
+        let calls = self.calls.get()?.clone();
         Ok(Operation::spawn(self.lifecycle.process, async move {
             tokio::select! {
                 biased;
@@ -170,19 +173,35 @@ impl Consumer {
     }
 
     fn owned_shards(&self) -> Result<Vec<u32>, Failure> {
-        Ok(self.lifecycle.get()?.client().map(|it| it.consumer().owned_shards()).unwrap_or_default())
+        let receiver = self.lifecycle.get()?.client();
+        Ok(receiver.map(|receiver| receiver.consumer().owned_shards()).unwrap_or_default())
     }
 
     fn health(&self) -> Result<Operation, Failure> {
         let receiver = self.lifecycle.get()?.client();
-        let shard = |it: ShardHealth| (it.stream_key, it.lag, it.in_flight, it.is_stalled);
+        let fields_of = |shard: ShardHealth| (shard.stream_key, shard.lag, shard.in_flight, shard.is_stalled);
         Ok(Operation::spawn(self.lifecycle.process, async move {
             let Some(receiver) = receiver else { return Ok(None) };
             let health = receiver.consumer().health().await;
-            let (is_ok, description) = (health.is_ok(), health.to_string());
-            let shards: Vec<_> = health.shards.into_iter().map(shard).collect();
+            let is_ok = health.is_ok();
+            let description = health.to_string();
+            let shards: Vec<_> = health.shards.into_iter().map(fields_of).collect();
             Ok(Some((is_ok, description, health.member.lease_remaining.as_secs_f64(), shards)))
         }))
+    }
+
+    fn suspend(&self, reason: String) -> Result<(), Failure> {
+        if let Some(receiver) = self.lifecycle.get()?.client() {
+            receiver.consumer().suspend(reason);
+        }
+        Ok(())
+    }
+
+    fn resume(&self) -> Result<(), Failure> {
+        if let Some(receiver) = self.lifecycle.get()?.client() {
+            receiver.consumer().resume();
+        }
+        Ok(())
     }
 
     fn stop(&self) -> Result<(), Failure> {

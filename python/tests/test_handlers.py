@@ -1,6 +1,7 @@
 """Handlers and callbacks: order, retries, dead letters, timeouts and lost shards."""
 
 import asyncio
+import contextlib
 import contextvars
 import ctypes
 import functools
@@ -260,6 +261,80 @@ def test_slow_synchronous_handler_fails_once_it_returns(stream: Stream) -> None:
     with running(stream.consumer(handler_timeout=0.5, concurrency=2), handle):
         wait_until(stream.is_consumed)
     assert errors == [None, "timed out after 500ms"]
+
+
+class Hanging:
+    """A handler that hangs on keys that start with `hang`, and ignores cancellation."""
+
+    def __init__(self) -> None:
+        self.calls: list[bytes | None] = []
+        self.resume = threading.Event()
+
+    def handler(self, kind: str) -> Any:
+        return self._handle if kind == "consumer" else self._handle_async
+
+    def _must_hang(self, message: rsc.Message) -> bool:
+        self.calls.append(message.key)
+        return (message.key or b"").startswith(b"hang")
+
+    def _handle(self, message: rsc.Message) -> None:
+        if self._must_hang(message):
+            self.resume.wait(60)
+
+    async def _handle_async(self, message: rsc.Message) -> None:
+        must_hang = self._must_hang(message)
+        while must_hang and not self.resume.is_set():
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0.02)
+
+
+def test_hung_handler_delays_only_its_key(stream: Stream, kind: str) -> None:
+    stream.publish(["hang", "hang", "a"])
+    hanging = Hanging()
+
+    with running(getattr(stream, kind)(handler_timeout=0.2), hanging.handler(kind)):
+        wait_until(lambda: b"a" in hanging.calls)
+        assert hanging.calls == [b"hang", b"a"]
+        hanging.resume.set()
+        wait_until(stream.is_consumed)
+    assert hanging.calls == [b"hang", b"a", b"hang", b"hang"]
+
+
+def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
+    new_stream: Callable[..., Stream],
+) -> None:
+    stream = new_stream(lease=SHORT_LEASE)
+    stream.publish(["hang"])
+    hanging = Hanging()
+    lost: list[rsc.Shard] = []
+    consumer = stream.consumer(handler_timeout=0.2, on_lost=lost.append)
+
+    with running(consumer, hanging.handler("consumer")):
+        wait_until(lambda: "past handler_timeout: 1" in consumer.health().description)
+        assert not consumer.health().is_ok
+        stream.evict(consumer.member_id)
+        wait_until(lambda: lost)
+        stream.publish("a")
+        wait_until(lambda: b"a" in hanging.calls)
+        assert hanging.calls == [b"hang", b"a"]
+        hanging.resume.set()
+        wait_until(stream.is_consumed)
+
+
+def test_releases_its_shards_while_too_many_handlers_hang(stream: Stream) -> None:
+    stream.publish([f"hang-{index}" for index in range(10)] + ["a"])
+    hanging = Hanging()
+    consumer = stream.consumer(member_id="m", handler_timeout=0.1)
+
+    with running(consumer, hanging.handler("consumer")):
+        wait_until(lambda: b"a" in hanging.calls)
+        assert consumer.owned_shards == [0]
+        stream.publish(["hang-10"])
+        wait_until(lambda: stream.has_left("m"))
+        assert "more than 10 handlers" in consumer.health().description
+        hanging.resume.set()
+        wait_until(stream.is_consumed)
+        wait_until(lambda: consumer.health().is_ok)
 
 
 @pytest.mark.parametrize("cause", ["timeout", "loss"])

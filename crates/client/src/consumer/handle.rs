@@ -185,6 +185,20 @@ impl Consumer {
         Health { member, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
     }
 
+    /// Releases all shards and stays out of the group until [`resume`](Self::resume) is called.
+    ///
+    /// Use it when this process cannot handle messages but another one may. Running handlers are
+    /// cancelled without a drain. Deliveries from a [`Receiver`] are no longer current, and their
+    /// shards are released once they are settled. `reason` is logged and appears in [`Health`].
+    pub fn suspend(&self, reason: impl Into<String>) {
+        self.member().suspend(reason.into());
+    }
+
+    /// Joins the group again after [`suspend`](Self::suspend). Otherwise it does nothing.
+    pub fn resume(&self) {
+        self.member().resume();
+    }
+
     /// Starts a graceful shutdown without waiting for it.
     pub fn begin_stop(&self) {
         self.member().begin_stop();

@@ -27,12 +27,13 @@ pub struct Health {
 pub struct MemberHealth {
     /// The member ID.
     pub member_id: String,
-    /// Time until the lease expires; zero without a lease, or while Redis is unusable.
+    /// Time until the lease expires; zero without a lease, while the consumer is suspended, and while
+    /// Redis is unusable.
     pub lease_remaining: Duration,
     /// Time since the last successful heartbeat was sent, if any.
     pub since_heartbeat: Option<Duration>,
-    /// The Redis error for which the member has left, the error from the last heartbeat, or the
-    /// reason given in its response.
+    /// The reason for which the member has left, the error from the last heartbeat, or the reason
+    /// given in its response.
     pub last_error: Option<String>,
     /// Whether the member has stopped or was permanently rejected.
     pub is_terminated: bool,
@@ -117,12 +118,14 @@ impl fmt::Display for Health {
 pub(super) fn member(member: &Member) -> MemberHealth {
     let status = member.status.lock().clone();
     let now = member.context.clock.now();
-    let redis_error = member.context.redis_activity.error();
+    let reason_to_stay_out = member.reason_to_stay_out();
     MemberHealth {
         member_id: member.id().to_owned(),
-        lease_remaining: if redis_error.is_some() { Duration::ZERO } else { member.lease.remaining() },
+        lease_remaining: if reason_to_stay_out.is_some() { Duration::ZERO } else { member.lease.remaining() },
         since_heartbeat: status.last_success_at.map(|at| now.saturating_sub(at)),
-        last_error: redis_error.map(|error| format!("left the group: {error}")).or(status.last_error),
+        last_error: reason_to_stay_out
+            .map(|reason| format!("left the group: {reason}"))
+            .or(status.last_error),
         is_terminated: member.is_terminated(),
     }
 }

@@ -45,10 +45,10 @@ pub(crate) async fn run(member: Arc<Member>, commands: UnboundedReceiver<Command
     }
 }
 
-/// Joins the group, and joins again whenever the member has left only because Redis was unusable.
+/// Joins the group, and joins again whenever the member has left only for a while.
 async fn stay_in_group(member: &Arc<Member>, mut commands: UnboundedReceiver<Command>) -> Termination {
     while !member.is_stopping() {
-        if member.context.redis_activity.error().is_none() {
+        if member.reason_to_stay_out().is_none() {
             let termination = HeartbeatLoop::new(member).run(&mut commands).await;
             if termination != Termination::Left {
                 return termination;
@@ -137,7 +137,7 @@ impl<'a> HeartbeatLoop<'a> {
 
     fn on_command(&self, command: Command) -> Event {
         match command {
-            Command::Leave if self.member.is_stopping() || self.context.redis_activity.error().is_some() => {
+            Command::Leave if self.member.is_stopping() || self.member.reason_to_stay_out().is_some() => {
                 Event::Leave
             }
             Command::Leave | Command::Rejoin => Event::Tick,
@@ -271,8 +271,8 @@ impl<'a> HeartbeatLoop<'a> {
                 Action::Drain(shard) => {
                     if let Some(session) = self.member.session(shard) {
                         session.start_draining();
-                        // Nothing can be acknowledged, so finishing the work would be pointless.
-                        if self.context.redis_activity.error().is_some() {
+                        // The work cannot be finished or acknowledged, so waiting would be pointless.
+                        if self.member.reason_to_stay_out().is_some() {
                             session.lease.cancel();
                         }
                     }

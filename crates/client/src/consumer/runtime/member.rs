@@ -21,9 +21,9 @@ use crate::transport::coordinator::CoordinatorClient;
 
 /// A message to the heartbeat loop.
 pub(crate) enum Command {
-    /// The consumer is stopping or cannot use Redis.
+    /// The consumer is stopping, is suspended or cannot use Redis.
     Leave,
-    /// Redis is usable again.
+    /// The consumer was resumed, or Redis is usable again.
     Rejoin,
     /// The session has finished, so its shard can be reported as released.
     Drained(Arc<ShardSession>),
@@ -43,6 +43,8 @@ pub(crate) struct Member {
     /// The sessions in order of shard and age. A lost session stays until its handlers have ended,
     /// so a shard can have several.
     sessions: Mutex<Vec<Arc<ShardSession>>>,
+    /// The reason for which the application has suspended the consumer.
+    suspension: Mutex<Option<String>>,
     termination: watch::Sender<Option<Termination>>,
     commands: mpsc::UnboundedSender<Command>,
 }
@@ -76,6 +78,7 @@ impl Member {
             listener,
             arrivals: Arrivals::default(),
             sessions: Mutex::default(),
+            suspension: Mutex::default(),
             termination: watch::Sender::new(None),
             commands,
         }
@@ -98,6 +101,30 @@ impl Member {
 
     pub(super) fn is_stopping(&self) -> bool {
         self.ready.is_closed()
+    }
+
+    /// Leaves the group until [`resume`](Self::resume) is called.
+    pub(crate) fn suspend(&self, reason: String) {
+        let previous = self.suspension.lock().replace(reason.clone());
+        if previous.is_none() {
+            tracing::error!(member = self.id(), reason, "consumer suspended; releasing all shards");
+            self.send(Command::Leave);
+        }
+    }
+
+    pub(crate) fn resume(&self) {
+        let previous = self.suspension.lock().take();
+        if previous.is_some() {
+            tracing::info!(member = self.id(), "consumer resumed; rejoining the group");
+            self.send(Command::Rejoin);
+        }
+    }
+
+    /// Returns why the member must stay out of its group for now: it is suspended, or it cannot use
+    /// Redis.
+    pub(crate) fn reason_to_stay_out(&self) -> Option<String> {
+        let suspension = self.suspension.lock().clone();
+        suspension.or_else(|| self.context.redis_activity.error().map(|error| error.to_string()))
     }
 
     /// Returns the shard's newest session.
