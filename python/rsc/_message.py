@@ -212,14 +212,16 @@ def describe(error: BaseException | str) -> str:
         return "; ".join(map(describe, _leaves(error)))
     if isinstance(error, BaseException):
         chain = [error] if error.__cause__ is None else [error, error.__cause__]
-        texts = ("".join(traceback.format_exception_only(it)).strip() for it in chain)
+        texts = ("".join(traceback.format_exception_only(link)).strip() for link in chain)
         error = "; caused by ".join(texts)
     return error.encode(errors="backslashreplace").decode()
 
 
 def fail(batch: _native.Batch, error: BaseException | str) -> None:
     causes = [error] if isinstance(error, str) else _leaves(error)
-    if all(isinstance(cause, Declined) for cause in causes):
-        batch.decline()
+    declined = [cause for cause in causes if isinstance(cause, Declined)]
+    if len(declined) == len(causes):
+        delays = [cause.delay for cause in declined if cause.delay is not None]
+        batch.decline(max(delays, default=None))
     else:
         batch.fail(describe(error), any(isinstance(cause, Permanent) for cause in causes))

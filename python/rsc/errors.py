@@ -1,6 +1,8 @@
 """Exceptions. An argument of the wrong type raises the built-in `TypeError`."""
 
+import math
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -94,4 +96,28 @@ class Permanent(Exception):
 
 
 class Declined(Exception):
-    """Raised by a handler to have the message delivered again without counting a delivery."""
+    """Raised by a handler to have the message delivered again without counting a delivery.
+
+    Later messages with the same key wait, and the handler is free for other keys. The delay does
+    not hold up a handoff or a shutdown. The shard's next owner delivers the message immediately.
+
+    Args:
+        delay: Seconds or a `timedelta` until the next delivery (0.1 s). A `str` in its place is the
+            exception's message.
+    """
+
+    _seconds: float | None = None
+
+    def __init__(self, delay: float | timedelta | str | None = None) -> None:
+        super().__init__(*[] if delay is None else [delay])
+        if isinstance(delay, timedelta):
+            delay = delay.total_seconds()
+        if isinstance(delay, int | float):
+            if math.isnan(delay):
+                raise ConfigError("delay must not be NaN")
+            self._seconds = max(float(delay), 0.0)
+
+    @property
+    def delay(self) -> float | None:
+        """The delay in seconds, or `None` for the default."""
+        return self._seconds

@@ -303,8 +303,12 @@ impl Batch {
         self.settle(Err(if is_permanent { Permanent::new(error).into() } else { error.into() }))
     }
 
-    fn decline(&self) -> Result<bool, Failure> {
-        self.settle(Err(Declined.into()))
+    fn decline(&self, seconds: Option<f64>) -> Result<bool, Failure> {
+        let declined = match seconds {
+            Some(seconds) => Declined::after(Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)),
+            None => Declined,
+        };
+        self.settle(Err(declined.into()))
     }
 
     fn cancel(&self) -> Result<bool, Failure> {

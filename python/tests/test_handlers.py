@@ -6,10 +6,12 @@ import contextvars
 import ctypes
 import functools
 import logging
+import math
 import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -261,6 +263,35 @@ def test_slow_synchronous_handler_fails_once_it_returns(stream: Stream) -> None:
     with running(stream.consumer(handler_timeout=0.5, concurrency=2), handle):
         wait_until(stream.is_consumed)
     assert errors == [None, "timed out after 500ms"]
+
+
+def test_declined_message_returns_after_its_delay(stream: Stream, kind: str) -> None:
+    stream.publish("aab")
+    calls: list[tuple[int, int]] = []
+    times: list[float] = []
+
+    def handle(message: rsc.Message) -> None:
+        calls.append((number(message), message.delivery_count))
+        times.append(time.monotonic())
+        if len(calls) == 1:
+            raise rsc.Declined(timedelta(seconds=0.5))
+
+    with running(getattr(stream, kind)(max_deliveries=1), as_kind(kind, handle)):
+        wait_until(stream.is_consumed)
+    assert calls == [(0, 1), (2, 1), (0, 1), (1, 1)]
+    assert times[2] - times[0] >= 0.5
+
+
+def test_endless_delay_does_not_hold_up_a_shutdown(stream: Stream) -> None:
+    stream.publish("a")
+    consumer = stream.consumer()
+
+    def handle(_: rsc.Message) -> None:
+        consumer.stop()
+        raise rsc.Declined(delay=math.inf)
+
+    assert consumer.run(handle).drained == [0]
+    assert stream.pending() == 1
 
 
 class Hanging:
