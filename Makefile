@@ -2,7 +2,7 @@ SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := dev
 .PHONY: help dev test verify check lint fix docs redis properties simulate chaos delivery soak \
-  fuzz bench upgrade-test container-test kubernetes-test
+  fuzz bench container-test kubernetes-test
 
 CARGO ?= cargo
 
@@ -88,16 +88,6 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench reads
 	target/release/rsc-bench isolation
 	scripts/python bench
-
-OLD_RSC ?= target/0.1.0/debug/rsc
-upgrade-test: redis $(OLD_RSC) ## Run version 0.1.0 together with this one (OLD_RSC, or built from Git)
-	$(CARGO) build --locked --bin rsc
-	OLD_RSC=$(abspath $(OLD_RSC)) NEW_RSC=$(abspath target/debug/rsc) scripts/upgrade-test
-
-target/0.1.0/debug/rsc:
-	mkdir -p target/0.1.0/source
-	git archive a08e564 | tar -x -C target/0.1.0/source
-	cd target/0.1.0/source && $(CARGO) build --locked --bin rsc --target-dir ..
 
 container-test: ## Build and test the container image; needs podman and root
 	scripts/container-test

@@ -68,7 +68,7 @@ class BaseProducer(Client[_native.Producer]):
             redis: A URL, or the settings for Cluster, Sentinel or custom TLS.
             credentials: Credentials for the coordinator.
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
-            group: A group to fetch routing through, which only older coordinators require.
+            group: A group to fetch routing through, which only other implementations require.
             publish_timeout: How long to wait for routing and for Redis to be available (5 s).
             command_timeout: How long to wait for Redis to reply (2 s).
             request_timeout: The timeout of a routing request (2 s).

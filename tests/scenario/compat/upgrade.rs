@@ -1,34 +1,82 @@
-//! Data written by version 0.1.0, described in `v0.1.0/README.md`. `scripts/upgrade-test` has the
-//! tests that need its binary.
+//! Data written by version 0.2.0, described in `v0.2.0/README.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::UNIX_EPOCH;
 
+use rsc_core::{Group, RawFields, Settings};
 use rsc_protocol::admin::GroupState;
+use rsc_protocol::diagnostics::Assignments;
+use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, HeartbeatEpoch, MetadataVersion, RevokingState, Status};
 use rsc_testkit::{
-    Api, Cli, Daemon, Member, RedisServer, ShiftedClock, Stream, Tool, heartbeat_until_stable,
+    Api, Cli, Daemon, Member, RedisServer, ShiftedClock, Stream, Tool, group_path, heartbeat_until_stable,
     monitoring_path,
 };
+use serde::Deserialize;
 use serde_json::Value;
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scenario/compat/v0.1.0");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scenario/compat/v0.2.0");
 /// The Unix time in seconds just after the last write.
-const RECORDED_AT: i64 = 1_798_265_097;
+const RECORDED_AT: i64 = 1_798_309_439;
 const TOMBSTONE_EPOCH: u64 = 4;
 
 /// Fencing tokens by shard.
 type Tokens = BTreeMap<u32, u64>;
 
+/// A line of `members.jsonl`.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RecordedMember {
+    stream: String,
+    id: String,
+    epoch: HeartbeatEpoch,
+    metadata_version: MetadataVersion,
+    metadata_token: String,
+    sequence: u64,
+    tokens: Tokens,
+    draining: Vec<u32>,
+}
+
+impl RecordedMember {
+    fn of_stream(stream: &str) -> Vec<Self> {
+        let lines = include_str!("v0.2.0/members.jsonl").lines();
+        let all = lines.map(|line| serde_json::from_str::<Self>(line).unwrap());
+        let members: Vec<_> = all.filter(|member| member.stream == stream).collect();
+        assert!(!members.is_empty(), "no members of {stream} were recorded");
+        members
+    }
+
+    /// Returns a client that continues where the recording ended.
+    fn resume(&self, api: &Api) -> Member {
+        let mut member = Member::new(api, &group(&self.stream), &self.id);
+        member.instance_id = Some(self.id.clone());
+        member.epoch = self.epoch;
+        member.metadata_version = self.metadata_version;
+        member.metadata_token = Some(self.metadata_token.clone());
+        member.sequence = self.sequence;
+        member.owned = self.tokens.keys().copied().collect();
+        member.draining = self.draining.iter().map(|shard| (*shard, RevokingState::Draining)).collect();
+        member
+    }
+}
+
+fn resume_members(api: &Api, stream: &str) -> Vec<Member> {
+    RecordedMember::of_stream(stream).iter().map(|member| member.resume(api)).collect()
+}
+
 fn group(stream: &str) -> GroupKey {
     GroupKey::new(stream, "g").unwrap()
 }
 
-/// Starts an empty Redis whose clock continues from the recording, so that the leases are valid.
+/// Starts a Redis with the recorded keys. Its clock continues from the recording, so that the leases
+/// are valid.
 fn start_redis() -> (ShiftedClock, RedisServer) {
     let now = i64::try_from(UNIX_EPOCH.elapsed().unwrap().as_secs()).unwrap();
     let clock = ShiftedClock::with_offset_secs(RECORDED_AT - now);
     let redis = RedisServer::start_with_clock(&clock);
+    for line in include_str!("v0.2.0/redis.tsv").lines() {
+        redis.exec(&line.replace("\\n", "\n").split('\t').collect::<Vec<_>>());
+    }
     (clock, redis)
 }
 
@@ -36,108 +84,127 @@ fn start_daemon(redis: &RedisServer) -> Daemon {
     Daemon::redis(redis).long_lease().short_routing_ttl().start()
 }
 
-fn load_keys(redis: &RedisServer) {
-    for line in include_str!("v0.1.0/redis.tsv").lines() {
-        redis.exec(&line.replace("\\n", "\n").split('\t').collect::<Vec<_>>());
-    }
-}
+/// Asserts that the controls, the retention window and the tombstone are in effect.
+async fn expect_operator_settings(api: &Api) {
+    let settings = api.get(&format!("{}/settings", group_path(&group("paused")))).await.success();
+    assert_eq!(settings["memberLeaseTtlMs"], 90_000, "{settings}");
+    let assignments = api.checked_assignments(&group("paused")).await;
+    assert_eq!(assignments["shards"][1]["state"], "PAUSED", "{assignments}");
 
-/// Returns the members of `stream` as 0.1.0 left them, and the tokens that it gave them.
-fn members(api: &Api, stream: &str) -> (Vec<Member>, Vec<Tokens>) {
-    type Row = (String, String, i64, u64, String, u64, Tokens, Vec<u32>);
-    let lines = include_str!("v0.1.0/members.jsonl").lines();
-    lines
-        .map(|line| serde_json::from_str::<Row>(line).unwrap())
-        .filter(|row| row.0 == stream)
-        .map(|(_, id, epoch, version, metadata_token, sequence, tokens, draining)| {
-            let mut member = Member::new(api, &group(stream), &id);
-            member.instance_id = Some(id);
-            member.epoch = HeartbeatEpoch(epoch);
-            member.metadata_version = MetadataVersion(version);
-            member.metadata_token = Some(metadata_token);
-            member.sequence = sequence;
-            member.owned = tokens.keys().copied().collect();
-            member.draining = draining.into_iter().map(|shard| (shard, RevokingState::Draining)).collect();
-            (member, tokens)
-        })
-        .unzip()
-}
+    let retention = api.get("/coord/v1/streams/stable/retention").await.success();
+    assert_eq!(retention["windowMs"], 24 * 3_600_000, "{retention}");
 
-/// Asserts that a new group continues above the epoch in the tombstone.
-async fn expect_tombstone(api: &Api) {
     let recreated = api.create_group(&group("deleted"), 1).await;
     assert!(recreated.group_epoch.0 > TOMBSTONE_EPOCH, "{recreated:?}");
 }
 
 #[tokio::test]
-async fn groups_keep_assignments_and_fencing_tokens() {
+async fn groups_keep_assignments_fencing_tokens_and_settings() {
     let (_clock, redis) = start_redis();
-    load_keys(&redis);
     let daemon = start_daemon(&redis);
     let api = daemon.api();
 
-    for (stream, count) in [("stable", 2), ("rebalancing", 2), ("shrinking", 2), ("large", 128)] {
-        let (mut members, tokens) = members(&api, stream);
-        assert_eq!(members.len(), count);
-        for (member, expected) in members.iter_mut().zip(tokens) {
-            let response = member.heartbeat().await;
+    for stream in ["stable", "rebalancing", "paused", "shrinking", "joining"] {
+        for recorded in RecordedMember::of_stream(stream) {
+            let response = recorded.resume(&api).heartbeat().await;
             assert_eq!(response.status, Status::Ok, "{stream}: {response:?}");
             let shards = response.assignment.assigned_shards.iter();
-            let found: Tokens = shards.map(|it| (it.shard_index, it.fencing_token.unwrap().0)).collect();
-            assert_eq!(found, expected, "{stream}: {}", member.id());
+            let tokens: Tokens =
+                shards.map(|shard| (shard.shard_index, shard.fencing_token.unwrap().0)).collect();
+            assert!(tokens.keys().eq(recorded.tokens.keys()), "{stream}: {response:?}");
+            if stream == "shrinking" {
+                // A resize raises tokens while the shards keep their owners.
+                assert!(tokens.iter().all(|(shard, token)| *token >= recorded.tokens[shard]), "{tokens:?}");
+            } else {
+                assert_eq!(tokens, recorded.tokens, "{stream}: {}", recorded.id);
+            }
         }
         let group = group(stream);
         api.checked_assignments(&group).await;
         api.get(&format!("{}/history", monitoring_path(&group))).await.success();
-        assert!(!api.group(&group).await.ordered, "{stream}");
-        assert_eq!(redis.metadata_field(&group, "schemaVersion").await.unwrap(), "1", "{stream}");
+        assert_eq!(api.group(&group).await.ordered, stream != "stable", "{stream}");
     }
-    expect_tombstone(&api).await;
+    expect_operator_settings(&api).await;
 }
 
 #[tokio::test]
 async fn rebalance_completes() {
     let (_clock, redis) = start_redis();
-    load_keys(&redis);
     let daemon = start_daemon(&redis);
-    let (api, group) = (daemon.api(), group("rebalancing"));
+    let api = daemon.api();
+    let group = group("rebalancing");
     assert_eq!(api.group(&group).await.state, GroupState::Reconciling);
 
-    let (mut members, _) = members(&api, "rebalancing");
+    let mut members = resume_members(&api, "rebalancing");
     members[0].finish_drains();
     heartbeat_until_stable(&api, &group, &mut members).await;
     assert_eq!(members[1].owned, BTreeSet::from([2, 3]));
 }
 
 #[tokio::test]
-async fn scale_in_completes_after_messages_are_consumed() {
+async fn resize_completes_in_key_order() {
     let (_clock, redis) = start_redis();
-    load_keys(&redis);
     let daemon = start_daemon(&redis);
-    let (api, group) = (daemon.api(), group("shrinking"));
+    let api = daemon.api();
+    let group = group("shrinking");
     assert!(api.group(&group).await.active_migration.is_some());
-    for member in &mut members(&api, "shrinking").0 {
+    for member in &mut resume_members(&api, "shrinking") {
         member.leave().await;
     }
 
-    let consume = ["consume", "shrinking", "g", "--count", "12", "--log", "-", "--redis-url", &redis.url()];
+    let consume = ["consume", "shrinking", "g", "--count", "24", "--log", "-", "--redis-url", &redis.url()];
     let log = Cli::for_daemon(&daemon).run(&consume).await.expect_success().stdout;
     let events = log.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let handled: BTreeSet<u64> =
-        events.filter(|it| it["event"] == "handled").map(|it| it["sequence"].as_u64().unwrap()).collect();
-    let acknowledged = [0, 1, 3, 13];
-    assert_eq!(handled, (0..16).filter(|sequence| !acknowledged.contains(sequence)).collect());
+    let handled = events.filter(|event| event["event"] == "handled");
+    let sequences: Vec<u64> = handled.map(|event| event["sequence"].as_u64().unwrap()).collect();
+    // The producer cycled through six keys.
+    for key in 0..6 {
+        let of_key: Vec<u64> = sequences.iter().copied().filter(|sequence| sequence % 6 == key).collect();
+        assert_eq!(of_key, [key, key + 6, key + 12, key + 18], "{sequences:?}");
+    }
 
     let stream = Stream { api, prefix: "shrinking".to_owned(), groups: vec![group] };
     stream.settle_at(2).await;
     assert_eq!(stream.shard_keys(&redis).await, BTreeSet::from([0, 1]));
-    assert!(!stream.api.group(stream.group()).await.ordered);
+}
+
+#[tokio::test]
+async fn correction_continues_with_its_holds() {
+    let (_clock, redis) = start_redis();
+    let daemon = start_daemon(&redis);
+    let api = daemon.api();
+    let group = group("correcting");
+
+    let response = Member::new(&api, &group, "new").heartbeat().await;
+    assert!(response.assignment.assigned_shards.is_empty(), "{response:?}");
+    let assignments: Assignments = serde_json::from_value(api.checked_assignments(&group).await).unwrap();
+    assert!(assignments.metadata_correction.is_some(), "{assignments:?}");
+    let holds: Vec<_> =
+        assignments.holds.iter().map(|hold| (hold.shard_index, hold.member_id.as_str())).collect();
+    assert_eq!(holds, [(2, "a"), (3, "unknown")]);
+}
+
+/// These fields are optional, so a name that is no longer recognized would load as the default.
+#[test]
+fn renamed_fields_keep_their_values() {
+    let (_clock, redis) = start_redis();
+    let load = |stream: &str| -> Group {
+        let key = group(stream);
+        let fields: RawFields = redis.query(&["HGETALL", &Keys::default().metadata(&key)]);
+        rsc_core::load(&key, &fields, &Settings::default()).unwrap().group
+    };
+
+    let correcting = load("correcting");
+    let follows_lease: Vec<bool> = correcting.holds.iter().map(|hold| hold.follows_lease).collect();
+    assert_eq!(follows_lease, [true, false]);
+    assert_eq!(correcting.metadata_correction.unwrap().hold_setters.len(), 1);
+    assert!(load("unconfirmed").members["a"].unconfirmed.unwrap().logged);
+    assert!(!load("joining").members["a"].has_heartbeat);
 }
 
 #[tokio::test]
 async fn backup_restores() {
     let (_clock, redis) = start_redis();
-    load_keys(&redis);
     for key in redis.query::<Vec<String>>(&["KEYS", "redis-stream:coord:*"]) {
         redis.exec(&["DEL", &key]);
     }
@@ -145,17 +212,17 @@ async fn backup_restores() {
     let daemon = start_daemon(&redis);
     let api = daemon.api();
 
-    for (stream, shards) in [("stable", 4), ("rebalancing", 4), ("shrinking", 2), ("large", 8)] {
+    for (stream, shards) in [("stable", 4), ("rebalancing", 4), ("shrinking", 2)] {
         let view = api.group(&group(stream)).await;
-        assert_eq!((view.shard_count, view.ordered), (shards, false), "{stream}");
+        assert_eq!(view.shard_count, shards, "{stream}");
         assert_eq!(view.active_migration.is_some(), stream == "shrinking", "{stream}");
     }
-    let (mut members, tokens) = members(&api, "stable");
-    for (member, tokens) in members.iter_mut().zip(tokens) {
+    for recorded in RecordedMember::of_stream("stable") {
+        let mut member = recorded.resume(&api);
         member.heartbeat().await;
-        assert_eq!(member.owned, tokens.into_keys().collect());
+        assert_eq!(member.owned, recorded.tokens.into_keys().collect());
     }
-    expect_tombstone(&api).await;
+    expect_operator_settings(&api).await;
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ use crate::process::signals::Signals;
 pub struct ProduceArguments {
     /// Stream prefix, such as orders
     stream: String,
-    /// Consumer group to fetch routing through; only older coordinators need one
+    /// Consumer group to fetch routing through; only other implementations need one
     group: Option<String>,
     /// Where the coordinators and Redis are.
     #[command(flatten)]

@@ -114,7 +114,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Fetches routing through a consumer group, which only older coordinators require.
+    /// Fetches routing through a consumer group, which only other implementations require.
     ///
     /// Publishing continues if the group is deleted, as long as the stream has another.
     pub fn group(mut self, group: impl Into<String>) -> Self {
