@@ -1,4 +1,4 @@
-//! Starts Redis and the servers under test on loopback ports.
+//! Starts Redis and the coordinators under test on loopback ports.
 
 use std::fs;
 use std::net::TcpStream;
@@ -17,8 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Deployment {
     directory: TempDir,
     children: Vec<Child>,
-    /// `None` for the HTTP-only baseline.
-    redis: Option<RedisServer>,
+    pub(crate) redis: RedisServer,
     /// A TOML table that is added to `security.users`, or an empty string.
     extra_user: String,
     /// The ports that serve heartbeats.
@@ -32,18 +31,14 @@ pub(crate) enum Server<'a> {
     Coordinators(&'a Path, usize),
     /// Like `Coordinators`, but each group's members are spread over all instances.
     RoundRobin(&'a Path, usize),
-    HttpOnly,
-    PersistOnly,
-    /// The naive baseline, with the number of members per group.
-    Naive(u32),
 }
 
 impl Deployment {
-    fn new(redis: Option<RedisServer>, extra_user: String) -> Result<Self> {
+    fn new(extra_user: String) -> Result<Self> {
         Ok(Deployment {
             directory: TempDir::new()?,
             children: Vec::new(),
-            redis,
+            redis: RedisServer::start(),
             extra_user,
             ports: Vec::new(),
         })
@@ -51,48 +46,18 @@ impl Deployment {
 
     /// Starts one coordinator with a second user, given as a TOML table.
     pub(crate) fn start_with_user(rsc: &Path, user: String) -> Result<Self> {
-        let mut deployment = Deployment::new(Some(RedisServer::start()), user)?;
+        let mut deployment = Deployment::new(user)?;
         deployment.start_coordinator(rsc)?;
         Ok(deployment)
     }
 
     pub(crate) fn start(server: Server<'_>) -> Result<Self> {
-        let redis = (server != Server::HttpOnly).then(RedisServer::start);
-        let mut deployment = Deployment::new(redis, String::new())?;
-        let current_exe = std::env::current_exe()?;
-        match server {
-            Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count) => {
-                for _ in 0..count {
-                    deployment.start_coordinator(rsc)?;
-                }
-            }
-            Server::HttpOnly => deployment.start_baseline(&current_exe, &["http-only"])?,
-            Server::PersistOnly => {
-                let redis_port = deployment.redis()?.port().to_string();
-                deployment.start_baseline(
-                    &current_exe.with_file_name("rsc-persist-only"),
-                    &["--redis-port", &redis_port],
-                )?;
-            }
-            Server::Naive(members) => {
-                let redis_port = deployment.redis()?.port().to_string();
-                let members = members.to_string();
-                deployment.start_baseline(
-                    &current_exe,
-                    &["naive", "--redis-port", &redis_port, "--members", &members],
-                )?;
-            }
+        let (Server::Coordinators(rsc, count) | Server::RoundRobin(rsc, count)) = server;
+        let mut deployment = Deployment::new(String::new())?;
+        for _ in 0..count {
+            deployment.start_coordinator(rsc)?;
         }
         Ok(deployment)
-    }
-
-    fn start_baseline(&mut self, program: &Path, arguments: &[&str]) -> Result<()> {
-        let port = free_port();
-        let mut command = Command::new(program);
-        command.args(arguments).args(["--port", &port.to_string()]);
-        self.spawn(command, port)?;
-        self.ports.push(port);
-        Ok(())
     }
 
     pub(crate) fn start_coordinator(&mut self, rsc: &Path) -> Result<()> {
@@ -128,7 +93,7 @@ authenticate-member-api = true
 [security.rate-limit]
 mutations-per-minute = 0
 "#,
-            self.redis()?.port(),
+            self.redis.port(),
             self.extra_user
         );
         fs::write(&path, text)?;
@@ -151,32 +116,19 @@ mutations-per-minute = 0
         Ok(())
     }
 
-    pub(crate) fn redis_pid(&self) -> Option<u32> {
-        self.redis.as_ref().map(RedisServer::pid)
-    }
-
     pub(crate) fn server_pids(&self) -> Vec<u32> {
         self.children.iter().map(Child::id).collect()
     }
 
     /// Returns the number of script calls so far.
-    pub(crate) fn scripts(&self) -> Result<u64> {
-        Ok(self.calls("eval")? + self.calls("evalsha")?)
-    }
-
-    /// Returns the number of calls of a command so far.
-    pub(crate) fn calls(&self, command: &str) -> Result<u64> {
-        Ok(self.redis()?.call_count(command))
+    pub(crate) fn scripts(&self) -> u64 {
+        self.redis.call_count("eval") + self.redis.call_count("evalsha")
     }
 
     /// Returns a number from `INFO`.
     pub(crate) fn stat(&self, name: &str) -> Result<u64> {
-        let stats = self.redis()?.info("default")?;
+        let stats = self.redis.info("default")?;
         Ok(stats.get(name).with_context(|| format!("INFO has no field {name}"))?.parse()?)
-    }
-
-    pub(crate) fn redis(&self) -> Result<&RedisServer> {
-        self.redis.as_ref().context("this deployment has no Redis")
     }
 }
 

@@ -38,8 +38,7 @@ pub(crate) fn run(program: &Program) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let shape = Shape { groups: 1, members: MEMBERS };
-        let mut testbed =
-            Testbed::with_shards(Server::Coordinators(&program.rsc, 1), shape, SHARDS, None).await?;
+        let mut testbed = Testbed::open(Server::Coordinators(&program.rsc, 1), shape, SHARDS).await?;
         let mut net_costs = [Vec::new(), Vec::new()];
         for number in 0..TIMES {
             let newcomer = Member::new("s0", &format!("newcomer{number}"));
@@ -48,7 +47,7 @@ pub(crate) fn run(program: &Program) -> Result<()> {
             testbed.connections.push(
                 LoadConnection::open(
                     testbed.deployment.ports[0],
-                    testbed.authorization.as_deref(),
+                    Some(&testbed.authorization),
                     vec![newcomer],
                 )
                 .await?,
@@ -78,7 +77,7 @@ pub(crate) fn run(program: &Program) -> Result<()> {
 
 async fn settle(testbed: &mut Testbed, leaver: Option<LoadConnection>) -> Result<Cost> {
     let mut pids = testbed.deployment.server_pids();
-    pids.extend(testbed.deployment.redis_pid());
+    pids.push(testbed.deployment.redis.pid());
     let (cpu, bytes) = (total_cpu(&pids)?, testbed.deployment.stat("total_net_input_bytes")?);
     if let Some(leaver) = leaver {
         leaver.leave().await?;

@@ -36,14 +36,6 @@ pub(crate) struct Outcome {
     pub(crate) latency: Histogram<u64>,
 }
 
-impl Outcome {
-    pub(crate) fn add(&mut self, more: &Outcome) -> Result<()> {
-        self.heartbeats += more.heartbeats;
-        self.elapsed += more.elapsed;
-        Ok(self.latency.add(&more.latency)?)
-    }
-}
-
 impl LoadConnection {
     /// Makes all members release their shards and leave.
     pub(crate) async fn leave(mut self) -> Result<()> {

@@ -137,9 +137,9 @@ async fn wait_until_loaded(target: Target<'_>, deployment: &Deployment, last_str
     let (mut connection, started) = (target.connect().await?, Instant::now());
     loop {
         let actor: Value = serde_json::from_slice(connection.get(&path, None).await?.body())?;
-        let index_reads = deployment.calls("smembers")?;
+        let index_reads = deployment.redis.call_count("smembers");
         tokio::time::sleep(Duration::from_millis(500)).await;
-        if actor["transactions"] != 0 && deployment.calls("smembers")? <= index_reads + 1 {
+        if actor["transactions"] != 0 && deployment.redis.call_count("smembers") <= index_reads + 1 {
             return Ok(());
         }
         ensure!(

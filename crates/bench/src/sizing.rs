@@ -44,15 +44,16 @@ pub(crate) fn run(rsc: &Path, out: &Path) -> Result<()> {
         let shape = Shape { groups, members };
         let rate = (groups * members) as f64 / INTERVAL.as_secs_f64();
         let (measurement, deployment) = runtime.block_on(async {
-            let mut testbed = Testbed::with_shards(server, shape, members, None).await?;
+            let mut testbed = Testbed::open(server, shape, members).await?;
             for shared in std::mem::take(&mut testbed.connections) {
                 testbed.connections.extend(shared.into_long_polls(INTERVAL).await?);
             }
-            let usage = testbed.send(DURATION, Pace::PerSecond(rate), 0.0).await?;
-            anyhow::Ok((usage.measurement(), testbed.deployment))
+            let measurement = testbed.send(DURATION, Pace::PerSecond(rate), 0.0).await?;
+            anyhow::Ok((measurement, testbed.deployment))
         })?;
         let cpu = |micros: f64| format!("{:.2}, {micros:.0} µs", micros * rate / 1e6);
-        let (coordinator, redis) = (measurement.server_us, measurement.redis_us);
+        let coordinator = measurement.coordinator_us;
+        let redis = measurement.redis_us;
         let memory: u64 = deployment.server_pids().into_iter().map(peak_memory).sum::<Result<_>>()?;
         let [memory, redis_memory] = [memory, deployment.stat("used_memory_peak")?].map(|bytes| bytes >> 20);
         println!("| {shape} | {name} | {} | {} | {memory} | {redis_memory} |", cpu(coordinator), cpu(redis));

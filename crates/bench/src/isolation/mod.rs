@@ -60,7 +60,7 @@ pub(crate) fn run(program: &Program, duration: Duration) -> Result<()> {
 }
 
 async fn measure(deployment: &Deployment, duration: Duration) -> Result<()> {
-    let redis = deployment.redis()?;
+    let redis = &deployment.redis;
     let port = *deployment.ports.first().context("no coordinator is running")?;
     let pid = *deployment.server_pids().first().context("no coordinator is running")?;
     let admin_token = log_in(port, "bench").await?;
