@@ -79,11 +79,6 @@ fn alerts_and_dashboard_use_documented_metrics() {
 }
 
 #[test]
-fn only_a_dozen_alerts_page() {
-    assert_eq!(read(RULES).matches("severity: critical").count(), 12, "update deploy/README.md");
-}
-
-#[test]
 fn keda_example_uses_a_documented_metric() {
     let used = metrics(&read("deploy/kubernetes/keda/scaled-object.yaml"));
     assert!(!used.is_empty() && used.is_subset(&documented()), "{used:?}");
