@@ -113,7 +113,7 @@ spec:
             severity: warning
           annotations:
             summary: A member of {{ $labels.stream }}/{{ $labels.group }} has been draining revoked shards for {{ $value | humanizeDuration }}
-            description: After coordination.rebalance-timeout (60 s) it is fenced, and its shards are blocked for up to one lease.
+            description: After coordination.rebalance-timeout (60 s) the member is fenced, and its shards are blocked for up to one lease.
             runbook_url: docs/runbooks/drain-not-progressing.md
         - alert: RscRebalanceTimeout
           expr: |
@@ -167,9 +167,9 @@ spec:
           labels:
             severity: warning
           annotations:
-            summary: Resharding of {{ $labels.stream }}/{{ $labels.group }} has been running for {{ $value | humanizeDuration }}
+            summary: The resize of {{ $labels.stream }}/{{ $labels.group }} has been running for {{ $value | humanizeDuration }}
             description: A removed shard may not be drained or released yet. Run rsc migrations to see the cause.
-            runbook_url: docs/runbooks/other.md#a-migration-is-stuck
+            runbook_url: docs/runbooks/other.md#a-resize-is-stuck
         - alert: RscOwnershipViolation
           expr: |
             (increase(rsc_ownership_violation_total[10m]) > 0)
@@ -178,7 +178,7 @@ spec:
             severity: warning
           annotations:
             summary: A member reported shards that it was not granted
-            description: It was fenced. The client violates the protocol, or two processes share a member ID.
+            description: The member was fenced. The client violates the protocol, or two processes share a member ID.
             runbook_url: docs/runbooks/member-expiry.md#members-are-fenced-repeatedly
 
     - name: rsc-flow
@@ -270,7 +270,7 @@ spec:
             severity: warning
           annotations:
             summary: A group's metadata is unreadable
-            description: The key has invalid content, the wrong type, or an unsupported schema or layout. The coordinator will not overwrite it.
+            description: The key has invalid content, the wrong type, or an unsupported schema or storage format. The coordinator will not overwrite it.
             runbook_url: docs/runbooks/metadata-lost-or-corrupt.md#metadata-is-corrupt
         - alert: RscMetadataTtl
           expr: |
