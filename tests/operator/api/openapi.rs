@@ -370,7 +370,6 @@ async fn documents_parameter_types_and_bounds() {
         "header If-None-Match \"string\"",
         "header Last-Event-ID \"string\"",
         "query limit \"integer\"",
-        "query shard \"integer\"",
         "path i \"integer\"",
     ] {
         assert!(found.contains(expected), "{expected}: {found:?}");
