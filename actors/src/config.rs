@@ -6,7 +6,8 @@ use std::time::Duration;
 /// The maximum number of requests in one transaction.
 pub(crate) const MAX_BATCH_SIZE: usize = 1_000;
 pub(crate) const MAX_CONFLICT_RETRIES: u64 = 5;
-pub(crate) const MAX_UNKNOWN_OUTCOME_RETRIES: u64 = 3;
+/// How often a write that got no reply is verified and attempted again.
+pub const MAX_UNKNOWN_OUTCOME_RETRIES: u64 = 3;
 
 /// 100 years: effectively unlimited, but safe to add to an `Instant`.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -115,7 +116,7 @@ impl CoordinatorSettings {
 
     /// Returns how long an admin request waits without progress. A quarter of a lease leaves time
     /// for the response to arrive within a third.
-    pub(crate) fn admin_idle_timeout(&self) -> Duration {
+    pub fn admin_idle_timeout(&self) -> Duration {
         (self.lease() / 4).max(Duration::from_secs(2))
     }
 
@@ -125,12 +126,13 @@ impl CoordinatorSettings {
     }
 
     /// Returns the lease of `group`, or the default if the group is not known.
-    pub(crate) fn lease_of(&self, group: Option<&rsc_core::Group>) -> Duration {
+    pub fn lease_of(&self, group: Option<&rsc_core::Group>) -> Duration {
         let own = group.and_then(|group| group.controls.member_lease_ttl_ms);
         own.map_or(self.lease(), Duration::from_millis)
     }
 
-    pub(crate) fn lease(&self) -> Duration {
+    /// Returns the default lease.
+    pub fn lease(&self) -> Duration {
         Duration::from_millis(self.timing.member_lease_ttl_ms)
     }
 }

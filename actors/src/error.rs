@@ -8,7 +8,8 @@ use rsc_core::{CommandError, LoadError};
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::StoreError;
 
-pub(crate) type Result<T, E = CoordinatorError> = std::result::Result<T, E>;
+/// The result of a coordinator request.
+pub type Result<T, E = CoordinatorError> = std::result::Result<T, E>;
 
 /// A failed coordinator request.
 ///
@@ -57,29 +58,33 @@ impl CoordinatorError {
         self.in_doubt.as_deref()
     }
 
-    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    /// Creates an error without a hint.
+    pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), hint: None, in_doubt: None, source: None }
     }
 
-    pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {
+    /// Adds advice on how to fix the error.
+    pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(Hint::Text(hint.into())), ..self }
     }
 
-    pub(crate) fn with_retry_hint(self) -> Self {
+    /// Marks the cause as temporary.
+    pub fn with_retry_hint(self) -> Self {
         Self { hint: Some(Hint::Retry), ..self }
     }
 
-    pub(crate) fn with_source(self, source: impl Error + Send + Sync + 'static) -> Self {
+    /// Adds the cause, for logs.
+    pub fn with_source(self, source: impl Error + Send + Sync + 'static) -> Self {
         Self { source: Some(Arc::new(source)), ..self }
     }
 
     /// Replaces the operation in doubt. `None` means that the operation definitely had no effect.
-    pub(crate) fn with_in_doubt(self, operation: impl Into<Option<InDoubt>>) -> Self {
+    pub fn with_in_doubt(self, operation: impl Into<Option<InDoubt>>) -> Self {
         Self { in_doubt: operation.into().map(Box::new), ..self }
     }
 
     /// Returns whether the cause is temporary, such as a timeout or a lost mutex.
-    pub(crate) fn is_retryable(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self.hint, Some(Hint::Retry))
     }
 
@@ -88,40 +93,48 @@ impl CoordinatorError {
         Self { code, message: format!("{context}: {}", self.message), ..self }
     }
 
-    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+    /// Returns `INVALID_REQUEST`.
+    pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::InvalidRequest, message)
     }
 
-    pub(crate) fn from_validation(error: impl Error + Send + Sync + 'static) -> Self {
+    /// Returns `INVALID_REQUEST` with the message of `error`.
+    pub fn from_validation(error: impl Error + Send + Sync + 'static) -> Self {
         Self::invalid(error.to_string()).with_source(error)
     }
 
-    pub(crate) fn no_stream(prefix: &str) -> Self {
+    /// Returns `STREAM_NOT_FOUND`.
+    pub fn no_stream(prefix: &str) -> Self {
         Self::new(ErrorCode::StreamNotFound, format!("no group exists on stream {prefix}"))
             .with_hint("create it first, or check its name")
     }
 
-    pub(crate) fn deleting(prefix: &str) -> Self {
+    /// Returns `STREAM_DELETION_IN_PROGRESS`.
+    pub fn deleting(prefix: &str) -> Self {
         Self::new(ErrorCode::StreamDeletionInProgress, format!("stream {prefix} is being deleted"))
             .with_hint("wait for the deletion to finish")
     }
 
-    pub(crate) fn not_found(group: &GroupKey) -> Self {
+    /// Returns `GROUP_NOT_FOUND`.
+    pub fn not_found(group: &GroupKey) -> Self {
         Self::new(ErrorCode::GroupNotFound, format!("group {group} does not exist"))
             .with_hint("create it first, or check its name")
     }
 
-    pub(crate) fn already_exists(group: &GroupKey) -> Self {
+    /// Returns `GROUP_ALREADY_EXISTS`.
+    pub fn already_exists(group: &GroupKey) -> Self {
         Self::new(ErrorCode::GroupAlreadyExists, format!("group {group} already exists"))
     }
 
-    pub(crate) fn missing(group: &GroupKey) -> Self {
+    /// Returns `GROUP_METADATA_MISSING`.
+    pub fn missing(group: &GroupKey) -> Self {
         let message = format!("the metadata key of group {group} is missing, but the group was not deleted");
         Self::new(ErrorCode::GroupMetadataMissing, message)
             .with_hint("restore the key, or delete and recreate the group")
     }
 
-    pub(crate) fn corrupt(group: &GroupKey, cause: Corruption) -> Self {
+    /// Returns `GROUP_METADATA_CORRUPT`.
+    pub fn corrupt(group: &GroupKey, cause: Corruption) -> Self {
         let message = format!("the metadata of group {group} is corrupt: {cause}");
         let hint = match &cause {
             Corruption::Decode(error)
@@ -137,18 +150,21 @@ impl CoordinatorError {
         Self::new(ErrorCode::GroupMetadataCorrupt, message).with_hint(hint).with_source(cause)
     }
 
-    pub(crate) fn in_correction(group: &GroupKey) -> Self {
+    /// Returns `METADATA_SYNC_IN_PROGRESS`.
+    pub fn in_correction(group: &GroupKey) -> Self {
         let message = format!("the metadata of group {group} is being corrected after Redis lost writes");
         Self::new(ErrorCode::MetadataSyncInProgress, message).with_hint("try again after one lease period")
     }
 
-    pub(crate) fn invalid_mutex(group: &GroupKey, key_type: &str) -> Self {
+    /// Returns the error for a group whose mutex key has the Redis type `key_type`.
+    pub fn invalid_mutex(group: &GroupKey, key_type: &str) -> Self {
         let message = format!("cannot lock group {group}: its mutex key holds a {key_type}, not a mutex");
         Self::new(ErrorCode::RedisUnavailable, message)
             .with_hint("run `rsc doctor` to find the key, then remove it")
     }
 
-    pub(crate) fn busy(group: &GroupKey) -> Self {
+    /// Returns the error for a group whose mutex another instance holds.
+    pub fn busy(group: &GroupKey) -> Self {
         let message = format!("group {group} is locked by another coordinator");
         Self::new(ErrorCode::MutexUnavailable, message).with_retry_hint()
     }
@@ -158,16 +174,18 @@ impl CoordinatorError {
         Self::new(ErrorCode::CoordinatorOverloaded, message).with_hint("try again later")
     }
 
-    pub(crate) fn internal() -> Self {
+    /// Returns `INTERNAL_ERROR`. The caller logs the cause.
+    pub fn internal() -> Self {
         Self::new(ErrorCode::InternalError, "internal error").with_hint("see the coordinator's log")
     }
 
-    pub(crate) fn store_timeout() -> Self {
+    /// Returns the error for a store that has not replied.
+    pub fn store_timeout() -> Self {
         Self::new(ErrorCode::RedisUnavailable, "Redis did not reply in time").with_retry_hint()
     }
 
     /// Wraps a store error, leaving details that may contain addresses out of the message.
-    pub(crate) fn store(error: &StoreError) -> Self {
+    pub fn store(error: &StoreError) -> Self {
         let new = |message: &str| Self::new(ErrorCode::RedisUnavailable, message);
         match error {
             StoreError::Unavailable(_) => Self::store_timeout(),
@@ -185,7 +203,7 @@ impl CoordinatorError {
     }
 
     /// Logs and wraps a store error. `name` is the affected group or stream, if any.
-    pub(crate) fn store_logged(error: &StoreError, operation: &'static str, name: &str) -> Self {
+    pub fn store_logged(error: &StoreError, operation: &'static str, name: &str) -> Self {
         match error {
             // An outage would repeat this for every request.
             StoreError::Unavailable(_) => tracing::debug!(operation, name, %error, "Redis is unavailable"),
@@ -194,7 +212,8 @@ impl CoordinatorError {
         Self::store(error)
     }
 
-    pub(crate) fn log_admin_failure(&self, operation: &str, name: impl fmt::Display, requested_by: &str) {
+    /// Logs that an admin operation on the group or stream `name` ended with this error.
+    pub fn log_admin_failure(&self, operation: &str, name: impl fmt::Display, requested_by: &str) {
         let (code, error) = (self.code.as_str(), self);
         match self.in_doubt {
             None => tracing::info!(operation, %name, requested_by, code, %error, "admin operation failed"),
@@ -270,13 +289,13 @@ pub enum InDoubt {
 
 impl InDoubt {
     /// Wraps the error of the write that starts this operation.
-    pub(crate) fn unless_rejected(self, error: &StoreError) -> CoordinatorError {
+    pub fn unless_rejected(self, error: &StoreError) -> CoordinatorError {
         let in_doubt = may_have_executed(error).then_some(self);
         CoordinatorError::store_logged(error, "write stream settings", "").with_in_doubt(in_doubt)
     }
 
     /// Describes the creation of `groups`, which share a stream. Returns `None` if there are none.
-    pub(crate) fn creation(groups: &[GroupKey]) -> Option<Self> {
+    pub fn creation(groups: &[GroupKey]) -> Option<Self> {
         match groups {
             [] => None,
             [group] => Some(Self::GroupCreation(group.clone())),
@@ -287,9 +306,11 @@ impl InDoubt {
 
 /// The reason why a metadata key cannot be loaded.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum Corruption {
+pub enum Corruption {
+    /// The key has this Redis type.
     #[error("the key holds a {0}, not a hash")]
     WrongType(String),
+    /// The fields of the hash are invalid.
     #[error(transparent)]
     Decode(Arc<LoadError>),
 }
@@ -302,11 +323,14 @@ impl From<LoadError> for Corruption {
 
 /// The reason why a group does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Absence {
+pub enum Absence {
+    /// There is neither metadata nor a tombstone.
     #[error("no such group exists")]
     Unknown,
+    /// The group has a tombstone.
     #[error("the group was deleted")]
     Deleted,
+    /// Another group has the same metadata key.
     #[error("no such group exists: its key belongs to another group")]
     KeyCollision,
 }
@@ -375,6 +399,6 @@ impl TxnError {
 }
 
 /// Returns whether a failed store request may still have been executed.
-pub(crate) fn may_have_executed(error: &StoreError) -> bool {
+pub fn may_have_executed(error: &StoreError) -> bool {
     matches!(error, StoreError::Unavailable(_) | StoreError::Unexpected(_))
 }

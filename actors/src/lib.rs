@@ -1,19 +1,20 @@
-//! The coordinator's runtime: one actor per consumer group, and a supervisor.
+//! One actor per consumer group, and a supervisor.
 //!
-//! [`Coordinator`] is the entry point. The protocol rules live in `rsc-core` (the *engine*), which
-//! does no I/O, and the Redis scripts in `rsc-store`. This crate connects them. Redis is the source
-//! of truth, so any number of coordinator instances (*peers*) can serve the same group.
+//! [`Actors`] is the entry point. The protocol rules live in `rsc-core` (the *engine*), which does
+//! no I/O, and the Redis scripts in `rsc-store`. This crate connects them. Redis is the source of
+//! truth, so any number of coordinator instances (*peers*) can serve the same group. Creation,
+//! resizing, stream data, lag and queries are in `rsc-coordinator`, which builds on this crate.
 //!
 //! # The path of a heartbeat
 //!
 //! ```text
-//! Coordinator ──> dispatch ──> Inbox ──> GroupActor ──> Txn <──> engine, Redis
-//!      ^                                     │
-//!      └─────── reply, after the commit ─────┘
+//! Actors::submit ──> Inbox ──> GroupActor ──> Txn <──> engine, Redis
+//!      ^                           │
+//!      └─ reply, after the commit ─┘
 //! ```
 //!
-//! 1. The HTTP handler calls [`Coordinator::heartbeat`].
-//! 2. `dispatch::submit` finds or starts the group's actor and queues the request in its inbox.
+//! 1. The HTTP handler calls [`Actors::submit`], through `rsc-coordinator`.
+//! 2. That finds or starts the group's actor and queues the request in its inbox.
 //! 3. `group::actor` takes the queued requests as one batch and starts a *transaction*. It runs
 //!    one transaction at a time.
 //! 4. `group::txn::locked` **locks** the group mutex and **loads** the metadata, has the engine
@@ -31,7 +32,6 @@
 //! *metadata correction*. In addition:
 //!
 //! - An *arbiter* is an actix thread that runs actors.
-//! - The *resharder* runs the migrations that change a stream's shard count, in the background.
 //! - *Provisioning* creates the Redis stream and consumer group of each shard.
 //! - The *changelog* lists recent metadata writes, so that a peer can update its cache without a
 //!   full reload. It is separate from the *history*, the event log that operators read.
@@ -44,62 +44,30 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `coordinator` | The public API |
-//! | `data` | Retention, stream deletion, dead letters and shard repair |
-//! | `lag` | Sampling lag and detecting stalls |
-//! | `resharding` | Changing a stream's shard count |
-//! | `admin` | Creating streams and groups, and validating changes to them |
-//! | `dispatch` | Routing requests to group actors |
-//! | `query` | Reads that bypass the actors |
-//! | **`supervisor`** | Starting and restarting group actors |
+//! | **`supervisor`** | Starting and restarting group actors, and routing requests to them |
 //! | **`group`** | The group actor and its transactions |
-//! | `storage` | The group index, the stream mutex and provisioning |
-//! | `services` | Process-wide dependencies of the layers above |
-//! | `catalog` | The cached group index and the last read of each group |
-//! | `health` | Tracking Redis problems |
-//! | `handle` | Actor inboxes, statuses and the registry |
+//! | `storage` | Store operations of several steps, such as provisioning and seeks |
+//! | `handle` | The messages, inbox and status of an actor, and the registry |
 //! | `runtime` | Threads, timeouts and shutdown |
-//! | `message`, `metrics`, `error`, `config` | Common types |
+//! | `metrics`, `error`, `config` | Common types |
 //!
 //! Metrics are listed in `docs/reference/metrics.md`.
 
-mod admin;
-mod catalog;
 mod config;
-mod coordinator;
-mod data;
-mod dispatch;
-mod error;
+pub mod error;
 mod group;
 mod handle;
-mod health;
-mod lag;
-mod message;
-mod metrics;
-mod query;
-mod resharding;
-mod runtime;
-mod services;
-mod storage;
+pub mod metrics;
+pub mod runtime;
+pub mod storage;
 mod supervisor;
 
-#[cfg(test)]
-mod tests;
-
-pub use admin::controls::ControlRequest;
-pub use admin::validate::{check_reason, check_request};
-pub use config::{CoordinatorSettings, LagSettings};
-pub use coordinator::Coordinator;
-pub use error::{CoordinatorError, InDoubt};
+pub use config::{CoordinatorSettings, LagSettings, MAX_UNKNOWN_OUTCOME_RETRIES};
+pub use error::CoordinatorError;
+pub use group::grace::version_poll_interval;
 #[doc(hidden)]
-pub use group::manual;
-pub use handle::status::ActorStatus;
-pub use health::access::AccessProblem;
-pub use query::group::GroupSnapshot;
-pub use query::health::{GroupHealth, GroupOverview};
-pub use query::list::{GroupList, GroupQuery};
-pub use query::lookup::StreamFilter;
-pub use query::streams::MessagesQuery;
-pub use resharding::commands::{RollbackOutcome, ScaleOutcome};
-pub use rsc_store::DeadLetterAction;
-pub use rsc_store::TRACE_TARGET;
+pub use group::{manual, shared::TestHooks};
+pub use handle::message::{Reply, Request, Response, WatchStream, unhealthy_response};
+pub use handle::registry::Registry;
+pub use handle::status::{ActorStats, ActorStatus};
+pub use supervisor::dispatch::Actors;

@@ -163,7 +163,8 @@ pub(crate) fn terminating() {
     gauge!("rsc_terminating").set(1.0);
 }
 
-pub(crate) fn admin_operation<T>(operation: &'static str, result: &Result<T>) {
+/// Counts an admin operation by its result.
+pub fn admin_operation<T>(operation: &'static str, result: &Result<T>) {
     let outcome = match result {
         Ok(_) => "done",
         Err(error) if error.in_doubt().is_some() => "in_doubt",
@@ -173,12 +174,8 @@ pub(crate) fn admin_operation<T>(operation: &'static str, result: &Result<T>) {
 }
 
 /// Counts an admin operation by outcome.
-pub(crate) fn lifecycle(operation: &'static str, outcome: &'static str) {
+pub fn lifecycle(operation: &'static str, outcome: &'static str) {
     counter!("rsc_lifecycle_total", "operation" => operation, "outcome" => outcome).increment(1);
-}
-
-pub(crate) fn trimmed(messages: u64) {
-    counter!("rsc_trimmed_messages_total").increment(messages);
 }
 
 pub(crate) fn provisioned(succeeded: bool) {
@@ -193,18 +190,4 @@ pub(crate) fn index_refreshed(succeeded: bool) {
 
 pub(crate) fn migration_step(step: &'static str) {
     counter!("rsc_migration_step_total", "step" => step).increment(1);
-}
-
-pub(crate) fn migration_pass(outcome: &'static str) {
-    counter!("rsc_migration_pass_total", "outcome" => outcome).increment(1);
-}
-
-/// Counts an attempt to delete a removed shard's key.
-pub(crate) fn shard_deleted(deleted: bool) {
-    let outcome = if deleted { "deleted" } else { "kept" };
-    counter!("rsc_shard_delete_total", "outcome" => outcome).increment(1);
-}
-
-pub(crate) fn stream_read(query: &'static str, outcome: &'static str) {
-    counter!("rsc_stream_read_total", "query" => query, "outcome" => outcome).increment(1);
 }

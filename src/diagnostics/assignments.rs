@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_actors::GroupSnapshot;
+use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Hold, Member, Violation};
 use rsc_protocol::ShardSet;
 use rsc_protocol::diagnostics::{

@@ -1,6 +1,6 @@
 //! Predicts when members are fenced or expire and when holds end (protocol: "Shard handoff").
 
-use rsc_actors::GroupSnapshot;
+use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Hold, Member};
 use rsc_protocol::Timestamp;
 

@@ -1,6 +1,6 @@
 //! Builds the `/members` response.
 
-use rsc_actors::GroupSnapshot;
+use rsc_coordinator::GroupSnapshot;
 use rsc_core::Member;
 use rsc_protocol::diagnostics::{GrantRow, MemberRow, Members, RevokingRow};
 

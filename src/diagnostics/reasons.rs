@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_actors::GroupSnapshot;
 use rsc_cli::process::time::{ago, due};
+use rsc_coordinator::GroupSnapshot;
 use rsc_core::{Group, Member, Warning, WarningKind};
 use rsc_protocol::diagnostics::{Assignments, HoldCause, Reason, ReasonRow, ShardState, WaitsFor};
 use rsc_protocol::{ShardSet, pluralize};

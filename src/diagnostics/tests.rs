@@ -1,6 +1,6 @@
 //! Tests diagnostics for group states that are hard to reach through the API.
 
-use rsc_actors::GroupSnapshot;
+use rsc_coordinator::GroupSnapshot;
 use rsc_core::{
     Grant, Group, Hold, HoldCause, LeaseState, Member, Revoking, Settings, ShardSet, UnconfirmedGrants,
     Warning, WarningKind, lifecycle,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use actix_web::http::header::{ALLOW, CACHE_CONTROL, RETRY_AFTER, WWW_AUTHENTICATE};
 use actix_web::http::{Method, StatusCode};
 use actix_web::{HttpResponse, ResponseError};
-use rsc_actors::CoordinatorError;
+use rsc_coordinator::CoordinatorError;
 use rsc_protocol::{ErrorBody, ErrorCode, NameError};
 
 use crate::auth::AuthError;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix_web::web::Data;
-use rsc_actors::GroupHealth;
+use rsc_coordinator::GroupHealth;
 use rsc_protocol::ErrorCode;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::{Health, HealthStatus, StoreHealth, UnhealthyGroup};
@@ -22,7 +22,7 @@ const REDACTED: &str = "Redis rejects some commands; the details require access 
 
 /// Checks that the store is reachable and the server is not shutting down.
 pub(crate) async fn check_ready(state: &AppState) -> Result<(), ApiError> {
-    match tokio::time::timeout(READY_TIMEOUT, state.coordinator.ready()).await {
+    match tokio::time::timeout(READY_TIMEOUT, state.coordinator.health().ready()).await {
         Ok(ready) => Ok(ready?),
         Err(_) => Err(ApiError::new(
             ErrorCode::RedisUnavailable,
@@ -42,7 +42,7 @@ pub(crate) async fn is_degraded(state: &Data<AppState>) -> bool {
 pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health {
     let (coordinator, allows) = (&state.coordinator, |stream: &str| streams.allows(stream));
     let (groups, ready) = tokio::join!(
-        tokio::time::timeout(GROUPS_TIMEOUT, coordinator.group_health(&allows)),
+        tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
         check_ready(state)
     );
     let groups = match groups {
@@ -51,11 +51,13 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
     };
     let reachable = groups.is_ok() || ready.is_ok();
     let known = groups.as_ref().map(|groups| groups.checked.clone()).unwrap_or_default();
-    let store_error =
-        tokio::time::timeout(STORE_ERROR_TIMEOUT, coordinator.store_error()).await.unwrap_or_default();
+    let store_error = tokio::time::timeout(STORE_ERROR_TIMEOUT, coordinator.health().store_error())
+        .await
+        .unwrap_or_default();
     // Probe permissions only if Redis responds.
     let can_probe = ready.is_ok() || matches!(store_error, Some(StoreError::Rejected(_)));
-    let mut access = if can_probe { coordinator.check_access(&known, groups.is_err()).await } else { None };
+    let mut access =
+        if can_probe { coordinator.health().check_access(&known, groups.is_err()).await } else { None };
     // The store's own error is more specific than the failed requests that it causes.
     let explain =
         |symptom: &str| store_error.as_ref().map_or_else(|| symptom.to_owned(), ToString::to_string);
@@ -73,8 +75,8 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         }
         Err(message) => (None, Vec::new(), Vec::new(), Some(explain(&message))),
     };
-    let unreplicated_groups = coordinator.unreplicated_groups();
-    let mut flow = coordinator.lag_list(allows, MAX_DEGRADED_GROUPS);
+    let unreplicated_groups = coordinator.health().unreplicated_groups();
+    let mut flow = coordinator.lag().list(allows, MAX_DEGRADED_GROUPS);
     flow.groups.retain(|group| group.status.is_degraded());
 
     // Redis errors can name the keys of any stream.
@@ -85,7 +87,7 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
     // Causes come before symptoms. An access problem that could not be rechecked may be outdated.
     let problems = [
         access.as_ref().filter(|access| access.is_current).map(|access| redact(access.message.clone())),
-        coordinator.recent_write_error().map(redact),
+        coordinator.health().recent_write_error().map(redact),
         group_problem,
         replication_problem(unreplicated_groups),
         ready.err().map(|error| explain(error.message())),
@@ -107,9 +109,9 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_ms: u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX),
         store: StoreHealth {
-            kind: coordinator.store_kind().to_owned(),
+            kind: coordinator.health().store_kind().to_owned(),
             reachable,
-            no_writes: coordinator.global_write_error(),
+            no_writes: coordinator.health().global_write_error(),
             out_of_memory,
         },
         group_count,

@@ -2,7 +2,7 @@
 
 use actix_web::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
 use actix_web::{HttpResponse, HttpResponseBuilder};
-use rsc_actors::Coordinator;
+use rsc_coordinator::Coordinator;
 use serde::Serialize;
 
 use super::error::ApiError;

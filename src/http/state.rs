@@ -6,7 +6,7 @@ use std::time::Instant;
 use actix_web::HttpRequest;
 use actix_web::web::Data;
 use metrics_exporter_prometheus::PrometheusHandle;
-use rsc_actors::Coordinator;
+use rsc_coordinator::Coordinator;
 
 use super::error::ApiError;
 use super::permits::RequestPermits;

@@ -6,7 +6,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::Context;
-use rsc_actors::CoordinatorSettings;
+use rsc_coordinator::CoordinatorSettings;
 use rsc_core::PartialWrites;
 use rsc_protocol::keys::Keys;
 use rsc_store::{
@@ -120,7 +120,7 @@ pub(crate) fn coordinator_settings(config: &Config, instance_id: &str) -> Coordi
         // The HTTP workers use the other half.
         workers: (cores() / 2).max(1),
         provisioning_enabled: config.streams.provisioning_enabled,
-        lag: rsc_actors::LagSettings {
+        lag: rsc_coordinator::LagSettings {
             sample_interval: config.lag.sample_interval,
             stall_timeout: config.lag.stall_timeout,
             max_reads_per_second: config.lag.max_reads_per_second,

@@ -15,8 +15,8 @@ use actix_web::rt;
 use actix_web::web::Data;
 use anyhow::{Context, bail};
 use metrics_exporter_prometheus::PrometheusHandle;
-use rsc_actors::Coordinator;
 use rsc_cli::process::{log_writer, logging, panic};
+use rsc_coordinator::Coordinator;
 use rsc_store::StoreError;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -145,7 +145,7 @@ impl RunningServer {
         log_security_notices(config, generated.as_ref());
         tracing::info!(
             addr = %address,
-            store = running.coordinator.store_kind(),
+            store = running.coordinator.health().store_kind(),
             instance_id,
             version = env!("CARGO_PKG_VERSION"),
             "listening"
@@ -218,8 +218,8 @@ async fn exit_on_second_signal(mut stop: StopSignals) {
 
 /// Warns about missing ACL permissions on the shards of existing groups.
 async fn warn_of_missing_permissions(coordinator: Coordinator) {
-    let Ok(groups) = coordinator.group_health(&|_| true).await else { return };
-    if let Some(missing) = coordinator.check_access(&groups.checked, false).await {
+    let Ok(groups) = coordinator.queries().health(&|_| true).await else { return };
+    if let Some(missing) = coordinator.health().check_access(&groups.checked, false).await {
         tracing::warn!(problem = missing.message, "Redis rejects required commands");
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use rsc_actors::{Coordinator, CoordinatorError};
+use rsc_coordinator::{Coordinator, CoordinatorError};
 use rsc_protocol::monitoring::{EntryId, HistoryEntry};
 use rsc_protocol::{GroupKey, Timestamp};
 use tokio::sync::{Notify, Semaphore, broadcast};
@@ -180,7 +180,7 @@ struct Poller {
 
 impl Poller {
     async fn new(coordinator: &Coordinator) -> Result<Self, CoordinatorError> {
-        let now = u64::try_from(coordinator.store_time().await?.as_millis()).unwrap_or(0);
+        let now = u64::try_from(coordinator.queries().store_time().await?.as_millis()).unwrap_or(0);
         let start = EntryId { milliseconds: now.saturating_sub(OVERLAP_MS), sequence: 0 };
         Ok(Poller {
             start,
@@ -197,12 +197,12 @@ impl Poller {
     /// will be rebuilt.
     async fn refresh_groups(&mut self, coordinator: &Coordinator) -> Result<Vec<Event>, CoordinatorError> {
         let mut names = self.names.clone();
-        coordinator.refresh_group_names(&mut names).await?;
+        coordinator.queries().refresh_names(&mut names).await?;
         let mut deleted = Vec::new();
         for (entry, group) in
             self.names.iter().filter(|(entry, _)| !names.contains_key(*entry)).collect::<Vec<_>>()
         {
-            match coordinator.deleted_at(group).await? {
+            match coordinator.queries().deleted_at(group).await? {
                 Some(at) => deleted.push((group.clone(), at)),
                 None => drop(names.insert(entry.clone(), group.clone())),
             }
@@ -275,7 +275,7 @@ impl HistoryMerge {
             if requests.is_empty() && self.histories.values().all(|cursor| cursor.buffered.is_empty()) {
                 return Ok(Vec::new());
             }
-            let read = coordinator.history_since(&requests, self.limit).await?;
+            let read = coordinator.queries().history_since(&requests, self.limit).await?;
             for ((group, _), entries) in requests.into_iter().zip(read) {
                 self.put(&group, entries);
             }
@@ -338,7 +338,7 @@ impl Replay {
     ) -> Result<Self, CoordinatorError> {
         let _permit = events.replay_permits.acquire().await;
         let mut names = BTreeMap::new();
-        coordinator.refresh_group_names(&mut names).await?;
+        coordinator.queries().refresh_names(&mut names).await?;
         names.retain(|_, group| filter(group));
         let from = EntryId { milliseconds: after.milliseconds.saturating_sub(OVERLAP_MS), sequence: 0 };
         let mut merge =

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use metrics::gauge;
 use moka::future::Cache;
-use rsc_actors::{Coordinator, GroupOverview};
+use rsc_coordinator::{Coordinator, GroupOverview};
 use rsc_core::{Group, HoldCause, Member};
-use rsc_protocol::Timestamp;
 use rsc_protocol::admin::{GroupState, MemberState};
 use rsc_protocol::diagnostics::ShardState;
 use rsc_protocol::lag::{FlowStatus, GroupLag};
+use rsc_protocol::{GroupKey, Timestamp};
 
 use super::exposition::{Exposition, Labels};
 use crate::config::TelemetryConfig;
@@ -85,9 +85,15 @@ impl GroupMetrics {
         let collect = coordinator.in_background(move |coordinator| async move {
             let exposition = Exposition::new(max_details);
             let record = |overview: GroupOverview| {
-                record_group(&exposition.labels(), &overview, &coordinator.lag(&overview.key), per_member)
+                record_group(
+                    &exposition.labels(),
+                    &overview,
+                    &coordinator.lag().group(&overview.key),
+                    per_member,
+                )
             };
-            let omitted = coordinator.overviews(max_groups, record).await;
+            let flow = |group: &GroupKey| coordinator.lag().flow(group);
+            let omitted = coordinator.queries().overviews(max_groups, flow, record).await;
             let omitted =
                 omitted.inspect_err(|error| tracing::debug!(%error, "failed to read group metrics")).ok()?;
             gauge!("rsc_metrics_omitted_groups").set(omitted as f64);

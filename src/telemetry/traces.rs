@@ -17,7 +17,7 @@ use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 /// The target of all exported spans.
-pub(crate) const TARGET: &str = rsc_actors::TRACE_TARGET;
+pub(crate) const TARGET: &str = rsc_coordinator::TRACE_TARGET;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -17,10 +17,10 @@ use super::scheduler::Scheduler;
 use super::state::ActorState;
 use super::txn::{self, TxnOutcome, TxnReport};
 use crate::error::{Absence, CoordinatorError, TxnError};
+use crate::group::shared::Shared;
 use crate::handle::inbox::{CloseReason, Wake, Work};
+use crate::handle::message::{ActorEnded, Envelope, Request, WatchStream};
 use crate::handle::registry::GroupHandle;
-use crate::message::{ActorEnded, Envelope, Request, WatchStream};
-use crate::services::Services;
 use crate::storage::provision::provision;
 use crate::storage::{fences, seek};
 
@@ -34,7 +34,7 @@ const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
 const TASK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct GroupActor {
-    services: Arc<Services>,
+    shared: Arc<Shared>,
     group: GroupKey,
     handle: GroupHandle,
     phase: Phase,
@@ -79,18 +79,18 @@ enum StreamCheck {
 
 impl GroupActor {
     /// Starts an actor on the handle's arbiter and attaches it to the handle's inbox.
-    pub(crate) fn spawn(services: Arc<Services>, group: GroupKey, handle: GroupHandle) {
-        let arbiter = services.runtime.arbiters.arbiter(handle.worker);
-        let shutdown_guard = services.runtime.shutdown.guard();
+    pub(crate) fn spawn(shared: Arc<Shared>, group: GroupKey, handle: GroupHandle) {
+        let arbiter = shared.runtime.arbiters.arbiter(handle.worker);
+        let shutdown_guard = shared.runtime.shutdown.guard();
         let inbox = Arc::clone(&handle.inbox);
         let address = Self::start_in_arbiter(&arbiter, move |_| {
-            let state = Box::new(ActorState::new(&services.settings, Instant::now()));
+            let state = Box::new(ActorState::new(&shared.storage.settings, Instant::now()));
             let mut stats = handle.status.stats();
             stats.expiry_resumes_at = Some(state.grace.expiry_resumes_at());
             stats.started = Some(Instant::now());
             drop(stats);
             Self {
-                services,
+                shared,
                 group,
                 handle,
                 phase: Phase::Idle(state),
@@ -115,11 +115,11 @@ impl GroupActor {
         // Shutdown sets its flag and then requests a tick. Checking in the opposite order ensures
         // that the actor never consumes that wake-up without seeing the flag.
         let tick_requested = self.handle.inbox.take_tick_request();
-        if self.services.runtime.shutdown.is_terminating() {
+        if self.shared.runtime.shutdown.is_terminating() {
             return self.close(&mut state, CloseReason::Terminating, ctx);
         }
         if tick_requested {
-            self.scheduler.force_tick(Instant::now(), &self.services.settings);
+            self.scheduler.force_tick(Instant::now(), &self.shared.storage.settings);
         }
         match self.next_work(&mut state) {
             Some(work) => self.start_txn(state, work, ctx),
@@ -140,12 +140,13 @@ impl GroupActor {
     }
 
     fn start_txn(&mut self, mut state: Box<ActorState>, work: Work, ctx: &mut Context<Self>) {
-        #[cfg(test)]
-        self.services.hooks.before_txn(&work);
+        if let Some(hooks) = &self.shared.hooks {
+            hooks.before_txn(&work.commands());
+        }
         self.scheduler.on_txn_started(&mut state, &self.handle.status, Instant::now());
-        let (services, group, handle) = (Arc::clone(&self.services), self.group.clone(), self.handle.clone());
+        let (shared, group, handle) = (Arc::clone(&self.shared), self.group.clone(), self.handle.clone());
         let txn = async move {
-            let report = txn::run(&services, &group, &handle, &mut state, work).await;
+            let report = txn::run(&shared, &group, &handle, &mut state, work).await;
             (state, report)
         };
         ctx.spawn(
@@ -182,7 +183,7 @@ impl GroupActor {
             TxnOutcome::Failed(error) => Some(error),
         };
         self.resume_provisioning(&state, error.is_some(), ctx);
-        self.scheduler.reset_timers(&mut state, error.as_ref(), &self.services.settings, now);
+        self.scheduler.reset_timers(&mut state, error.as_ref(), &self.shared.storage.settings, now);
         self.phase = Phase::Idle(state);
         self.poll_peer(ctx);
         self.advance_seek(ctx);
@@ -193,8 +194,8 @@ impl GroupActor {
     /// Closes the inbox, fails all outstanding requests and stops the actor.
     fn close(&mut self, state: &mut ActorState, reason: CloseReason, ctx: &mut Context<Self>) {
         let queued = self.handle.inbox.close(reason);
-        self.services.registry.remove(&self.group, &self.handle.inbox);
-        let (deleted, timing) = (TxnError::Absent(Absence::Deleted), &self.services.settings.timing);
+        self.shared.registry.remove(&self.group, &self.handle.inbox);
+        let (deleted, timing) = (TxnError::Absent(Absence::Deleted), &self.shared.storage.settings.timing);
         for envelope in self.isolated.drain(..).chain(queued).chain(state.long_polls.take_all()) {
             let reply = match reason {
                 CloseReason::Terminating => Err(CoordinatorError::terminating()),
@@ -245,7 +246,7 @@ impl GroupActor {
     fn on_wakeup(&mut self, ctx: &mut Context<Self>) {
         self.wakeup = None;
         let state = if let Phase::Idle(state) = &mut self.phase { Some(&mut **state) } else { None };
-        self.scheduler.on_wakeup(state, &self.services.settings, Instant::now());
+        self.scheduler.on_wakeup(state, &self.shared.storage.settings, Instant::now());
         self.set_wakeup(ctx);
         self.advance(ctx);
     }
@@ -253,7 +254,7 @@ impl GroupActor {
     /// Polls the stored version while a peer's commit could end a long poll that is parked here.
     fn poll_peer(&mut self, ctx: &mut Context<Self>) {
         let (Phase::Idle(state), None) = (&self.phase, self.peer_poll) else { return };
-        let settings = &self.services.settings;
+        let settings = &self.shared.storage.settings;
         if state.long_polls.is_empty() || !state.has_active_peer(settings, Instant::now()) {
             return;
         }
@@ -262,7 +263,7 @@ impl GroupActor {
         if state.cache.valid().is_some_and(|loaded| loaded.group.state == GroupState::Stable) {
             delay *= STABLE_PEER_POLL_FACTOR;
         }
-        let (store, group) = (Arc::clone(&self.services.store), self.group.clone());
+        let (store, group) = (Arc::clone(&self.shared.storage.store), self.group.clone());
         let poll = async move {
             tokio::time::sleep(delay).await;
             store.read_version(&group).await
@@ -280,7 +281,7 @@ impl GroupActor {
         })));
     }
 
-    /// Asks the resharder to compare the stream's groups: after the first load, when a correction
+    /// Asks the resize watcher to compare the stream's groups: after the first load, when a correction
     /// starts or ends, and while a migration runs (protocol: "Resharding").
     fn watch_stream(&mut self, state: &ActorState) {
         let Some(Loaded { group, .. }) = state.cache.last_seen() else { return };
@@ -291,10 +292,10 @@ impl GroupActor {
         // to the lag sampler, because a pass for every group would make startup expensive.
         let checks_fences = group.ordering.is_some() && previous != StreamCheck::NotRequested;
         if group.active_resharding_id.is_some()
-            || (changed && (checks_fences || self.services.registry.has_sibling(&self.group)))
+            || (changed && (checks_fences || self.shared.registry.has_sibling(&self.group)))
         {
             let prefix = self.group.stream_prefix().to_owned();
-            let _ = self.services.resharder.send(WatchStream { prefix, immediately: changed });
+            let _ = self.shared.watch_requests.send(WatchStream { prefix, immediately: changed });
         }
     }
 
@@ -304,10 +305,10 @@ impl GroupActor {
         let group = state.cache.last_seen().map(|seen| &seen.group).filter(|it| !it.provisioning_pending);
         let Some(ready) = group.and_then(|group| group.ready_seek()).cloned() else { return };
         self.is_seeking = true;
-        let (services, group) = (Arc::clone(&self.services), self.group.clone());
+        let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
         let inbox = Arc::clone(&self.handle.inbox);
         let phase = async move {
-            match seek::advance(&services, &group, ready).await {
+            match seek::advance(&shared.storage, &group, ready).await {
                 Ok(Some(change)) => {
                     let reply = inbox.push(Request::Command(Command::Control(Box::new(change)))).ok();
                     if let Some(reply) = reply
@@ -346,11 +347,11 @@ impl GroupActor {
             ctx.cancel_future(task);
         }
         let Some(ordering) = ordering.cloned() else { return };
-        let (services, key, inbox) =
-            (Arc::clone(&self.services), self.group.clone(), Arc::clone(&self.handle.inbox));
+        let (shared, key, inbox) =
+            (Arc::clone(&self.shared), self.group.clone(), Arc::clone(&self.handle.inbox));
         let (started_from, read_set) = (ordering.clone(), group.read_set().to_set());
         let task = async move {
-            match fences::await_progress(&services, &key, &ordering, &read_set).await {
+            match fences::await_progress(&shared.storage, &key, &ordering, &read_set).await {
                 Ok(None) => return false,
                 Ok(Some(raise)) => {
                     if let Ok(reply) = inbox.push(Request::Command(Command::RaiseWatermark(raise))) {
@@ -391,15 +392,15 @@ impl GroupActor {
 
     fn provision(&mut self, group: Group, failures: u32, ctx: &mut Context<Self>) {
         self.provisioning = Provisioning::Running;
-        let services = Arc::clone(&self.services);
+        let shared = Arc::clone(&self.shared);
         let shards = group.read_set().to_set();
         tracing::info!(group = %group.key, shards = shards.len(), "resuming the creation of the group's streams");
         let attempt = async move {
             if failures > 0 {
-                let delay = services.settings.tick_interval * 2_u32.pow(failures.min(16));
+                let delay = shared.storage.settings.tick_interval * 2_u32.pow(failures.min(16));
                 tokio::time::sleep(delay.min(MAX_PROVISIONING_DELAY)).await;
             }
-            (provision(&services, &group.key, &shards, group.layout()).await, group)
+            (provision(&shared.storage, &group.key, &shards, group.layout()).await, group)
         };
         ctx.spawn(attempt.into_actor(self).map(move |(result, group), actor, ctx| match result {
             Ok(()) => {
@@ -420,7 +421,7 @@ impl Actor for GroupActor {
     fn started(&mut self, ctx: &mut Self::Context) {
         if self.handle.generation > 0 {
             // The crashed actor's timers are lost. The delay limits the rate of repeated crashes.
-            let settings = &self.services.settings;
+            let settings = &self.shared.storage.settings;
             self.scheduler.force_tick(Instant::now() + settings.tick_interval, settings);
         }
         self.advance(ctx);
@@ -438,7 +439,7 @@ impl Handler<Wake> for GroupActor {
 impl Drop for GroupActor {
     // Unlike `Actor::stopped`, this also runs after a panic.
     fn drop(&mut self) {
-        if let Some(supervisor) = self.services.supervisor.get() {
+        if let Some(supervisor) = self.shared.supervisor.get() {
             supervisor.do_send(ActorEnded { group: self.group.clone(), generation: self.handle.generation });
         }
     }

@@ -11,9 +11,9 @@ use rsc_core::{Command, Context, Decision, Loaded};
 use rsc_store::{GroupIndex, MetadataStore};
 
 use crate::config::CoordinatorSettings;
-use crate::health::replication::ReplicationTracker;
-use crate::health::write_errors::WriteErrorTracker;
-use crate::services::Services;
+use crate::group::shared::Shared;
+use crate::storage::trackers::replication::ReplicationTracker;
+use crate::storage::trackers::write_errors::WriteErrorTracker;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Env<'a> {
@@ -26,14 +26,14 @@ pub(crate) struct Env<'a> {
 }
 
 impl<'a> Env<'a> {
-    pub(crate) fn new(services: &'a Services) -> Self {
+    pub(crate) fn new(shared: &'a Shared) -> Self {
         Self {
-            settings: &services.settings,
-            host: services,
-            store: &*services.store,
-            index: &*services.store,
-            replication: &services.health.replication,
-            write_errors: &services.health.write_errors,
+            settings: &shared.storage.settings,
+            host: shared,
+            store: &*shared.storage.store,
+            index: &*shared.storage.store,
+            replication: &shared.storage.trackers.replication,
+            write_errors: &shared.storage.trackers.write_errors,
         }
     }
 }
@@ -59,6 +59,9 @@ pub trait Host {
     /// Returns a metadata token that has not been used before.
     fn new_metadata_token(&self) -> String;
 
+    /// Observes that applying a peer's changes gave another result than a full load.
+    fn on_cache_mismatch(&self, _cached: &Loaded, _stored: &Loaded) {}
+
     /// Observes the start of an engine call.
     fn before_decision(&self, _commands: &[Command]) {}
 
@@ -73,7 +76,7 @@ pub trait Host {
     }
 }
 
-impl Host for Services {
+impl Host for Shared {
     fn now(&self) -> Instant {
         Instant::now()
     }
@@ -98,8 +101,15 @@ impl Host for Services {
         uuid::Uuid::new_v4().simple().to_string()
     }
 
-    #[cfg(test)]
     fn before_decision(&self, commands: &[Command]) {
-        self.hooks.before_decision(commands);
+        if let Some(hooks) = &self.hooks {
+            hooks.before_decision(commands);
+        }
+    }
+
+    fn on_cache_mismatch(&self, cached: &Loaded, stored: &Loaded) {
+        if let Some(hooks) = &self.hooks {
+            hooks.on_cache_mismatch(cached, stored);
+        }
     }
 }

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tracing::Span;
 
 use crate::config::CoordinatorSettings;
-use crate::message::{Envelope, Replies, Reply, Request, Response};
+use crate::handle::message::{Envelope, Replies, Reply, Request, Response};
 use crate::metrics;
 
 /// Long polls may end this much early, so that close deadlines share one transaction.

@@ -15,30 +15,31 @@ use rsc_store::{GroupIndex, MetadataStore};
 use tokio::sync::oneshot;
 
 use super::env::Env;
-pub use super::env::Host;
-pub use super::grace::version_poll_interval;
 use super::scheduler::Scheduler;
 use super::state::ActorState;
 use super::txn::{self, TxnOutcome, TxnReport};
 use crate::config::CoordinatorSettings;
 use crate::error::CoordinatorError;
 use crate::handle::inbox::{Inbox, Work};
+use crate::handle::message::Request;
 use crate::handle::registry::GroupHandle;
-use crate::health::replication::ReplicationTracker;
-use crate::health::write_errors::WriteErrorTracker;
-use crate::message::Request;
-pub use crate::message::Response;
+use crate::storage::trackers::replication::ReplicationTracker;
+use crate::storage::trackers::write_errors::WriteErrorTracker;
+
+pub use super::env::Host;
+pub use super::grace::version_poll_interval;
+pub use crate::handle::message::Response;
 
 /// A group actor whose clock and store are both provided by `H`.
 pub struct ManualActor<H> {
-    shared: Rc<Shared<H>>,
+    simulated: Rc<Simulated<H>>,
     scheduler: Scheduler,
     /// `None` while a transaction owns the state.
     state: Option<Box<ActorState>>,
     txn: Option<LocalBoxFuture<'static, (Box<ActorState>, TxnReport)>>,
 }
 
-struct Shared<H> {
+struct Simulated<H> {
     host: H,
     settings: CoordinatorSettings,
     group: GroupKey,
@@ -54,13 +55,13 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         let inbox = Arc::new(Inbox::new(settings.mailbox_capacity));
         let handle = GroupHandle { inbox, status: Arc::default(), worker: 0, generation: 0 };
         let (replication, write_errors) = Default::default();
-        let shared = Rc::new(Shared { host, settings, group, handle, replication, write_errors });
-        Self { shared, scheduler: Scheduler::default(), state, txn: None }
+        let simulated = Rc::new(Simulated { host, settings, group, handle, replication, write_errors });
+        Self { simulated, scheduler: Scheduler::default(), state, txn: None }
     }
 
     /// Returns the host.
     pub fn host(&self) -> &H {
-        &self.shared.host
+        &self.simulated.host
     }
 
     /// Returns the cached metadata, unless it is stale or a transaction is running.
@@ -70,22 +71,22 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
 
     /// Returns whether the group had active members after the last transaction.
     pub fn has_members(&self) -> bool {
-        self.shared.handle.status.stats().has_members
+        self.simulated.handle.status.stats().has_members
     }
 
     /// Returns the group's own lease after the last transaction, if it has one.
     pub fn own_lease(&self) -> Option<Duration> {
-        self.shared.handle.status.stats().own_lease
+        self.simulated.handle.status.stats().own_lease
     }
 
     /// Queues a command and returns the receiver for its reply, or `None` if the inbox is full.
     pub fn submit(&self, command: Command) -> Option<oneshot::Receiver<Result<Response, CoordinatorError>>> {
-        self.shared.handle.inbox.push(Request::Command(command)).ok()
+        self.simulated.handle.inbox.push(Request::Command(command)).ok()
     }
 
     /// Handles the result of the supervisor's version poll.
     pub fn on_polled(&self, stored: StoreVersion) {
-        let Shared { host, handle, .. } = &*self.shared;
+        let Simulated { host, handle, .. } = &*self.simulated;
         if self.txn.is_none() && handle.status.stats().on_polled(host.now(), stored) {
             handle.inbox.request_tick();
         }
@@ -100,7 +101,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
     ///
     /// Returns whether it started one.
     pub fn start_txn(&mut self) -> bool {
-        let Shared { host, settings, handle, .. } = &*self.shared;
+        let Simulated { host, settings, handle, .. } = &*self.simulated;
         let now = host.now();
         if self.state.is_some() && handle.inbox.take_tick_request() {
             self.scheduler.force_tick(now, settings);
@@ -112,9 +113,9 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
             return false;
         };
         self.scheduler.on_txn_started(&mut state, &handle.status, now);
-        let shared = Rc::clone(&self.shared);
+        let simulated = Rc::clone(&self.simulated);
         self.txn = Some(Box::pin(async move {
-            let Shared { host, settings, group, handle, replication, write_errors } = &*shared;
+            let Simulated { host, settings, group, handle, replication, write_errors } = &*simulated;
             let env = Env { settings, host, store: host, index: host, replication, write_errors };
             let report = txn::run_untraced(env, group, handle, &mut state, requests).await;
             (state, report)
@@ -128,7 +129,7 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         let Some(Poll::Ready((mut state, TxnReport { outcome, replies, stats }))) = polled else {
             return false;
         };
-        let Shared { host, settings, handle, .. } = &*self.shared;
+        let Simulated { host, settings, handle, .. } = &*self.simulated;
         self.scheduler.on_txn_finished(&state, &stats, &handle.status, host.now());
         for (envelope, reply) in replies {
             envelope.respond(reply);

@@ -13,5 +13,6 @@ pub(crate) mod grace;
 mod long_poll;
 pub mod manual;
 mod scheduler;
+pub(crate) mod shared;
 pub(crate) mod state;
 pub(crate) mod txn;

@@ -9,8 +9,8 @@ use super::txn::TxnStats;
 use crate::config::{CoordinatorSettings, MAX_BATCH_SIZE};
 use crate::error::TxnError;
 use crate::handle::inbox::{Inbox, Work};
+use crate::handle::message::Envelope;
 use crate::handle::status::StatusCell;
-use crate::message::Envelope;
 
 /// Absorbs jitter in converting Redis time to local time, so the tick timer is rarely replaced.
 const TICK_SLACK: Duration = Duration::from_millis(5);

@@ -11,11 +11,12 @@ use std::sync::Arc;
 
 use actix::Recipient;
 use parking_lot::Mutex;
+use rsc_core::Command;
 use rsc_protocol::admin::DeleteGroupRequest;
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use crate::message::{Envelope, Reply, Request};
+use crate::handle::message::{Envelope, Reply, Request};
 use crate::metrics;
 
 pub(crate) use coalesce::enable_wake_coalescing;
@@ -51,6 +52,20 @@ pub(crate) enum Work {
 }
 
 impl Work {
+    /// Returns the commands for the engine. A deletion has none.
+    pub(crate) fn commands(&self) -> Vec<&Command> {
+        let requests = match self {
+            Work::Batch(requests) => requests.as_slice(),
+            Work::Single(request) => std::slice::from_ref(request),
+            Work::Delete(..) => &[],
+        };
+        let commands = requests.iter().filter_map(|envelope| match &envelope.request {
+            Request::Command(command) => Some(command),
+            Request::Delete(_) => None,
+        });
+        commands.collect()
+    }
+
     /// Returns the tracing spans of the requests.
     pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
         let (batch, deletion) = match self {
@@ -208,7 +223,6 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
-    use rsc_core::Command;
 
     use super::*;
 

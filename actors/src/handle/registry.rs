@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rsc_protocol::GroupKey;
 
 use super::inbox::Inbox;
-use super::status::StatusCell;
+use super::status::{ActorStats, ActorStatus, StatusCell};
 use crate::metrics;
 
 /// A handle to a group's actor. It stays valid when the actor is restarted.
@@ -26,7 +26,7 @@ pub(crate) struct GroupHandle {
 
 /// The group actors of this process.
 #[derive(Default)]
-pub(crate) struct Registry {
+pub struct Registry {
     actors: DashMap<GroupKey, GroupHandle>,
     /// The keys of `actors` by stream. Changed only while the entry in `actors` is locked.
     streams: DashMap<String, Vec<GroupKey>>,
@@ -38,20 +38,35 @@ impl Registry {
         self.actors.get(group).map(|entry| entry.value().clone())
     }
 
+    /// Returns what the group's actor has published, or `None` if the group has no actor.
+    pub fn stats(&self, group: &GroupKey) -> Option<ActorStats> {
+        self.actors.get(group).map(|handle| handle.status.stats().clone())
+    }
+
+    /// Returns the status of the group's actor in the form of the HTTP API.
+    pub fn status(&self, group: &GroupKey, instance_id: &str) -> ActorStatus {
+        match self.get(group) {
+            Some(handle) => handle.status.status(group, instance_id, handle.inbox.depth()),
+            None => ActorStatus::not_running(group, instance_id),
+        }
+    }
+
     pub(crate) fn contains(&self, group: &GroupKey) -> bool {
         self.actors.contains_key(group)
     }
 
     /// Returns whether the group's actor has loaded its metadata at least once.
-    pub(crate) fn is_known_to_exist(&self, group: &GroupKey) -> bool {
+    pub fn is_known_to_exist(&self, group: &GroupKey) -> bool {
         self.actors.get(group).is_some_and(|handle| handle.status.stats().exists)
     }
 
-    pub(crate) fn groups(&self) -> Vec<GroupKey> {
+    /// Returns the groups that have an actor.
+    pub fn groups(&self) -> Vec<GroupKey> {
         self.actors.iter().map(|entry| entry.key().clone()).collect()
     }
 
-    pub(crate) fn groups_of(&self, stream_prefix: &str) -> Vec<GroupKey> {
+    /// Returns the groups of one stream that have an actor.
+    pub fn groups_of(&self, stream_prefix: &str) -> Vec<GroupKey> {
         self.streams.get(stream_prefix).map(|groups| groups.clone()).unwrap_or_default()
     }
 
@@ -68,7 +83,7 @@ impl Registry {
     }
 
     /// Asks the group's actor, if there is one, to run maintenance.
-    pub(crate) fn request_tick(&self, group: &GroupKey) {
+    pub fn request_tick(&self, group: &GroupKey) {
         if let Some(handle) = self.get(group) {
             handle.inbox.request_tick();
         }

@@ -65,17 +65,19 @@ pub struct ActorStatus {
 
 /// The data behind [`ActorStatus`], updated after each transaction.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ActorStats {
+pub struct ActorStats {
     /// The actor has loaded the group before.
     pub(crate) exists: bool,
-    pub(crate) in_txn: bool,
+    /// A transaction is running.
+    pub in_txn: bool,
     pub(crate) version: Option<StoreVersion>,
     /// The latest version polled by the supervisor since the last transaction, and when.
-    pub(crate) last_polled: Option<(Instant, StoreVersion)>,
+    pub last_polled: Option<(Instant, StoreVersion)>,
     pub(crate) redis_behind_ms: Option<i64>,
     /// The group had active members after the last transaction.
-    pub(crate) has_members: bool,
-    pub(crate) is_ordered: bool,
+    pub has_members: bool,
+    /// The group keeps key order across resizes.
+    pub is_ordered: bool,
     /// The group's own lease, if it has one.
     pub(crate) own_lease: Option<Duration>,
     /// When the supervisor last selected the group for its periodic version poll.
@@ -85,17 +87,20 @@ pub(crate) struct ActorStats {
     pub(crate) last_transaction_duration: Option<Duration>,
     pub(crate) last_batch_size: Option<usize>,
     pub(crate) last_tick_at: Option<Timestamp>,
-    pub(crate) last_commit_at: Option<Timestamp>,
+    /// When this actor last committed, in Redis time.
+    pub last_commit_at: Option<Timestamp>,
     pub(crate) transactions: u64,
     pub(crate) conflicts: u64,
     pub(crate) unknown_outcomes: u64,
     pub(crate) restarts: u64,
-    pub(crate) expiry_resumes_at: Option<Instant>,
+    /// The end of the expiry grace period.
+    pub expiry_resumes_at: Option<Instant>,
     /// When the actor started.
-    pub(crate) started: Option<Instant>,
-    pub(crate) error: Option<CoordinatorError>,
+    pub started: Option<Instant>,
+    /// Why the group is unhealthy.
+    pub error: Option<CoordinatorError>,
     /// When a transaction last failed.
-    pub(crate) error_at: Option<Instant>,
+    pub error_at: Option<Instant>,
 }
 
 impl ActorStats {

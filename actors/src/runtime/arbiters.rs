@@ -9,7 +9,7 @@ use actix_rt::ArbiterHandle;
 use super::watchdog::{Watchdog, monitor_arbiter};
 
 /// A pool of actix arbiters (single-threaded runtimes). Dropping it stops them.
-pub(crate) struct ArbiterPool {
+pub struct ArbiterPool {
     arbiters: Vec<Arbiter>,
     next: AtomicUsize,
 }
@@ -41,12 +41,12 @@ impl ArbiterPool {
     }
 
     /// Returns the arbiter at `worker` modulo the pool size.
-    pub(crate) fn arbiter(&self, worker: usize) -> ArbiterHandle {
+    pub fn arbiter(&self, worker: usize) -> ArbiterHandle {
         self.arbiters[worker % self.arbiters.len()].handle()
     }
 
     /// Runs a detached task on the next arbiter.
-    pub(crate) fn spawn<F>(&self, future: F)
+    pub fn spawn<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {

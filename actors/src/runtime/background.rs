@@ -7,7 +7,7 @@ use tracing::Instrument;
 use crate::error::{CoordinatorError, Result};
 
 /// A thread with its own Redis connections that serves no heartbeats. Dropping it stops it.
-pub(crate) struct Background(Arbiter);
+pub struct Background(Arbiter);
 
 impl Drop for Background {
     fn drop(&mut self) {
@@ -24,12 +24,12 @@ impl Background {
     }
 
     /// Runs a detached task.
-    pub(crate) fn spawn<F: Future<Output = ()> + 'static>(&self, task: impl FnOnce() -> F + Send + 'static) {
+    pub fn spawn<F: Future<Output = ()> + 'static>(&self, task: impl FnOnce() -> F + Send + 'static) {
         self.0.spawn_fn(move || drop(actix_rt::spawn(task())));
     }
 
     /// Runs `task` and returns its output. Dropping the returned future cancels the task.
-    pub(crate) async fn run<F>(&self, task: impl FnOnce() -> F + Send + 'static) -> Result<F::Output>
+    pub async fn run<F>(&self, task: impl FnOnce() -> F + Send + 'static) -> Result<F::Output>
     where
         F: Future<Output: Send> + 'static,
     {

@@ -8,10 +8,12 @@ const INITIAL_DELAY: Duration = Duration::from_millis(2);
 const MAX_DELAY: Duration = Duration::from_millis(50);
 
 /// The delays between attempts to acquire or release a mutex.
-pub(crate) struct Backoff(backoff::Backoff);
+pub struct Backoff(backoff::Backoff);
 
 impl Backoff {
-    pub(crate) fn new() -> Self {
+    /// Starts at the shortest delay.
+    #[expect(clippy::new_without_default, reason = "a backoff is never a default value")]
+    pub fn new() -> Self {
         Self(backoff::Backoff::new(INITIAL_DELAY, MAX_DELAY))
     }
 
@@ -21,7 +23,7 @@ impl Backoff {
     }
 
     /// Sleeps for the next delay. Returns `false` without sleeping if that would pass `deadline`.
-    pub(crate) async fn wait(&mut self, deadline: Instant) -> bool {
+    pub async fn wait(&mut self, deadline: Instant) -> bool {
         let delay = self.next_delay(rand::random());
         if Instant::now() + delay >= deadline {
             return false;

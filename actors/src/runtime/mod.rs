@@ -2,26 +2,30 @@
 
 mod arbiters;
 pub(crate) mod background;
-pub(crate) mod backoff;
+pub mod backoff;
 mod shutdown;
-pub(crate) mod time;
-pub(crate) mod timeout;
+pub mod time;
+pub mod timeout;
 pub(crate) mod watchdog;
 
 use std::sync::Arc;
 use std::time::Instant;
 
-use self::arbiters::ArbiterPool;
-use self::background::Background;
-use self::shutdown::Shutdown;
+pub use self::arbiters::ArbiterPool;
+pub use self::background::Background;
+pub use self::shutdown::Shutdown;
 use self::watchdog::Watchdog;
 use crate::config::CoordinatorSettings;
 
-pub(crate) struct Runtime {
-    pub(crate) arbiters: ArbiterPool,
-    pub(crate) background: Arc<Background>,
+/// The threads of the process, and its shutdown.
+pub struct Runtime {
+    /// The threads that run actors and admin operations.
+    pub arbiters: ArbiterPool,
+    /// The thread for work that grows with the number of groups.
+    pub background: Arc<Background>,
     pub(crate) watchdog: Arc<Watchdog>,
-    pub(crate) shutdown: Shutdown,
+    /// The work that must finish before the process exits.
+    pub shutdown: Shutdown,
     pub(crate) started: Instant,
 }
 

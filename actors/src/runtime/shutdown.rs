@@ -8,7 +8,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Tracks work that must finish before the process exits; actix does not wait for arbiters.
 #[derive(Debug, Default)]
-pub(crate) struct Shutdown {
+pub struct Shutdown {
     tasks: TaskTracker,
     signal: CancellationToken,
 }
@@ -21,12 +21,13 @@ impl Shutdown {
         is_first
     }
 
-    pub(crate) fn is_terminating(&self) -> bool {
+    /// Returns whether the shutdown has started.
+    pub fn is_terminating(&self) -> bool {
         self.tasks.is_closed()
     }
 
     /// Resolves when the shutdown starts.
-    pub(crate) fn terminating(&self) -> impl Future<Output = ()> + use<> {
+    pub fn terminating(&self) -> impl Future<Output = ()> + use<> {
         self.signal.clone().cancelled_owned()
     }
 
@@ -36,14 +37,14 @@ impl Shutdown {
     }
 
     /// Returns a guard for new work, or `None` if the shutdown has started.
-    pub(crate) fn try_guard(&self) -> Option<TaskTrackerToken> {
+    pub fn try_guard(&self) -> Option<TaskTrackerToken> {
         // Take the guard first, so that a shutdown starting after the check waits for it.
         let guard = self.guard();
         (!self.is_terminating()).then_some(guard)
     }
 
     /// Waits until all guards are dropped. On timeout, returns how many remain.
-    pub(crate) async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
+    pub async fn stopped(&self, timeout: Duration) -> Result<(), usize> {
         match (tokio::time::timeout(timeout, self.tasks.wait()).await, self.tasks.len()) {
             (Ok(()), _) | (_, 0) => Ok(()),
             (Err(_), remaining) => Err(remaining),

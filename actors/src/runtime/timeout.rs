@@ -12,20 +12,21 @@ tokio::task_local! {
 
 /// The time at which an operation last made progress.
 #[derive(Clone, Debug)]
-pub(crate) struct Progress(Arc<Mutex<Instant>>);
+pub struct Progress(Arc<Mutex<Instant>>);
 
 impl Progress {
-    pub(crate) fn new() -> Self {
+    /// Starts measuring from now.
+    pub fn start() -> Self {
         Self(Arc::new(Mutex::new(Instant::now())))
     }
 
     /// Runs `operation`, directing its calls of [`report_progress`] to this tracker.
-    pub(crate) async fn track<T>(self, operation: impl Future<Output = T>) -> T {
+    pub async fn track<T>(self, operation: impl Future<Output = T>) -> T {
         PROGRESS.scope(self, operation).await
     }
 
     /// Awaits `reply`. Returns `None` if the operation makes no progress for `idle_timeout`.
-    pub(crate) async fn with_idle_timeout<T>(
+    pub async fn with_idle_timeout<T>(
         &self,
         idle_timeout: Duration,
         reply: impl Future<Output = T>,
@@ -41,6 +42,6 @@ impl Progress {
 }
 
 /// Resets the idle timeout of the current operation, if it has one.
-pub(crate) fn report_progress() {
+pub fn report_progress() {
     let _ = PROGRESS.try_with(|progress| *progress.0.lock() = Instant::now());
 }

@@ -7,10 +7,9 @@ use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_store::{ProvisionError, StoreError};
 
-use super::fences;
+use super::{Storage, fences};
 use crate::error::{CoordinatorError, Result};
 use crate::metrics;
-use crate::services::Services;
 
 /// An attempt that fails faster than this is retried once.
 const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
@@ -18,37 +17,37 @@ const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 /// Creates missing streams and consumer groups, unless provisioning is disabled. Idempotent.
 ///
 /// With a `layout`, it also raises the fences of the shards that exist afterwards.
-pub(crate) async fn provision(
-    services: &Services,
+pub async fn provision(
+    storage: &Storage,
     group: &GroupKey,
     shards: &ShardSet,
     layout: Option<ShardLayout>,
 ) -> Result<()> {
-    if services.store.kind() == "memory" || shards.is_empty() {
+    if storage.store.kind() == "memory" || shards.is_empty() {
         return Ok(());
     }
-    if services.settings.provisioning_enabled {
-        return create_streams(services, group, shards, layout).await;
+    if storage.settings.provisioning_enabled {
+        return create_streams(storage, group, shards, layout).await;
     }
     if layout.is_some() {
-        fences::read(services, group.stream_prefix(), shards, layout, None).await?;
+        fences::read(storage, group.stream_prefix(), shards, layout, None).await?;
     }
     Ok(())
 }
 
 /// Like [`provision`], but regardless of the settings. New consumer groups start at ID 0.
-pub(crate) async fn create_streams(
-    services: &Services,
+pub async fn create_streams(
+    storage: &Storage,
     group: &GroupKey,
     shards: &ShardSet,
     layout: Option<ShardLayout>,
 ) -> Result<()> {
     let provision = async || {
         if let Some(layout) = layout {
-            let created = services.store.create_fenced(group, shards, layout).await;
+            let created = storage.store.create_fenced(group, shards, layout).await;
             created.map_err(ProvisionError::Store)?;
         }
-        services.store.provision(group.stream_prefix(), group.consumer_group(), shards).await
+        storage.store.provision(group.stream_prefix(), group.consumer_group(), shards).await
     };
     let started = Instant::now();
     let mut result = provision().await;
@@ -69,7 +68,7 @@ pub(crate) async fn create_streams(
             }
             ProvisionError::Store(cause) if cause.is_permission_denied() => {
                 let commands = if layout.is_some() { "XGROUP CREATE or HSET" } else { "XGROUP CREATE" };
-                denied(services, group, commands).with_source(error)
+                denied(storage, group, commands).with_source(error)
             }
             ProvisionError::Store(cause) if cause.server_error().is_some_and(|it| it.is_out_of_memory()) => {
                 CoordinatorError::new(code, format!("{context}: Redis is out of memory"))
@@ -85,8 +84,8 @@ pub(crate) async fn create_streams(
 }
 
 /// Records that the Redis user may not run `commands` on the stream's keys, and returns the error.
-pub(crate) fn denied(services: &Services, group: &GroupKey, commands: &str) -> CoordinatorError {
-    services.health.access.record_provision_denial(group);
+pub fn denied(storage: &Storage, group: &GroupKey, commands: &str) -> CoordinatorError {
+    storage.trackers.provision_denials.record(group);
     let keys = rsc_protocol::shell_quote(&format!("{}:*", group.stream_prefix()));
     let message = format!(
         "failed to create the streams of group {group}: the Redis user may not run {commands} on {keys}"

@@ -12,37 +12,37 @@ use rsc_protocol::GroupKey;
 use rsc_store::{ReadResult, StoreError};
 
 use super::spawn::ensure_actor;
-use crate::catalog::index::Entry;
 use crate::group::grace::version_poll_interval;
-use crate::services::Services;
+use crate::group::shared::Shared;
 use crate::storage::index::{self, IndexEntry};
+use crate::storage::index_cache::Entry;
 
 const MAX_CONCURRENT_READS: usize = 8;
 
 /// Reconciles the registry with the group index, then polls the version of every indexed group.
-pub(super) async fn refresh_index(services: Arc<Services>) -> Result<(), StoreError> {
-    let registry = &services.registry;
-    let index = services.catalog.index.read(Duration::ZERO).await?;
+pub(super) async fn refresh_index(shared: Arc<Shared>) -> Result<(), StoreError> {
+    let registry = &shared.registry;
+    let index = shared.catalog.index.read(Duration::ZERO).await?;
     let (indexed, unindexed): (Vec<&Entry>, Vec<&Entry>) =
         index.entries.iter().partition(|entry| entry.key.is_some());
     let new = indexed.iter().filter(|entry| !entry.candidates.iter().any(|group| registry.contains(group)));
-    run_all(new.map(|entry| discover(&services, entry))).await;
+    run_all(new.map(|entry| discover(&shared, entry))).await;
     let unindexed = unindexed.iter().flat_map(|entry| &entry.candidates);
-    run_all(unindexed.map(|group| check_unindexed(&services, group))).await;
+    run_all(unindexed.map(|group| check_unindexed(&shared, group))).await;
     let indexed = indexed.iter().flat_map(|entry| &entry.candidates);
-    run_all(indexed.map(|group| poll_version(&services, group))).await;
+    run_all(indexed.map(|group| poll_version(&shared, group))).await;
     Ok(())
 }
 
 /// Polls the version of every group that had members after its last transaction.
 ///
 /// This runs often enough for the shortest lease, so it skips groups that can wait for the next run.
-pub(super) async fn poll_active_groups(services: Arc<Services>) {
-    let mut groups = services.registry.groups();
-    let (settings, now) = (&services.settings, Instant::now());
+pub(super) async fn poll_active_groups(shared: Arc<Shared>) {
+    let mut groups = shared.registry.groups();
+    let (settings, now) = (&shared.storage.settings, Instant::now());
     let next_run = now + version_poll_interval(settings.shortest_lease());
     groups.retain(|group| {
-        let Some(handle) = services.registry.get(group) else { return false };
+        let Some(handle) = shared.registry.get(group) else { return false };
         let mut stats = handle.status.stats();
         let interval = version_poll_interval(stats.own_lease.unwrap_or(settings.lease()));
         let is_due = stats.has_members && *stats.poll_started.get_or_insert(now) + interval <= next_run;
@@ -51,7 +51,7 @@ pub(super) async fn poll_active_groups(services: Arc<Services>) {
         }
         is_due
     });
-    run_all(groups.iter().map(|group| poll_version(&services, group))).await;
+    run_all(groups.iter().map(|group| poll_version(&shared, group))).await;
 }
 
 async fn run_all(reads: impl Iterator<Item = impl Future<Output = ()>>) {
@@ -59,13 +59,13 @@ async fn run_all(reads: impl Iterator<Item = impl Future<Output = ()>>) {
 }
 
 /// Wakes the actor if the stored metadata changed or regressed.
-async fn poll_version(services: &Services, group: &GroupKey) {
-    let Some(handle) = services.registry.get(group) else { return };
+async fn poll_version(shared: &Shared, group: &GroupKey) {
+    let Some(handle) = shared.registry.get(group) else { return };
     if handle.status.stats().in_txn {
         return;
     }
     let polled_at = Instant::now();
-    let stored = match services.store.read_version(group).await {
+    let stored = match shared.storage.store.read_version(group).await {
         Ok(Some(stored)) => stored,
         // The next request reports missing or corrupt metadata.
         Ok(None) => return,
@@ -78,18 +78,18 @@ async fn poll_version(services: &Services, group: &GroupKey) {
 }
 
 /// Handles an index entry that has no actor.
-async fn discover(services: &Arc<Services>, entry: &Entry) {
-    if services.runtime.shutdown.is_terminating() {
+async fn discover(shared: &Arc<Shared>, entry: &Entry) {
+    if shared.runtime.shutdown.is_terminating() {
         return;
     }
-    match index::resolve(services, entry.candidates.clone()).await {
+    match index::resolve(&shared.storage, entry.candidates.clone()).await {
         Ok(IndexEntry::Group { group, .. }) => {
             tracing::info!(%group, "found a group in the index");
-            ensure_actor(services, &group).inbox.request_tick();
+            ensure_actor(shared, &group).inbox.request_tick();
         }
         Ok(IndexEntry::Deleted { group }) => {
             tracing::info!(%group, "removing a deleted group from the index");
-            index::remove(services, &group).await;
+            index::remove(&shared.storage, &group).await;
         }
         Ok(IndexEntry::Corrupt { .. } | IndexEntry::Missing { .. } | IndexEntry::InvalidKey) => {}
         Err(error) => tracing::warn!(entry = entry.key, %error, "failed to resolve index entry"),
@@ -99,20 +99,20 @@ async fn discover(services: &Arc<Services>, entry: &Entry) {
 /// Handles an actor whose group is not in the index: a peer deleted it, or the entry was lost.
 ///
 /// A tick makes the actor of a deleted group stop.
-async fn check_unindexed(services: &Services, group: &GroupKey) {
-    match services.store.read(group).await {
+async fn check_unindexed(shared: &Shared, group: &GroupKey) {
+    match shared.storage.store.read(group).await {
         Ok(ReadResult::Metadata { fields, .. }) => {
-            match rsc_core::load(group, &fields, &services.settings.timing) {
-                Ok(_) => match services.store.index_add(group).await {
+            match rsc_core::load(group, &fields, &shared.storage.settings.timing) {
+                Ok(_) => match shared.storage.store.index_add(group).await {
                     Ok(()) => tracing::info!(%group, "restored index entry"),
                     Err(error) => tracing::warn!(%group, %error, "failed to restore index entry"),
                 },
-                Err(LoadError::Collision { .. }) => services.registry.request_tick(group),
+                Err(LoadError::Collision { .. }) => shared.registry.request_tick(group),
                 Err(_) => {}
             }
         }
         Ok(ReadResult::Missing { tombstone: Some(tombstone), .. }) if tombstone.belongs_to(group) => {
-            services.registry.request_tick(group)
+            shared.registry.request_tick(group)
         }
         // Without a tombstone this is data loss. The actor stays and fails closed (protocol:
         // "Group lifecycle").

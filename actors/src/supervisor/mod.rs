@@ -1,5 +1,8 @@
 //! The supervisor actor: starts group actors, restarts crashed ones and repairs the group index.
 
-pub(crate) mod actor;
+#[cfg(test)]
+mod actix_assumptions;
+mod actor;
 mod discovery;
-pub(crate) mod spawn;
+pub(crate) mod dispatch;
+mod spawn;

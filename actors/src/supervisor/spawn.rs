@@ -5,22 +5,22 @@ use std::sync::Arc;
 use rsc_protocol::GroupKey;
 
 use crate::group::actor::GroupActor;
+use crate::group::shared::Shared;
 use crate::handle::inbox::Inbox;
+use crate::handle::message::ActorEnded;
 use crate::handle::registry::GroupHandle;
-use crate::message::ActorEnded;
 use crate::metrics;
-use crate::services::Services;
 
 /// Returns the actor of an existing group, starting it if necessary.
-pub(crate) fn ensure_actor(services: &Arc<Services>, group: &GroupKey) -> GroupHandle {
-    services.registry.get_or_start(group, || {
+pub(crate) fn ensure_actor(shared: &Arc<Shared>, group: &GroupKey) -> GroupHandle {
+    shared.registry.get_or_start(group, || {
         let handle = GroupHandle {
-            inbox: Arc::new(Inbox::new(services.settings.mailbox_capacity)),
+            inbox: Arc::new(Inbox::new(shared.storage.settings.mailbox_capacity)),
             status: Arc::default(),
-            worker: services.runtime.arbiters.next(),
+            worker: shared.runtime.arbiters.next(),
             generation: 0,
         };
-        GroupActor::spawn(Arc::clone(services), group.clone(), handle.clone());
+        GroupActor::spawn(Arc::clone(shared), group.clone(), handle.clone());
         handle
     })
 }
@@ -29,8 +29,8 @@ pub(crate) fn ensure_actor(services: &Arc<Services>, group: &GroupKey) -> GroupH
 ///
 /// The new actor inherits the inbox and reloads everything else. `actix::Supervisor` is not used
 /// because it restarts the same, possibly inconsistent, actor value.
-pub(super) fn restart_if_crashed(services: &Arc<Services>, ActorEnded { group, generation }: ActorEnded) {
-    let Some(mut handle) = services.registry.get_mut(&group) else { return };
+pub(super) fn restart_if_crashed(shared: &Arc<Shared>, ActorEnded { group, generation }: ActorEnded) {
+    let Some(mut handle) = shared.registry.get_mut(&group) else { return };
     if handle.generation != generation || handle.inbox.is_closed() {
         return;
     }
@@ -41,5 +41,5 @@ pub(super) fn restart_if_crashed(services: &Arc<Services>, ActorEnded { group, g
     drop(stats);
     metrics::restarted();
     tracing::error!(%group, "group actor crashed; restarting");
-    GroupActor::spawn(Arc::clone(services), group, handle.clone());
+    GroupActor::spawn(Arc::clone(shared), group, handle.clone());
 }

@@ -8,7 +8,7 @@ use actix_web::web::{Bytes, BytesMut};
 use actix_web::{FromRequest, HttpMessage, HttpRequest};
 use futures_util::future::LocalBoxFuture;
 use futures_util::{StreamExt, stream};
-use rsc_actors::CoordinatorError;
+use rsc_coordinator::CoordinatorError;
 use rsc_protocol::ErrorCode;
 use serde::de::DeserializeOwned;
 

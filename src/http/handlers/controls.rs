@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::ControlRequest;
+use rsc_coordinator::ControlRequest;
 use serde::de::DeserializeOwned;
 
 use crate::http::error::ApiError;
@@ -17,7 +17,7 @@ pub(crate) async fn read(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.controls(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.groups().controls(&group).await?))
 }
 
 /// `POST …/settings`, `…/pause`, `…/resume` and `…/seek`, and `DELETE …/seek`, by body type.
@@ -27,7 +27,7 @@ pub(crate) async fn change<Body: DeserializeOwned + Into<ControlRequest> + 'stat
     state: Data<AppState>,
     JsonBody(body): JsonBody<Body>,
 ) -> Result<HttpResponse, ApiError> {
-    let (before, response) = state.coordinator.control(&group, body.into()).await?;
+    let (before, response) = state.coordinator.groups().control(&group, body.into()).await?;
     record_change(&http, before, &response);
     let started_seek = response.impact.is_some() && !response.dry_run;
     Ok(json_response(if started_seek { HttpResponse::Accepted() } else { HttpResponse::Ok() }, &response))

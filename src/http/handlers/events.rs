@@ -9,7 +9,7 @@ use actix_web::http::{ConnectionType, Method, Version};
 use actix_web::web::{Bytes, Data};
 use actix_web::{HttpMessage, HttpRequest, HttpResponse, HttpResponseBuilder};
 use futures_util::{Stream, stream};
-use rsc_actors::CoordinatorError;
+use rsc_coordinator::CoordinatorError;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde::Serialize;

@@ -3,7 +3,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::CoordinatorError;
+use rsc_coordinator::CoordinatorError;
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, EvictRequest};
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::json;
@@ -29,7 +29,7 @@ pub(crate) async fn create_stream(
     for group in names.iter().filter_map(|name| GroupKey::new(&stream_prefix, name).ok()) {
         check_new_group(&group, &streams)?;
     }
-    let created = state.coordinator.create_stream(&stream_prefix, request).await;
+    let created = state.coordinator.groups().create_stream(&stream_prefix, request).await;
     let response = created.map_err(|error| creation_error(error, &streams))?;
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
@@ -44,7 +44,7 @@ pub(crate) async fn create(
 ) -> Result<HttpResponse, ApiError> {
     let streams = streams_of(&http);
     check_new_group(&group, &streams)?;
-    let created = state.coordinator.create_group(&group, request).await;
+    let created = state.coordinator.groups().create(&group, request).await;
     let response = created.map_err(|error| creation_error(error, &streams))?;
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
@@ -62,7 +62,7 @@ pub(crate) async fn read(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.group_summary(&group).await?;
+    let response = state.coordinator.queries().summary(&group).await?;
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 
@@ -73,7 +73,7 @@ pub(crate) async fn evict(
     state: Data<AppState>,
     JsonBody(request): JsonBody<EvictRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.evict(&group, &member_id, request).await?;
+    let response = state.coordinator.groups().evict(&group, &member_id, request).await?;
     record_change(
         &http,
         json!({"state": response.previous_state, "holding": response.held_shards}),
@@ -89,7 +89,7 @@ pub(crate) async fn delete(
     state: Data<AppState>,
     JsonBody(request): JsonBody<DeleteGroupRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.delete_group(&group, request).await?;
+    let response = state.coordinator.groups().delete(&group, request).await?;
     record_change(&http, &response, ());
     Ok(json_response(HttpResponse::Ok(), &response))
 }

@@ -24,7 +24,7 @@ pub(crate) async fn list(
     let includes =
         move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|it| it == stream);
     background_json(&state.coordinator, move |coordinator| async move {
-        Ok(coordinator.lag_list(includes, limit))
+        Ok(coordinator.lag().list(includes, limit))
     })
     .await
 }
@@ -34,10 +34,10 @@ pub(crate) async fn group(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let lag = state.coordinator.lag(&group);
+    let lag = state.coordinator.lag().group(&group);
     if lag.total.is_none() {
         // Distinguishes an unknown group from one that has not been sampled yet.
-        state.coordinator.group_summary(&group).await?;
+        state.coordinator.queries().summary(&group).await?;
     }
     Ok(json_response(HttpResponse::Ok(), &lag))
 }
@@ -49,7 +49,7 @@ pub(crate) async fn repair(
     state: Data<AppState>,
     JsonBody(request): JsonBody<RepairRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.repair_shards(&stream_prefix, request).await?;
+    let response = state.coordinator.data().repair_shards(&stream_prefix, request).await?;
     record_change(&http, (), (!response.dry_run).then_some(&response));
     Ok(json_response(HttpResponse::Ok(), &response))
 }

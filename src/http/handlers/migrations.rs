@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::{RollbackOutcome, ScaleOutcome};
+use rsc_coordinator::{RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::SkipWaitRequest;
 use rsc_protocol::resharding::{MigrationResponse, RollbackRequest, ScaleRequest};
@@ -42,7 +42,7 @@ async fn scale(
     group: Option<&GroupKey>,
     request: ScaleRequest,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(match state.coordinator.scale(stream_prefix, group, request).await? {
+    Ok(match state.coordinator.resizes().scale(stream_prefix, group, request).await? {
         ScaleOutcome::Done(response) => {
             if let Some([from, mut to]) = response.migrations.first().map(audited_states) {
                 to["reshardingId"] = json!(response.resharding_id);
@@ -72,7 +72,7 @@ pub(crate) async fn roll_back(
     JsonBody(request): JsonBody<RollbackRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let RollbackOutcome { migration, is_repeat } =
-        state.coordinator.roll_back(&group, &resharding_id, request).await?;
+        state.coordinator.resizes().roll_back(&group, &resharding_id, request).await?;
     if !is_repeat {
         let [mut from, mut to] = audited_states(&migration);
         (to["reshardingId"], from["state"]) = (json!(migration.resharding_id), json!(migration.state));
@@ -86,7 +86,7 @@ pub(crate) async fn read(
     MigrationPath { group, resharding_id }: MigrationPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.migration(&group, &resharding_id).await?;
+    let response = state.coordinator.resizes().migration(&group, &resharding_id).await?;
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 
@@ -95,7 +95,7 @@ pub(crate) async fn list(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.migrations(&group).await?;
+    let response = state.coordinator.resizes().migrations(&group).await?;
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 
@@ -104,7 +104,7 @@ pub(crate) async fn ordering(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.ordering(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().ordering(&group).await?))
 }
 
 /// `POST …/skip-wait`.
@@ -114,7 +114,7 @@ pub(crate) async fn skip_wait(
     state: Data<AppState>,
     JsonBody(request): JsonBody<SkipWaitRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.skip_wait(&group, request).await?;
+    let response = state.coordinator.groups().skip_wait(&group, request).await?;
     if !response.dry_run {
         let shards: Vec<u32> = response.skipped.iter().map(|shard| shard.shard_index).collect();
         let before = json!({"watermark": response.previous_watermark, "waitingFor": shards});

@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::{Coordinator, GroupQuery};
+use rsc_coordinator::{Coordinator, CoordinatorSettings, GroupQuery};
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::instance::Compatibility;
@@ -25,7 +25,7 @@ pub(crate) async fn health(streams: Streams, state: Data<AppState>) -> Result<Ht
 
 /// `GET /monitoring/compatibility`.
 pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
-    let (default_shard_count, max_shard_count) = state.coordinator.shard_counts();
+    let CoordinatorSettings { default_shard_count, max_shard_count, .. } = *state.coordinator.settings();
     let body = Compatibility {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol_versions: vec![rsc_protocol::PROTOCOL_VERSION],
@@ -50,7 +50,7 @@ pub(crate) async fn groups(
     let query =
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
     background_json(&state.coordinator, move |coordinator| async move {
-        let mut list = coordinator.list_groups(&query, &|stream| streams.allows(stream)).await?;
+        let mut list = coordinator.queries().list(&query, &|stream| streams.allows(stream)).await?;
         list.groups.iter_mut().for_each(|group| add_flow(&coordinator, group));
         Ok(list)
     })
@@ -59,7 +59,7 @@ pub(crate) async fn groups(
 
 fn add_flow(coordinator: &Coordinator, group: &mut GroupResponse) {
     let key = GroupKey::new(&group.stream_prefix, &group.consumer_group).ok();
-    group.flow = key.map(|key| Box::new(coordinator.lag_summary(&key)));
+    group.flow = key.map(|key| Box::new(coordinator.lag().summary(&key)));
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.
@@ -67,7 +67,7 @@ pub(crate) async fn summary(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let mut summary = state.coordinator.group_summary(&group).await?;
+    let mut summary = state.coordinator.queries().summary(&group).await?;
     add_flow(&state.coordinator, &mut summary);
     Ok(json_response(HttpResponse::Ok(), &summary))
 }
@@ -77,7 +77,7 @@ pub(crate) async fn members(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let snapshot = state.coordinator.snapshot(&group).await?;
+    let snapshot = state.coordinator.queries().snapshot(&group).await?;
     Ok(json_response(HttpResponse::Ok(), &diagnostics::members(&snapshot)))
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn assignments(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    let snapshot = state.coordinator.snapshot(&group).await?;
+    let snapshot = state.coordinator.queries().snapshot(&group).await?;
     Ok(json_response(HttpResponse::Ok(), &diagnostics::assignments(&snapshot)))
 }
 
@@ -95,5 +95,5 @@ pub(crate) async fn actor(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.actor(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.queries().actor(&group).await?))
 }

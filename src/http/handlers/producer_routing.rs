@@ -15,7 +15,7 @@ pub(crate) async fn of_stream(
     StreamPath(prefix): StreamPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(respond(&request, &state.coordinator.stream_routing(&prefix).await?))
+    Ok(respond(&request, &state.coordinator.routing().of_stream(&prefix).await?))
 }
 
 pub(crate) async fn read(
@@ -23,7 +23,7 @@ pub(crate) async fn read(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(respond(&request, &state.coordinator.routing(&group).await?))
+    Ok(respond(&request, &state.coordinator.routing().through_group(&group).await?))
 }
 
 /// Returns the routing, or 304 if the caller's copy is current.

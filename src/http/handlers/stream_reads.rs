@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::MessagesQuery;
+use rsc_coordinator::MessagesQuery;
 use rsc_protocol::envelope;
 use rsc_protocol::monitoring::{EntryId, RecordOrder};
 
@@ -17,7 +17,7 @@ pub(crate) async fn offsets(
     GroupPath(group): GroupPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.offsets(&group).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.reader().offsets(&group).await?))
 }
 
 /// `GET …/shards/{i}/messages`: a page of messages, or a single one by `id`.
@@ -29,10 +29,14 @@ pub(crate) async fn messages(
     let query = Query::of(&request)?;
     let range = messages_query(shard_index, &query)?;
     let Some(key) = query.get("key") else {
-        return Ok(json_response(HttpResponse::Ok(), &state.coordinator.messages(&group, &range).await?));
+        return Ok(json_response(
+            HttpResponse::Ok(),
+            &state.coordinator.reader().messages(&group, &range).await?,
+        ));
     };
     // Search one page of the largest size, so that the work per request stays bounded.
-    let mut page = state.coordinator.messages(&group, &MessagesQuery { limit: MAX_LIMIT, ..range }).await?;
+    let mut page =
+        state.coordinator.reader().messages(&group, &MessagesQuery { limit: MAX_LIMIT, ..range }).await?;
     page.messages.retain(|message| {
         let found = message.fields.iter().find(|(name, _)| name.0 == envelope::KEY.as_bytes());
         found.is_some_and(|(_, value)| value.0 == key.as_bytes())
@@ -52,7 +56,10 @@ pub(crate) async fn history(
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
     let before = query.entry_id("before")?;
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.history(&group, before, query.limit()?).await?))
+    Ok(json_response(
+        HttpResponse::Ok(),
+        &state.coordinator.reader().history(&group, before, query.limit()?).await?,
+    ))
 }
 
 fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiError> {

@@ -2,7 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_actors::DeadLetterAction;
+use rsc_coordinator::DeadLetterAction;
 use rsc_protocol::streams::{DeadLetterRequest, DeleteStreamRequest, RetentionRequest};
 use serde_json::json;
 
@@ -26,7 +26,9 @@ pub(crate) async fn list(
     let query = Query::of(&http)?;
     let (after, limit) = (query.get("after").unwrap_or_default().to_owned(), query.limit()?);
     let include = move |prefix: &str| *prefix > *after && streams.allows(prefix);
-    let list = state.coordinator.in_background(async move |it| it.streams(include, limit).await);
+    let list = state
+        .coordinator
+        .in_background(async move |coordinator| coordinator.data().list_streams(include, limit).await);
     Ok(json_response(HttpResponse::Ok(), &list.await??))
 }
 
@@ -35,7 +37,7 @@ pub(crate) async fn retention(
     StreamPath(prefix): StreamPath,
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
-    Ok(json_response(HttpResponse::Ok(), &state.coordinator.retention(&prefix).await?))
+    Ok(json_response(HttpResponse::Ok(), &state.coordinator.data().retention(&prefix).await?))
 }
 
 /// `POST /streams/{p}/retention`.
@@ -45,7 +47,7 @@ pub(crate) async fn set_retention(
     state: Data<AppState>,
     JsonBody(request): JsonBody<RetentionRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let (previous, response) = state.coordinator.set_retention(&prefix, request).await?;
+    let (previous, response) = state.coordinator.data().set_retention(&prefix, request).await?;
     record_change(&http, json!({"windowMs": previous}), json!({"windowMs": response.window_ms}));
     Ok(json_response(HttpResponse::Ok(), &response))
 }
@@ -57,7 +59,7 @@ pub(crate) async fn delete(
     state: Data<AppState>,
     JsonBody(request): JsonBody<DeleteStreamRequest>,
 ) -> Result<HttpResponse, ApiError> {
-    let response = state.coordinator.delete_stream(&prefix, request).await?;
+    let response = state.coordinator.data().delete_stream(&prefix, request).await?;
     record_change(&http, &response, ());
     Ok(json_response(HttpResponse::Ok(), &response))
 }
@@ -72,7 +74,7 @@ pub(crate) async fn dead_letters(
     let key = query.get("deadLetterKey");
     check_dead_letter_key(&group, key, &streams_of(&http))?;
     let (key, after) = (key.map(str::to_owned), query.entry_id("after")?);
-    let list = state.coordinator.dead_letters(&group, key, after, query.limit()?).await?;
+    let list = state.coordinator.data().dead_letters(&group, key, after, query.limit()?).await?;
     Ok(json_response(HttpResponse::Ok(), &list))
 }
 
@@ -86,7 +88,7 @@ pub(crate) async fn change_dead_letters(
     check_dead_letter_key(&group, request.dead_letter_key.as_deref(), &streams_of(&http))?;
     let is_redrive = RouteSpec::name_of(&http) == REDRIVE;
     let action = if is_redrive { DeadLetterAction::Redrive } else { DeadLetterAction::Purge };
-    let response = state.coordinator.change_dead_letters(&group, action, request).await?;
+    let response = state.coordinator.data().change_dead_letters(&group, action, request).await?;
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Ok(), &response))
 }

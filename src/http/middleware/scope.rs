@@ -58,7 +58,7 @@ async fn check_group(group: &GroupKey, streams: &Streams, state: &AppState) -> R
     if streams.owns_keys(group) {
         return Ok(());
     }
-    let Err(error) = state.coordinator.snapshot(group).await else { return Ok(()) };
+    let Err(error) = state.coordinator.queries().snapshot(group).await else { return Ok(()) };
     match error.code {
         ErrorCode::GroupNotFound => Ok(()),
         ErrorCode::GroupMetadataMissing | ErrorCode::GroupMetadataCorrupt => Err(forbidden(format!(

@@ -10,7 +10,7 @@ use actix_web::dev::{Service, ServiceResponse};
 use actix_web::http::header::{HeaderName, HeaderValue};
 use actix_web::http::{Method, StatusCode, Uri};
 use actix_web::test::{TestRequest, init_service};
-use rsc_actors::Coordinator;
+use rsc_coordinator::Coordinator;
 use rsc_protocol::ErrorBody;
 use rsc_testkit::FuzzInput;
 use serde_json::{Value, json};

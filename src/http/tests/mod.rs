@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use actix_web::web::Data;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use rsc_actors::Coordinator;
+use rsc_coordinator::Coordinator;
 use rsc_protocol::keys::Keys;
 use rsc_store::MemoryStore;
 

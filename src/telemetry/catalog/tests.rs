@@ -76,11 +76,11 @@ fn metrics_page_is_current() {
 #[test]
 fn catalog_matches_emitted_metrics() {
     let mut emitted = BTreeSet::new();
-    for package in [".", "actors", "crates/store", "crates/redis", "crates/client"] {
+    for package in [".", "actors", "crates/coordinator", "crates/store", "crates/redis", "crates/client"] {
         collect_names(&Path::new(ROOT).join(package).join("src"), &mut emitted);
     }
     // A tracing target, not a metric.
-    emitted.remove(rsc_actors::TRACE_TARGET);
+    emitted.remove(rsc_coordinator::TRACE_TARGET);
     let defined = SECTIONS.iter().flat_map(|(_, metrics)| *metrics);
     let defined: BTreeSet<_> = defined.map(|metric| metric.name.to_owned()).collect();
     let mismatched: Vec<_> = defined.symmetric_difference(&emitted).collect();

@@ -39,9 +39,11 @@ fn modules_import_only_from_lower_layers() {
     check("src/cli", "crate::cli::", &listed_in("src/cli/mod.rs"));
     check("crates/cli/src", "crate::", &listed_in("crates/cli/src/lib.rs"));
     check("src/http", "crate::http::", &listed_in("src/http/mod.rs"));
-    let table = read("actors/src/lib.rs");
-    let mut layers: Vec<String> =
-        table.lines().filter(|line| line.starts_with("//! |")).flat_map(quoted).collect();
-    layers.reverse();
-    check("actors/src", "crate::", &layers);
+    for folder in ["actors/src", "crates/coordinator/src"] {
+        let table = read(format!("{folder}/lib.rs"));
+        let mut layers: Vec<String> =
+            table.lines().filter(|line| line.starts_with("//! |")).flat_map(quoted).collect();
+        layers.reverse();
+        check(folder, "crate::", &layers);
+    }
 }

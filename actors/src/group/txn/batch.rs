@@ -8,7 +8,7 @@ use tracing::Span;
 
 use crate::config::MAX_BATCH_SIZE;
 use crate::handle::inbox::Inbox;
-use crate::message::{Envelope, Replies, Request};
+use crate::handle::message::{Envelope, Replies, Request};
 
 /// The requests of one transaction.
 pub(super) struct Batch<'a> {

@@ -12,9 +12,9 @@ use crate::error::{Absence, TxnError};
 use crate::group::env::Env;
 use crate::group::grace::GraceCause;
 use crate::group::state::ActorState;
-use crate::health::write_errors::Scope;
-use crate::message::{Envelope, Replies};
+use crate::handle::message::{Envelope, Replies};
 use crate::metrics;
+use crate::storage::trackers::write_errors::Scope;
 
 pub(super) struct Txn<'a> {
     pub(super) env: Env<'a>,

@@ -13,10 +13,9 @@ use super::lock::{self, LoadResult, UnusableKey};
 use super::tombstone::CounterBounds;
 use crate::error::{CoordinatorError, Result, TxnError};
 use crate::group::engine;
-use crate::message::{Reply, Request, Response, unhealthy_response};
+use crate::handle::message::{Reply, Request, Response, unhealthy_response};
 use crate::metrics;
-use crate::services::Services;
-use crate::storage::{index, manifest};
+use crate::storage::{Storage, index, manifest};
 
 /// The newest entry is normally enough; the rest allow for malformed ones.
 const HISTORY_ENTRIES_TO_READ: usize = 16;
@@ -36,19 +35,19 @@ enum Deletion {
 }
 
 pub(super) async fn run(
-    services: &Services,
+    storage: &Storage,
     txn: &mut Txn<'_>,
     request: &DeleteGroupRequest,
 ) -> (TxnOutcome, Reply) {
     let group = txn.group;
     let mut unconfirmed = None;
     let (outcome, reply) = loop {
-        let result = attempt(services, txn, request.force, &mut unconfirmed).await;
+        let result = attempt(storage, txn, request.force, &mut unconfirmed).await;
         lock::unlock_if_held(txn).await;
         break match result {
             Ok(Deletion::Done(response)) => {
-                index::remove(services, group).await;
-                services.health.replication.remove(group);
+                index::remove(storage, group).await;
+                storage.trackers.replication.remove(group);
                 (TxnOutcome::Deleted, Ok(Response::Deleted(response)))
             }
             Ok(Deletion::Recreated(response)) => (TxnOutcome::Completed, Ok(Response::Deleted(response))),
@@ -71,7 +70,7 @@ pub(super) async fn run(
 
 /// Makes one attempt. `unconfirmed` is the plan of the last attempt whose write got no reply.
 async fn attempt(
-    services: &Services,
+    storage: &Storage,
     txn: &mut Txn<'_>,
     force: bool,
     unconfirmed: &mut Option<DeletePlan>,
@@ -85,14 +84,14 @@ async fn attempt(
             Ok(plan) => plan,
             Err(error) => return Ok(Deletion::Rejected(error)),
         },
-        Err(key) => plan_unusable(services, txn, key, force, lock.now).await?,
+        Err(key) => plan_unusable(storage, txn, key, force, lock.now).await?,
     };
     // The group's shards and dead letters outlive its metadata.
     let metadata = txn.state.cache.last_seen().map(|seen| &seen.group);
-    manifest::record_group(services, txn.group, metadata, lock.now).await.map_err(TxnError::Store)?;
+    manifest::record_group(storage, txn.group, metadata, lock.now).await.map_err(TxnError::Store)?;
     let outcome = match lock.renew_if_needed(txn).await {
         Ok(()) => {
-            services.store.delete(txn.group, &lock.token, plan.expected.as_ref(), Some(&plan.tombstone)).await
+            storage.store.delete(txn.group, &lock.token, plan.expected.as_ref(), Some(&plan.tombstone)).await
         }
         Err(not_sent) => not_sent,
     };
@@ -143,7 +142,7 @@ fn plan_valid(txn: &Txn<'_>, force: bool, now: Timestamp) -> Result<DeletePlan> 
 
 /// Plans the deletion of missing metadata or, with `force`, corrupt metadata.
 async fn plan_unusable(
-    services: &Services,
+    storage: &Storage,
     txn: &Txn<'_>,
     key: UnusableKey,
     force: bool,
@@ -160,7 +159,7 @@ async fn plan_unusable(
     };
     // A peer may have served the group last, so the cache alone is not enough.
     let history =
-        services.store.history(txn.group, None, HISTORY_ENTRIES_TO_READ).await.map_err(TxnError::Store)?;
+        storage.store.history(txn.group, None, HISTORY_ENTRIES_TO_READ).await.map_err(TxnError::Store)?;
     let mut bounds = CounterBounds::from_history(history.entries.iter().map(|(_, json)| json.as_str()), now);
     bounds.include_state(txn.state);
     if let Some(version) = &stored_version {

@@ -13,7 +13,7 @@ use super::context::Txn;
 use super::reply;
 use crate::error::TxnError;
 use crate::group::engine;
-use crate::message::{Replies, Request};
+use crate::handle::message::{Replies, Request};
 use crate::runtime::time::millis;
 
 /// Attempts the batch. Returns `None`, having written nothing, if it needs the locked path.

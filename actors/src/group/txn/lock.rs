@@ -187,10 +187,9 @@ async fn verify_cache(txn: &mut Txn<'_>) {
         && let Some(cached) = txn.state.cache.valid()
         && cached.store_version == stored.store_version
     {
-        // Outside this crate's tests, the cause may be a manual edit rather than a bug.
-        #[cfg(test)]
-        assert_eq!(*cached, stored, "cache differs from stored metadata");
+        // The cause may be a manual edit rather than a bug, so only tests panic.
         if *cached != stored {
+            txn.env.host.on_cache_mismatch(cached, &stored);
             tracing::error!(group = %txn.group, "cache differs from stored metadata");
             txn.state.cache.replace(stored, rsc_core::has_changelog(&fields));
         }

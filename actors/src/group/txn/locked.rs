@@ -4,12 +4,12 @@ use rsc_core::{Command, Decision, Write, WriteKind, mutant};
 
 use super::batch::{Batch, Committed, Proposal};
 use super::context::Txn;
-use super::lock::GroupLock;
-use super::{lock, reply};
+use super::lock::{self, GroupLock};
+use super::reply;
 use crate::error::TxnError;
 use crate::group::engine;
 use crate::group::state::Replication;
-use crate::message::Replies;
+use crate::handle::message::Replies;
 use crate::metrics;
 
 /// Makes one attempt: lock and load, decide, commit, reply.

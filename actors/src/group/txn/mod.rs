@@ -22,30 +22,30 @@ use self::context::Txn;
 use super::env::Env;
 use super::state::ActorState;
 use crate::error::TxnError;
+use crate::group::shared::Shared;
 use crate::handle::inbox::Work;
+use crate::handle::message::{Envelope, Replies, Request};
 use crate::handle::registry::GroupHandle;
-use crate::message::{Envelope, Replies, Request};
-use crate::services::Services;
 
 pub(super) use self::context::{TxnOutcome, TxnReport, TxnStats};
 
 /// Runs one transaction to completion.
 pub(super) async fn run(
-    services: &Services,
+    shared: &Shared,
     group: &GroupKey,
     handle: &GroupHandle,
     state: &mut ActorState,
     work: Work,
 ) -> TxnReport {
     let span = txn_span(group, &work);
-    let mut txn = Txn::start(Env::new(services), group, handle.worker, state);
+    let mut txn = Txn::start(Env::new(shared), group, handle.worker, state);
     txn.stats.batch_size = work.spans().count();
     let body = async {
         match work {
             Work::Batch(requests) => run_batch(&mut txn, Batch::new(requests, Some(&handle.inbox))).await,
             Work::Single(request) => run_batch(&mut txn, Batch::new(vec![request], None)).await,
             Work::Delete(request, reply, span) => {
-                let (outcome, result) = Box::pin(delete::run(services, &mut txn, &request)).await;
+                let (outcome, result) = Box::pin(delete::run(&shared.storage, &mut txn, &request)).await;
                 (outcome, vec![(Envelope { request: Request::Delete(request), reply, span }, result)])
             }
         }

@@ -9,7 +9,7 @@ use super::batch::{Batch, Committed};
 use super::context::Txn;
 use crate::error::TxnError;
 use crate::group::engine::log_transitions;
-use crate::message::{Replies, Reply, Response};
+use crate::handle::message::{Replies, Reply, Response};
 
 /// Applies a committed decision to the actor's state and returns the replies that are not parked.
 pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Committed) -> Replies {

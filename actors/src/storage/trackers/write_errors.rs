@@ -1,0 +1,82 @@
+//! Remembers recent write errors, since reads cannot reveal that Redis is rejecting writes.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rsc_protocol::GroupKey;
+use rsc_store::StoreError;
+
+/// The latest write error in each scope.
+#[derive(Debug, Default)]
+pub struct WriteErrorTracker(Mutex<BTreeMap<Scope, WriteError>>);
+
+/// The writes that an error affects.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// An access check found that every server rejects writes.
+    Global,
+    /// Redis rejected a read of the group index.
+    Index,
+    /// Redis rejected a transaction of this group.
+    Group(GroupKey),
+}
+
+#[derive(Debug)]
+struct WriteError {
+    at: Instant,
+    message: String,
+    /// The error concerns one key, so a successful access check does not clear it.
+    is_key_specific: bool,
+}
+
+impl WriteErrorTracker {
+    /// Tracks an error reply. Connection failures are ignored; the readiness check reports them.
+    pub fn track(&self, scope: Scope, error: &StoreError) {
+        if matches!(error, StoreError::Rejected(_) | StoreError::WrongType(_) | StoreError::Misconfigured(_))
+        {
+            let is_key_specific = matches!(error, StoreError::WrongType(_));
+            self.insert(scope, error.to_string(), is_key_specific);
+        }
+    }
+
+    /// Sets or clears the error that affects all writes.
+    pub fn set_global(&self, message: Option<&String>) {
+        match message {
+            Some(message) => self.insert(Scope::Global, message.clone(), false),
+            None => drop(self.0.lock().remove(&Scope::Global)),
+        }
+    }
+
+    fn insert(&self, scope: Scope, message: String, is_key_specific: bool) {
+        self.0.lock().insert(scope, WriteError { at: Instant::now(), message, is_key_specific });
+    }
+
+    /// Clears the group's error and the global and index errors after a successful commit.
+    pub(crate) fn clear(&self, group: &GroupKey) {
+        self.0.lock().retain(|scope, _| matches!(scope, Scope::Group(other) if other != group));
+    }
+
+    /// Clears errors that predate a successful access check.
+    pub fn clear_before(&self, checked_at: Instant) {
+        self.0.lock().retain(|_, error| error.at >= checked_at || error.is_key_specific);
+    }
+
+    /// Returns the latest error in any scope, if it is within `max_age`.
+    pub fn recent(&self, max_age: Duration) -> Option<String> {
+        let all = self.0.lock();
+        let recent = all.values().filter(|error| error.at.elapsed() <= max_age);
+        recent.max_by_key(|error| error.at).map(|error| error.message.clone())
+    }
+
+    /// Returns the error that blocks writes to `group`, if it is within `max_age`.
+    pub fn for_group(&self, group: &GroupKey, max_age: Duration) -> Option<String> {
+        self.get(&Scope::Global, max_age).or_else(|| self.get(&Scope::Group(group.clone()), max_age))
+    }
+
+    /// Returns the error in `scope`, if it is within `max_age`.
+    pub fn get(&self, scope: &Scope, max_age: Duration) -> Option<String> {
+        let all = self.0.lock();
+        all.get(scope).filter(|error| error.at.elapsed() <= max_age).map(|error| error.message.clone())
+    }
+}

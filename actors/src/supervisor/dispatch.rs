@@ -1,0 +1,216 @@
+//! The entry point of the crate: starts the actors and routes requests to them.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use rsc_core::{Command, Group, Loaded};
+use rsc_protocol::{GroupKey, Timestamp};
+use rsc_store::{GroupStore, MutexToken, WriteOutcome};
+use tokio::sync::mpsc;
+
+use super::actor::Supervisor;
+use super::spawn::ensure_actor;
+use crate::config::CoordinatorSettings;
+use crate::error::{Absence, CoordinatorError, Result, TxnError};
+use crate::group::engine;
+use crate::group::env::Env;
+use crate::group::shared::{Shared, TestHooks};
+use crate::group::state::ActorState;
+use crate::handle::inbox::{CloseReason, PushError, enable_wake_coalescing};
+use crate::handle::message::{Reply, Request, WatchStream, count_reply};
+use crate::handle::registry::Registry;
+use crate::metrics;
+use crate::runtime::Runtime;
+use crate::runtime::watchdog::monitor_request_thread;
+use crate::storage::Storage;
+use crate::storage::catalog::{Catalog, Presence};
+use crate::storage::index_cache::IndexCache;
+use crate::storage::trackers::Trackers;
+
+/// Limits retries when the actor stops between the lookup and the push.
+const MAX_ATTEMPTS: usize = 4;
+
+/// A handle to the supervisor and the group actors. Cheap to clone and usable from any thread.
+#[derive(Clone)]
+pub struct Actors {
+    shared: Arc<Shared>,
+}
+
+impl Actors {
+    /// Starts the supervisor and the threads that run group actors.
+    ///
+    /// Must be called inside an actix system. The store does not have to be reachable. An actor
+    /// sends to `watch_requests` when its stream has a resize to drive or to check.
+    pub fn start(
+        settings: CoordinatorSettings,
+        store: Arc<dyn GroupStore>,
+        watch_requests: mpsc::UnboundedSender<WatchStream>,
+        hooks: Option<Arc<dyn TestHooks>>,
+    ) -> Self {
+        let settings = settings.clamped();
+        let runtime = Arc::new(Runtime::start(&settings));
+        let registry = Arc::<Registry>::default();
+        let index =
+            IndexCache::new(Arc::clone(&store), Arc::clone(&registry), Arc::clone(&runtime.background));
+        let storage = Arc::new(Storage { store, settings, trackers: Trackers::default() });
+        let catalog =
+            Arc::new(Catalog { storage: Arc::clone(&storage), registry: Arc::clone(&registry), index });
+        let shared = Arc::new(Shared {
+            storage,
+            catalog,
+            registry,
+            runtime,
+            supervisor: OnceLock::new(),
+            watch_requests,
+            hooks,
+        });
+        Supervisor::spawn(&shared);
+        Actors { shared }
+    }
+
+    /// Returns the catalog of groups, which also gives access to the store.
+    pub fn catalog(&self) -> &Arc<Catalog> {
+        &self.shared.catalog
+    }
+
+    /// Returns the threads that the actors run on.
+    pub fn runtime(&self) -> &Arc<Runtime> {
+        &self.shared.runtime
+    }
+
+    /// Queues `request` for the group's actor and waits for the reply.
+    ///
+    /// Starts an actor only if the group exists, so requests for arbitrary names use no memory.
+    pub async fn submit(&self, group: &GroupKey, mut request: Request) -> Reply {
+        let shared = &self.shared;
+        let shutdown = &shared.runtime.shutdown;
+        let reject = |error| count_reply(Err(error));
+        let in_doubt = request.in_doubt(group);
+        for _ in 0..MAX_ATTEMPTS {
+            if shutdown.is_terminating() {
+                return reject(CoordinatorError::terminating());
+            }
+            let handle = match shared.registry.get(group) {
+                Some(handle) => handle,
+                // Boxed to keep this future small in the common case.
+                None => match Box::pin(shared.catalog.presence(group)).await {
+                    Ok(Presence::Healthy(..) | Presence::Unhealthy(_)) => ensure_actor(shared, group),
+                    Ok(Presence::Absent(reason)) => return reply_absent(shared, group, &request, reason),
+                    Err(error) => return reject(error),
+                },
+            };
+            match handle.inbox.push(request) {
+                Ok(reply) => {
+                    return reply.await.unwrap_or_else(|_actor_crashed| {
+                        let error = match shutdown.is_terminating() {
+                            true => CoordinatorError::terminating(),
+                            false => CoordinatorError::internal(),
+                        };
+                        Err(error.with_in_doubt(in_doubt))
+                    });
+                }
+                Err(PushError::Full) => {
+                    return reject(CoordinatorError::overloaded(
+                        group,
+                        shared.storage.settings.mailbox_capacity,
+                    ));
+                }
+                Err(PushError::Closed(CloseReason::Terminating, _)) => {
+                    return reject(CoordinatorError::terminating());
+                }
+                Err(PushError::Closed(CloseReason::GroupAbsent, returned)) => {
+                    shared.registry.remove(group, &handle.inbox);
+                    request = returned;
+                }
+            }
+        }
+        reject(CoordinatorError::busy(group))
+    }
+
+    /// Registers the current thread as one that submits heartbeats. Call once per thread.
+    ///
+    /// A pause of the thread delays heartbeats, so it starts an expiry grace period (protocol:
+    /// "Heartbeat processing"). Actor wake-ups from the thread are coalesced.
+    pub fn register_request_thread(&self) {
+        enable_wake_coalescing();
+        actix_rt::spawn(monitor_request_thread(Arc::clone(&self.shared.runtime.watchdog)));
+    }
+
+    /// Starts a graceful shutdown (protocol: "Shutdown").
+    ///
+    /// Running transactions finish. New and queued requests are rejected, and ticks stop.
+    pub fn begin_termination(&self) {
+        if !self.shared.runtime.shutdown.start() {
+            return;
+        }
+        metrics::terminating();
+        tracing::info!("terminating; waiting for running transactions");
+        // Wake the actors so that they notice the shutdown.
+        for group in self.shared.registry.groups() {
+            self.shared.registry.request_tick(&group);
+        }
+    }
+
+    /// Marks a reserved group as provisioned while `token` holds its mutex, and starts its actor.
+    ///
+    /// `now` is the Redis time of the reservation. Returns the outcome of the commit, and the group
+    /// as it is stored if the commit was applied.
+    ///
+    /// # Errors
+    /// An internal error if the engine fails.
+    pub async fn activate(
+        &self,
+        reserved: &Loaded,
+        token: &MutexToken,
+        now: Timestamp,
+    ) -> Result<(WriteOutcome, Group)> {
+        let shared = &self.shared;
+        let key = &reserved.group.key;
+        // The group has no members to expire or grant shards to, so a default state is enough.
+        let state = ActorState::new(&shared.storage.settings, Instant::now());
+        let decision = engine::decide_uncached(Env::new(shared), &state, reserved, Command::Provisioned, now)
+            .map_err(|_| CoordinatorError::internal())?;
+        let write = decision.write.as_ref().ok_or_else(CoordinatorError::internal)?;
+        let outcome = shared.storage.store.commit(key, token, &reserved.store_version, write).await;
+        if matches!(outcome, WriteOutcome::Applied(_)) {
+            ensure_actor(shared, key);
+            engine::log_transitions(&decision);
+        }
+        Ok((outcome, decision.group))
+    }
+
+    /// Like [`Self::activate`] without the mutex: the group's actor commits the change.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND` if the group was deleted, or the reason why the transaction failed.
+    pub async fn activate_via_actor(&self, group: &GroupKey) -> Result<()> {
+        let shared = &self.shared;
+        let reply = match ensure_actor(shared, group).inbox.push(Request::Command(Command::Provisioned)) {
+            Ok(reply) => reply,
+            Err(PushError::Full) => {
+                return Err(CoordinatorError::overloaded(group, shared.storage.settings.mailbox_capacity));
+            }
+            Err(PushError::Closed(CloseReason::Terminating, ..)) => {
+                return Err(CoordinatorError::terminating());
+            }
+            Err(PushError::Closed(CloseReason::GroupAbsent, ..)) => {
+                return Err(CoordinatorError::not_found(group));
+            }
+        };
+        reply.await.map_err(|_actor_crashed| CoordinatorError::internal())?.map(drop)
+    }
+
+    /// Asks the group's actor to complete a creation that the caller cannot finish.
+    pub fn defer_creation(&self, group: &GroupKey) {
+        ensure_actor(&self.shared, group).inbox.request_tick();
+    }
+}
+
+fn reply_absent(shared: &Shared, group: &GroupKey, request: &Request, reason: Absence) -> Reply {
+    if reason != Absence::Deleted
+        && let Some(heartbeat) = request.as_heartbeat()
+    {
+        shared.storage.trackers.orphaned_leases.track(group, heartbeat, shared.storage.settings.lease());
+    }
+    count_reply(request.error_reply(&TxnError::Absent(reason), group, &shared.storage.settings.timing))
+}

@@ -1,6 +1,0 @@
-//! Starting, restarting and stopping actors.
-
-mod actix_assumptions;
-mod discovery;
-mod panics;
-mod shutdown;

@@ -1,0 +1,5 @@
+//! The parts that all admin operations share.
+
+pub(crate) mod task;
+pub(crate) mod validate;
+pub(crate) mod warnings;

@@ -1,0 +1,175 @@
+//! Counts the messages that an admin operation leaves unread (protocol: "Lag and message flow").
+//!
+//! The counts are taken after the operation, so a failure to count becomes a warning too.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::lag::Backlog;
+use rsc_protocol::{GroupKey, shell_quote};
+use rsc_store::ShardSample;
+
+use crate::stream::groups::load_stream_groups;
+use crate::stream::managed_keys;
+use crate::stream::samples::{backlog, sample_now};
+
+type Samples = BTreeMap<u32, ShardSample>;
+
+/// Warns about the backlog of a deleted group that had `shard_count` shards.
+pub(crate) async fn of_deletion(storage: &Storage, key: &GroupKey, shard_count: u32) -> Vec<String> {
+    let name = key.consumer_group();
+    let samples = sample_from(storage, key.stream_prefix(), 0..shard_count, &[name.to_owned()]).await;
+    or_failure(samples.map(|samples| {
+        let left = unread(&samples, name, |shard, exists| exists || shard < shard_count);
+        Vec::from_iter(left.map(|left| format!("the group leaves {left}; create it again to process them")))
+    }))
+}
+
+/// Warns about messages in keys beyond the shard count of new `groups`, which share a stream.
+pub(crate) async fn of_creation(storage: &Storage, groups: &[Group]) -> Vec<String> {
+    let Some(first @ Group { key, shard_count, .. }) = groups.first() else { return Vec::new() };
+    let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
+    let samples = sample_from(storage, key.stream_prefix(), *shard_count..*shard_count, &names).await;
+    or_failure(samples.map(|samples| {
+        let needed = samples.keys().last().map_or(0, |last| last.saturating_add(1));
+        let scale = format!("rsc scale {} {needed} --reason TEXT", shell_quote(key.stream_prefix()));
+        let warn = |name: &String| {
+            let left = unread(&samples, name, |shard, _| !first.read_set().contains(shard))?;
+            Some(format!(
+                "group {name:?} will not read {left}, beyond its shard count; to read them, run {scale}"
+            ))
+        };
+        names.iter().filter_map(warn).collect()
+    }))
+}
+
+/// Warns about the streams of other applications that a scale-out to `target` would adopt as shards.
+///
+/// This must run before the scale-out, which reports any failure to read Redis itself.
+pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) -> Option<String> {
+    // Without provisioning, the operator creates the new shards.
+    if !catalog.storage.settings.provisioning_enabled || target > catalog.storage.settings.max_shard_count {
+        return None;
+    }
+    let groups = load_stream_groups(catalog, prefix).await.ok()?;
+    let current = groups.first().map(|group| group.shard_count).filter(|current| *current < target)?;
+    let existing = catalog.storage.store.existing_streams(prefix, current..target).await.ok()?;
+    let managed =
+        managed_keys::without_foreign_keys(&catalog.storage, prefix, &groups, &existing).await.ok()?;
+    let foreign = existing.minus(&managed);
+    (!foreign.is_empty()).then(|| {
+        format!(
+            "the migration adopts existing Redis streams as {}: consumers read their messages, and \
+             retention and stream deletion remove them; rename those that belong to another application",
+            foreign.describe()
+        )
+    })
+}
+
+/// Warns about the consumer groups that miss messages at the `planned` or the current shard count.
+///
+/// Without a plan, also warns about those that block the drain. A plan lists them separately,
+/// unless they are paused.
+pub(crate) async fn of_resize(catalog: &Catalog, prefix: &str, planned: Option<u32>) -> Vec<String> {
+    let warnings = async {
+        let groups = load_stream_groups(catalog, prefix).await?;
+        let target = planned.or(groups.first().map(|group| group.shard_count)).unwrap_or(0);
+        let assigned: ShardSet =
+            groups.iter().flat_map(|it| it.migration_read_set().iter().collect::<Vec<_>>()).collect();
+        let samples = sample_from(
+            &catalog.storage,
+            prefix,
+            0..assigned.last().map_or(0, |last| last.saturating_add(1)),
+            &[],
+        )
+        .await?;
+        let groups_on = |shard: u32| match samples.get(&shard) {
+            Some(ShardSample::Stream(stream)) => Some(&stream.groups),
+            _ => None,
+        };
+        let names: BTreeSet<&String> =
+            assigned.iter().filter_map(groups_on).flat_map(BTreeMap::keys).collect();
+        let is_removed = |shard: u32| shard >= target && assigned.contains(shard);
+        let mut warnings = Vec::new();
+        for name in names {
+            let group = groups.iter().find(|group| group.key.consumer_group() == name);
+            let is_paused = |shard| group.is_some_and(|group| group.controls.is_paused(shard));
+            if let Some(left) = unread(&samples, name, |shard, _| is_removed(shard) && is_paused(shard)) {
+                warnings.push(format!(
+                    "the migration waits for group {name:?}, which is paused, to finish {left}; \
+                     to continue, run rsc resume {} {}",
+                    shell_quote(prefix),
+                    shell_quote(name)
+                ));
+            }
+            if planned.is_none()
+                && group.is_none_or(|group| group.live_members().next().is_none())
+                && let Some(left) =
+                    unread(&samples, name, |shard, exists| exists && is_removed(shard) && !is_paused(shard))
+            {
+                let state = if group.is_some() { "has no consumers" } else { "is unmanaged" };
+                warnings
+                    .push(format!("the migration waits for group {name:?}, which {state}, to finish {left}"));
+            }
+            if group.is_some() {
+                continue;
+            }
+            if let Some(left) = unread(&samples, name, |shard, exists| !exists && is_removed(shard)) {
+                warnings.push(format!(
+                    "unmanaged consumer group {name:?} will never read {left}, where it does not exist; \
+                     create it there with XGROUP CREATE to make the migration wait"
+                ));
+            }
+            let absent: ShardSet = (0..target)
+                .filter(|shard| groups_on(*shard).is_none_or(|on| !on.contains_key(name)))
+                .collect();
+            if !absent.is_empty() {
+                warnings.push(format!(
+                    "unmanaged consumer group {name:?} does not exist on {}, and misses the messages in {} of \
+                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers",
+                    absent.describe(),
+                    absent.len()
+                ));
+            }
+        }
+        Ok(warnings)
+    };
+    or_failure(warnings.await)
+}
+
+/// Samples the `listed` shards and any streams that exist above them.
+async fn sample_from(
+    storage: &Storage,
+    prefix: &str,
+    listed: Range<u32>,
+    groups: &[String],
+) -> Result<Samples> {
+    storage.require_messages("count messages")?;
+    let failed = |error| CoordinatorError::store_logged(&error, "count unread messages", prefix);
+    let mut shards = ShardSet::from(listed.clone());
+    let limit = storage.settings.max_shard_count;
+    let above = storage.store.find_shards(prefix, listed.end, shards.last(), limit).await.map_err(failed)?;
+    shards.extend(above.iter());
+    sample_now(storage, prefix, &shards, groups).await.map_err(failed)
+}
+
+/// Describes a group's backlog, if any. `includes` gets a shard and whether the group exists on it.
+fn unread(samples: &Samples, name: &str, includes: impl Fn(u32, bool) -> bool) -> Option<String> {
+    let backlogs = samples.iter().filter_map(|(shard, sample)| match sample {
+        ShardSample::Stream(stream) if includes(*shard, stream.groups.contains_key(name)) => {
+            Some((*shard, backlog(stream, name))).filter(|(_, backlog)| backlog.unacked() > 0)
+        }
+        _ => None,
+    });
+    let (shards, backlogs): (Vec<u32>, Vec<Backlog>) = backlogs.unzip();
+    let shards: ShardSet = shards.into_iter().collect();
+    (!shards.is_empty()).then(|| format!("{} in {}", Backlog::sum(backlogs).describe(), shards.describe()))
+}
+
+fn or_failure(warnings: Result<Vec<String>>) -> Vec<String> {
+    warnings.unwrap_or_else(|error| vec![format!("could not check for unread messages: {error}")])
+}

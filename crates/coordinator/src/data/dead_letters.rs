@@ -1,0 +1,392 @@
+//! Lists, redrives and purges a group's dead letters (protocol: "Dead letters").
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_protocol::envelope::{self, dead_letter};
+use rsc_protocol::hash::shard_of;
+use rsc_protocol::keys::{dead_letter_key, shard_key};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::names::check_dead_letter_key;
+use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, ShardLayout};
+use rsc_protocol::streams::{DeadLetterList, DeadLetterRequest, DeadLetterResponse};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::{
+    AppendError, DeadLetterAction, DeadLetterChange, MessagePage, MessageRange, MutexToken, NewMessage,
+    PendingOperation, PendingWork, StreamMessage,
+};
+
+use super::stream::failed;
+use super::{DataOperations, pending};
+use crate::admin::validate::check_reason;
+use crate::metrics;
+use crate::query::streams::to_api_message;
+use crate::stream::groups::load_group;
+use crate::stream::stream_lock;
+
+/// Dead letters read and changed at a time.
+const BATCH_SIZE: usize = 500;
+/// Shards that a redrive appends to concurrently.
+const MAX_CONCURRENT_APPENDS: usize = 32;
+const HEADER_FIELDS: [&str; 5] =
+    [dead_letter::STREAM, dead_letter::ID, dead_letter::DELIVERIES, dead_letter::GROUP, dead_letter::ERROR];
+
+/// The dead letters of one group, in a Redis stream that other groups may share.
+struct Queue {
+    data: Arc<DataOperations>,
+    group: GroupKey,
+    created_at: Timestamp,
+    key: String,
+    /// Dead letters that were not selected because they may belong to another group.
+    skipped: AtomicU64,
+}
+
+/// The dead letters that a change has finished with, and the first reason why there are others.
+#[derive(Default)]
+struct Changed {
+    ids: Vec<EntryId>,
+    error: Option<CoordinatorError>,
+}
+
+/// The messages that a redrive appends to one shard, and the IDs of their dead letters.
+#[derive(Default)]
+struct ShardBatch {
+    ids: Vec<EntryId>,
+    messages: Vec<NewMessage>,
+}
+
+impl DataOperations {
+    /// Lists a group's dead letters in `key`, or in its default dead-letter stream.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `INVALID_REQUEST` for an unusable key.
+    pub async fn dead_letters(
+        self: &Arc<Self>,
+        group: &GroupKey,
+        key: Option<String>,
+        after: Option<EntryId>,
+        limit: usize,
+    ) -> Result<DeadLetterList> {
+        let queue = Queue::open(self, group, key).await?;
+        let page = match after.map_or(Some(EntryId::MIN), EntryId::next) {
+            Some(lowest) => {
+                let range = MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit };
+                queue.read(range, None).await?
+            }
+            None => MessagePage::default(),
+        };
+        Ok(DeadLetterList {
+            next: page.messages.last().filter(|_| page.more).map(|message| message.id),
+            messages: page
+                .messages
+                .iter()
+                .filter(|message| queue.owns(message))
+                .map(to_api_message)
+                .collect(),
+            dead_letter_key: queue.key,
+        })
+    }
+
+    /// Redrives or purges a group's dead letters.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` for an unknown ID or a missing shard key.
+    pub async fn change_dead_letters(
+        self: &Arc<Self>,
+        group: &GroupKey,
+        action: DeadLetterAction,
+        request: DeadLetterRequest,
+    ) -> Result<DeadLetterResponse> {
+        let DeadLetterRequest { requested_by, reason, all, ids, dead_letter_key, dry_run } = request;
+        check_reason(&requested_by, &reason, "the dead letters are changed")?;
+        if all != ids.is_empty() {
+            return Err(CoordinatorError::invalid("exactly one of all and ids is required"));
+        }
+        let queue = Queue::open(self, group, dead_letter_key).await?;
+        self.tasks
+            .run_detached((!dry_run).then(|| InDoubt::DeadLetters(group.clone())), async move {
+                let change = queue.plan(action, ids.into_iter().collect()).await?;
+                let count = if dry_run {
+                    queue.count(&change).await?
+                } else {
+                    if !all {
+                        queue.count(&change).await?;
+                    }
+                    let work = PendingWork::DeadLetters(change.clone());
+                    let operation = PendingOperation { work, requested_by, reason };
+                    let (prefix, in_doubt) =
+                        (queue.group.stream_prefix(), InDoubt::DeadLetters(queue.group.clone()));
+                    let apply = |token| queue.apply(&change, token);
+                    let result = pending::run(&queue.data, prefix, &operation, in_doubt, apply).await;
+                    metrics::admin_operation(operation.work.name(), &result);
+                    result?
+                };
+                let skipped = queue.skipped.into_inner();
+                Ok(DeadLetterResponse { count, skipped, dead_letter_key: queue.key, dry_run })
+            })
+            .await
+    }
+}
+
+/// Changes the dead letters that an interrupted request has left.
+pub(super) async fn resume(
+    data: &Arc<DataOperations>,
+    prefix: &str,
+    token: &MutexToken,
+    change: &DeadLetterChange,
+) -> Result<()> {
+    let group = GroupKey::new(prefix, &change.consumer_group).map_err(CoordinatorError::from_validation)?;
+    let queue = Queue::open(data, &group, Some(change.key.clone())).await?;
+    queue.apply(change, token.clone()).await.map(drop)
+}
+
+/// Returns whether an entry of the Redis stream at `key` is a dead letter of `group`.
+pub(super) fn is_dead_letter_of(group: &GroupKey, key: &str, message: &StreamMessage) -> bool {
+    let header = split(message).0;
+    let is_own_stream = match field(header, dead_letter::STREAM) {
+        Some(source) => shard_index(group, source).is_some(),
+        None => key == dead_letter_key(group),
+    };
+    let name = group.consumer_group().as_bytes();
+    is_own_stream && field(header, dead_letter::GROUP).is_none_or(|found| found == name)
+}
+
+fn range_of(change: &DeadLetterChange) -> MessageRange {
+    let lowest = *change.ids.first().unwrap_or(&EntryId::MIN);
+    MessageRange { lowest, highest: change.last_id, newest_first: false, limit: BATCH_SIZE }
+}
+
+impl Queue {
+    async fn open(data: &Arc<DataOperations>, group: &GroupKey, key: Option<String>) -> Result<Self> {
+        data.storage.require_messages("access dead letters")?;
+        if let Some(key) = key.as_deref().filter(|key| *key != dead_letter_key(group)) {
+            check_dead_letter_key(key).map_err(CoordinatorError::from_validation)?;
+            if shard_index(group, key.as_bytes()).is_some() {
+                return Err(CoordinatorError::invalid(format!(
+                    "deadLetterKey {key} is a shard of the stream"
+                )));
+            }
+        }
+        let created_at = load_group(&data.catalog, group).await?.created_at;
+        let key = key.unwrap_or_else(|| dead_letter_key(group));
+        let skipped = AtomicU64::new(0);
+        Ok(Queue { data: Arc::clone(data), group: group.clone(), created_at, key, skipped })
+    }
+
+    /// Reads a page in order to apply `action`. Only a redrive needs all of a very large message.
+    async fn read(&self, range: MessageRange, action: Option<DeadLetterAction>) -> Result<MessagePage> {
+        let page = match action {
+            Some(DeadLetterAction::Redrive) => self.data.storage.store.read_stream(&self.key, &range).await,
+            _ => self.data.storage.store.preview_stream(&self.key, &range).await,
+        };
+        let page = page.map_err(failed("read dead letters", &self.key))?;
+        report_progress();
+        match page.key_type.as_deref() {
+            None | Some("stream") => Ok(page),
+            Some(found) => {
+                Err(CoordinatorError::invalid(format!("key {} holds a {found}, not a stream", self.key)))
+            }
+        }
+    }
+
+    /// Returns whether an entry is a dead letter of this group. No other entry is shown or changed.
+    fn owns(&self, message: &StreamMessage) -> bool {
+        is_dead_letter_of(&self.group, &self.key, message)
+    }
+
+    /// Selects `ids`, or all current dead letters if there are none.
+    async fn plan(&self, action: DeadLetterAction, ids: BTreeSet<EntryId>) -> Result<DeadLetterChange> {
+        // Fix the end first, so that messages that fail again are not redriven again.
+        let newest =
+            MessageRange { lowest: EntryId::MIN, highest: EntryId::MAX, newest_first: true, limit: 1 };
+        let end = self.read(newest, None).await?.messages.first().map_or(EntryId::MIN, |message| message.id);
+        Ok(DeadLetterChange {
+            consumer_group: self.group.consumer_group().to_owned(),
+            created_at: self.created_at,
+            key: self.key.clone(),
+            action,
+            last_id: *ids.last().unwrap_or(&end),
+            ids,
+        })
+    }
+
+    /// Counts the selected dead letters. Fails with `NOT_FOUND` if a selected ID is not one.
+    async fn count(&self, change: &DeadLetterChange) -> Result<u64> {
+        let (mut count, mut missing, mut rest) = (0, change.ids.clone(), Some(range_of(change)));
+        while let Some(range) = rest {
+            let selected;
+            (selected, rest) = self.select(range, &change.ids, None).await?;
+            count += selected.len() as u64;
+            for message in selected {
+                missing.remove(&message.id);
+            }
+        }
+        if let Some(id) = missing.first() {
+            let message = format!("group {} has no dead letter {id} in {}", self.group, self.key);
+            return Err(CoordinatorError::new(ErrorCode::NotFound, message));
+        }
+        Ok(count)
+    }
+
+    /// Changes the selected dead letters that still exist, and returns their number.
+    async fn apply(&self, change: &DeadLetterChange, token: MutexToken) -> Result<u64> {
+        let (mut count, mut rest) = (0, Some(range_of(change)));
+        while let Some(range) = rest {
+            let result = self.change_batch(change, range, &token, &mut count).await;
+            rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
+        }
+        Ok(count)
+    }
+
+    fn in_doubt(&self, error: CoordinatorError) -> CoordinatorError {
+        error.with_in_doubt(InDoubt::DeadLetters(self.group.clone()))
+    }
+
+    /// Returns the selected dead letters of the first page of `range`, and the rest of the range.
+    async fn select(
+        &self,
+        range: MessageRange,
+        ids: &BTreeSet<EntryId>,
+        action: Option<DeadLetterAction>,
+    ) -> Result<(Vec<StreamMessage>, Option<MessageRange>)> {
+        if self.data.runtime.shutdown.is_terminating() {
+            return Err(CoordinatorError::terminating());
+        }
+        let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
+        let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
+        messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
+        if ids.is_empty() && self.key != dead_letter_key(&self.group) {
+            let found = messages.len();
+            messages.retain(|message| field(split(message).0, dead_letter::GROUP).is_some());
+            self.skipped.fetch_add((found - messages.len()) as u64, Ordering::Relaxed);
+        }
+        Ok((messages, lowest.map(|lowest| MessageRange { lowest, ..range })))
+    }
+
+    /// Changes one page and returns the rest of the range.
+    async fn change_batch(
+        &self,
+        change: &DeadLetterChange,
+        range: MessageRange,
+        token: &MutexToken,
+        count: &mut u64,
+    ) -> Result<Option<MessageRange>> {
+        // Deleting a group does not take the stream mutex.
+        if load_group(&self.data.catalog, &self.group).await?.created_at != change.created_at {
+            let message = format!("group {} was deleted and created again", self.group);
+            return Err(CoordinatorError::new(ErrorCode::GroupNotFound, message));
+        }
+        let (selected, rest) = self.select(range, &change.ids, Some(change.action)).await?;
+        stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
+        let Changed { ids: done, error } = match change.action {
+            DeadLetterAction::Redrive if !selected.is_empty() => self.append(selected).await?,
+            _ => Changed { ids: selected.iter().map(|message| message.id).collect(), error: None },
+        };
+        // A dead letter is deleted only after Redis has confirmed its copy.
+        if !done.is_empty() {
+            *count += done.len() as u64;
+            // Without the mutex, a scale-in may have deleted the shard that has the copy.
+            stream_lock::renew(&self.data.storage, self.group.stream_prefix(), token).await?;
+            let deleted = self.data.storage.store.delete_messages(&self.key, &done).await;
+            deleted.map_err(failed("delete dead letters with XDEL", &self.key))?;
+        }
+        error.map_or(Ok(rest), Err)
+    }
+
+    /// Publishes the original messages as a producer would now.
+    async fn append(&self, dead_letters: Vec<StreamMessage>) -> Result<Changed> {
+        let prefix = self.group.stream_prefix();
+        let routing = self.data.routing.of_stream(prefix).await?;
+        let mut changed = Changed::default();
+        let mut batches: BTreeMap<u32, ShardBatch> = BTreeMap::new();
+        for dead_letter in dead_letters {
+            let id = dead_letter.id;
+            let Some((shard, message)) = redriven(&self.group, dead_letter, routing.shard_count) else {
+                let error = CoordinatorError::invalid(format!("stream {prefix} has no shards"));
+                return Err(error.with_hint("scale it first"));
+            };
+            if message.iter().filter(|(name, _)| !envelope::is_reserved(name)).count() > MAX_PUBLISH_FIELDS {
+                changed.error.get_or_insert_with(|| too_many_fields(id));
+                continue;
+            }
+            let batch = batches.entry(shard).or_default();
+            batch.ids.push(id);
+            batch.messages.push(message);
+        }
+        let appends: Vec<_> =
+            batches.into_iter().map(|(shard, batch)| self.append_to(shard, routing.layout, batch)).collect();
+        let results: Vec<Changed> =
+            stream::iter(appends).buffered(MAX_CONCURRENT_APPENDS).try_collect().await?;
+        for result in results {
+            changed.ids.extend(result.ids);
+            changed.error = changed.error.or(result.error);
+        }
+        Ok(changed)
+    }
+
+    async fn append_to(&self, shard: u32, layout: Option<ShardLayout>, batch: ShardBatch) -> Result<Changed> {
+        let prefix = self.group.stream_prefix();
+        let failed = failed("append messages with XADD", prefix);
+        let appended = self.data.storage.store.append(prefix, shard, layout, batch.messages).await;
+        let appended = appended.map_err(|error| self.in_doubt(failed(error)))?;
+        let key = shard_key(prefix, shard);
+        let stream = rsc_protocol::shell_quote(prefix);
+        let error = appended.failure.map(|failure| match failure {
+            AppendError::NoStream => {
+                CoordinatorError::new(ErrorCode::NotFound, format!("shard key {key} does not exist"))
+                    .with_hint(format!("run rsc repair shards {stream} --reason TEXT, then redrive again"))
+            }
+            AppendError::Fenced => {
+                let message =
+                    format!("the fence of shard {key} has a newer layout than the stream, or is damaged");
+                CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
+                    .with_hint(format!("wait for the repair in rsc migrations {stream}, then redrive again"))
+            }
+            AppendError::Rejected(error) => failed(error),
+        });
+        Ok(Changed { ids: batch.ids.into_iter().take(appended.count).collect(), error })
+    }
+}
+
+fn too_many_fields(id: EntryId) -> CoordinatorError {
+    let message =
+        format!("dead letter {id} has too many fields: at most {MAX_PUBLISH_FIELDS} can be published");
+    CoordinatorError::invalid(message).with_hint("purge it by its ID")
+}
+
+type Fields = [(Vec<u8>, Vec<u8>)];
+
+fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
+    fields.iter().find(|(found, _)| found == name.as_bytes()).map(|(_, value)| value.as_slice())
+}
+
+/// Splits a dead letter into its header and the original fields, which may reuse the header's names.
+fn split(message: &StreamMessage) -> (&Fields, &Fields) {
+    let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
+    message.fields.split_at(message.fields.iter().take_while(|(name, _)| unseen.remove(&name[..])).count())
+}
+
+/// Returns the index of `key` if it is a shard of the group's stream.
+fn shard_index(group: &GroupKey, key: &[u8]) -> Option<u32> {
+    std::str::from_utf8(key).ok()?.strip_prefix(group.stream_prefix())?.strip_prefix(':')?.parse().ok()
+}
+
+/// Returns the shard and the message to append for a dead letter, or `None` if there are no shards.
+fn redriven(group: &GroupKey, message: StreamMessage, shard_count: u32) -> Option<(u32, NewMessage)> {
+    let (header, original) = split(&message);
+    let source = field(header, dead_letter::STREAM).and_then(|key| shard_index(group, key));
+    let shard = match field(original, envelope::KEY) {
+        Some(key) => shard_of(key, shard_count)?,
+        None => source.unwrap_or(0).checked_rem(shard_count)?,
+    };
+    let header_length = header.len();
+    let mut fields = message.fields;
+    fields.drain(..header_length);
+    fields.retain(|(name, _)| name != envelope::ONLY_GROUP.as_bytes() && name != envelope::EPOCH.as_bytes());
+    fields.push((envelope::ONLY_GROUP.into(), group.consumer_group().into()));
+    Some((shard, fields))
+}

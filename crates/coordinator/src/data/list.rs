@@ -1,0 +1,85 @@
+//! Lists streams from the group index, reading one group's metadata per listed stream.
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_actors::error::Result;
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::index::{IndexEntry, resolve};
+use rsc_protocol::GroupKey;
+use rsc_protocol::streams::{StreamList, StreamSummary};
+use rsc_store::{StoreError, StreamSettings};
+
+use super::DataOperations;
+use super::stream::{MAX_IN_FLIGHT, failed};
+
+impl DataOperations {
+    /// Lists the first `limit` streams whose prefix `include` accepts.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn list_streams(&self, include: impl Fn(&str) -> bool, limit: usize) -> Result<StreamList> {
+        let failed = failed("list the streams", "");
+        let mut settings = self.storage.store.all_stream_settings().await.map_err(&failed)?;
+        settings.retain(|prefix, settings| *settings != StreamSettings::default() && include(prefix));
+        let mut groups: BTreeMap<_, _> = settings.keys().map(|prefix| (prefix.clone(), Vec::new())).collect();
+        let index = self.catalog.index.recent().await.map_err(&failed)?;
+        for entry in index.entries.iter().filter(|entry| entry.key.is_some()) {
+            // Resolve only the entries that can be on this page.
+            let last = groups.keys().next_back().filter(|_| groups.len() > limit).map(String::as_str);
+            let is_wanted = |prefix: &str| last.is_none_or(|last| prefix <= last) && include(prefix);
+            if entry.candidates.iter().any(|group| is_wanted(group.stream_prefix()))
+                && let Some(group) = owner(&self.catalog, entry.candidates.clone()).await.map_err(&failed)?
+                && is_wanted(group.stream_prefix())
+            {
+                groups.entry(group.stream_prefix().to_owned()).or_default().push(group);
+            }
+        }
+        let next = groups.keys().take(limit).next_back().filter(|_| groups.len() > limit).cloned();
+        let summaries = groups.into_iter().take(limit).map(|(prefix, groups)| {
+            let settings = settings.remove(&prefix).unwrap_or_default();
+            summarize(&self.storage, prefix, groups, settings)
+        });
+        let streams = stream::iter(summaries).buffered(MAX_IN_FLIGHT).try_collect().await.map_err(&failed)?;
+        Ok(StreamList { streams, next })
+    }
+}
+
+/// Returns the group of an index entry. Reads it only if it is ambiguous and has no actor here.
+async fn owner(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<GroupKey>, StoreError> {
+    let is_only = candidates.len() == 1;
+    let mut known = candidates.iter().filter(|group| is_only || catalog.registry.is_known_to_exist(group));
+    if let (Some(group), None) = (known.next(), known.next()) {
+        return Ok(Some(group.clone()));
+    }
+    Ok(if let IndexEntry::Group { group, .. } = resolve(&catalog.storage, candidates).await? {
+        Some(group)
+    } else {
+        None
+    })
+}
+
+async fn summarize(
+    storage: &Storage,
+    stream_prefix: String,
+    mut groups: Vec<GroupKey>,
+    settings: StreamSettings,
+) -> Result<StreamSummary, StoreError> {
+    groups.sort();
+    let (mut shard_count, mut ordered) = (None, None);
+    for group in &groups {
+        if let IndexEntry::Group { loaded, .. } = resolve(storage, vec![group.clone()]).await? {
+            (shard_count, ordered) = (Some(loaded.group.shard_count), Some(loaded.group.ordering.is_some()));
+            break;
+        }
+    }
+    Ok(StreamSummary {
+        stream_prefix,
+        shard_count,
+        ordered,
+        consumer_groups: groups.iter().map(|group| group.consumer_group().to_owned()).collect(),
+        retention_window_ms: settings.retention_window_ms,
+        deleting: settings.deletion.is_some(),
+    })
+}

@@ -1,0 +1,116 @@
+//! A stream's stored state, and the helpers that the data operations share.
+
+use std::collections::BTreeMap;
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::{Storage, index};
+use rsc_core::Group;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::{StoreError, StreamSettings};
+
+use crate::stream::groups::{candidates_for_stream, candidates_in};
+use crate::stream::managed_keys::ManagedKeys;
+
+/// Number of shards processed concurrently.
+pub(super) const MAX_IN_FLIGHT: usize = 16;
+
+/// A stream's settings, groups and keys.
+pub(super) struct Stream {
+    pub(super) settings: StreamSettings,
+    /// The metadata of each group by name, or the reason why it is unusable.
+    pub(super) groups: BTreeMap<String, Result<Group>>,
+    pub(super) keys: ManagedKeys,
+}
+
+impl Stream {
+    /// Reads a stream, which may not exist.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`, or a metadata error if an unusable key may belong to another stream.
+    pub(super) async fn load(catalog: &Catalog, prefix: &str) -> Result<Self> {
+        let failed = failed("read a stream", prefix);
+        let settings =
+            catalog.storage.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
+        let keys = candidates_for_stream(catalog, prefix).await.map_err(&failed)?;
+        Self::load_groups(&catalog.storage, prefix, settings, keys).await
+    }
+
+    /// Like [`Self::load`] for a stream with retention, given its entries in an earlier `index`.
+    ///
+    /// The settings name the groups that were created since then.
+    pub(super) async fn reload(catalog: &Catalog, prefix: &str, index: &[Vec<GroupKey>]) -> Result<Self> {
+        let failed = failed("read a stream", prefix);
+        let settings =
+            catalog.storage.store.stream_settings(prefix).await.map_err(&failed)?.unwrap_or_default();
+        let mut keys = candidates_in(catalog, index.to_vec(), prefix);
+        for name in &settings.groups {
+            let key = GroupKey::new(prefix, name).map_err(CoordinatorError::from_validation)?;
+            let is_listed = keys.iter().any(|candidates| candidates.contains(&key));
+            if !is_listed && catalog.storage.store.index_contains(&key).await.map_err(&failed)? {
+                keys.push(vec![key]);
+            }
+        }
+        Self::load_groups(&catalog.storage, prefix, settings, keys).await
+    }
+
+    async fn load_groups(
+        storage: &Storage,
+        prefix: &str,
+        settings: StreamSettings,
+        keys: Vec<Vec<GroupKey>>,
+    ) -> Result<Self> {
+        let failed = failed("read a stream", prefix);
+        let mut groups: BTreeMap<String, Result<Group>> = BTreeMap::new();
+        for candidates in keys {
+            let unambiguous =
+                candidates.first().filter(|key| key.hash_tag().matches(':').count() == 1).cloned();
+            let entry = index::resolve(storage, candidates).await.map_err(&failed)?;
+            report_progress();
+            match (entry.into_group_of(prefix), unambiguous) {
+                (Ok(None), _) => None,
+                (Ok(Some(group)), _) => groups.insert(group.key.consumer_group().to_owned(), Ok(group)),
+                (Err(error), Some(key)) => groups.insert(key.consumer_group().to_owned(), Err(error)),
+                (Err(error), None) => return Err(error),
+            };
+        }
+        let readable: Vec<&Group> = groups.values().flatten().collect();
+        let mut keys = ManagedKeys::load(storage, prefix, &readable).await.map_err(&failed)?;
+        keys.add_groups(groups.keys().chain(&settings.groups).cloned());
+        Ok(Stream { settings, groups, keys })
+    }
+
+    /// Like [`Self::load`], but fails with `STREAM_NOT_FOUND` for an unknown stream.
+    pub(super) async fn load_existing(catalog: &Catalog, prefix: &str) -> Result<Self> {
+        let stream = Self::load(catalog, prefix).await?;
+        stream.exists().then_some(stream).ok_or_else(|| CoordinatorError::no_stream(prefix))
+    }
+
+    /// Returns whether the stream has a group or a setting. Its keys may remain without either.
+    pub(super) fn exists(&self) -> bool {
+        !self.groups.is_empty() || self.settings != StreamSettings::default()
+    }
+
+    pub(super) fn readable_groups(&self) -> impl Iterator<Item = &Group> {
+        self.groups.values().flatten()
+    }
+}
+
+/// Returns a function that logs and wraps a store error, naming the causes an operator can fix.
+pub(super) fn failed(operation: &'static str, name: &str) -> impl Fn(StoreError) -> CoordinatorError {
+    move |error| {
+        let logged = CoordinatorError::store_logged(&error, operation, name);
+        let (cause, hint) = match error.server_error() {
+            Some(error) if error.is_out_of_memory() => {
+                ("Redis is full", "free memory, for example with retention")
+            }
+            Some(error) if error.is_permission_denied() => {
+                ("the Redis user lacks a permission", "compare its ACL with deploy/redis/users.acl")
+            }
+            _ => return logged,
+        };
+        let message = format!("failed to {operation} ({name}): {cause}");
+        CoordinatorError::new(ErrorCode::RedisUnavailable, message).with_hint(hint).with_source(error)
+    }
+}

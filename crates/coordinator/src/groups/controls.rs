@@ -1,0 +1,169 @@
+//! Validates requests to change a group's timing, or to pause, resume or seek it (protocol: "Group
+//! controls").
+
+use std::ops::RangeInclusive;
+
+use rsc_actors::CoordinatorSettings;
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::catalog::Presence;
+use rsc_core::{CommandError, ControlChange, ControlError, ShardSet};
+use rsc_protocol::controls::{
+    CancelSeekRequest, Controls, ControlsResponse, Pause, PauseRequest, ResumeRequest, SeekRequest,
+    SettingsRequest,
+};
+use rsc_protocol::{GroupKey, Timestamp};
+
+use super::{GroupAdmin, seek_plan};
+use crate::admin::validate::{check_reason, check_request};
+use crate::health::blocked;
+
+const MAX_PAUSE_MS: u64 = 365 * 24 * 3_600_000;
+
+/// A request to change a group's controls.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the bodies document the variants")]
+pub enum ControlRequest {
+    Settings(SettingsRequest),
+    Pause(PauseRequest),
+    Resume(ResumeRequest),
+    Seek(SeekRequest),
+    CancelSeek(CancelSeekRequest),
+}
+
+macro_rules! from_body {
+    ($($variant:ident($body:ty)),+) => {
+        $(impl From<$body> for ControlRequest {
+            fn from(body: $body) -> Self {
+                Self::$variant(body)
+            }
+        })+
+    };
+}
+
+from_body!(Settings(SettingsRequest), Pause(PauseRequest), Resume(ResumeRequest));
+from_body!(Seek(SeekRequest), CancelSeek(CancelSeekRequest));
+
+/// A validated change and its effect on the group as it was read.
+pub(crate) struct ControlPlan {
+    pub(crate) change: ControlChange,
+    pub(crate) before: Controls,
+    pub(crate) response: ControlsResponse,
+}
+
+pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlRequest) -> Result<ControlPlan> {
+    use ControlRequest as R;
+    let (R::Settings(SettingsRequest { requested_by, reason, dry_run, .. })
+    | R::Pause(PauseRequest { requested_by, reason, dry_run, .. })
+    | R::Resume(ResumeRequest { requested_by, reason, dry_run, .. })
+    | R::Seek(SeekRequest { requested_by, reason, dry_run, .. })
+    | R::CancelSeek(CancelSeekRequest { requested_by, reason, dry_run })) = &request;
+    check_request(requested_by, reason.as_deref())?;
+    let (dry_run, settings) = (*dry_run, &admin.storage.settings);
+    let (group, now) = match admin.catalog.presence(key).await? {
+        Presence::Healthy(group, now, _) => (*group, now),
+        Presence::Unhealthy(error) => return Err(error),
+        Presence::Absent(_) => return Err(CoordinatorError::not_found(key)),
+    };
+    let mut seekable = group.read_set().to_set();
+    if matches!(request, R::Seek(_)) && group.ordering.is_some() {
+        seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
+    }
+    let mut change = to_change(settings, &group.key, seekable, request, now)?;
+    let mut controls = change.preview(&group, &settings.timing, now)?;
+    let mut impact = None;
+    if let ControlChange::StartSeek(started) = &mut change {
+        let streams = seek_plan::resolve(&admin.storage, key, started).await?;
+        impact = Some(seek_plan::impact(&admin.storage, key, started, &streams).await?);
+        controls.seek = Some(started.clone());
+    }
+    if dry_run {
+        blocked::ensure_writable(&admin.health, std::slice::from_ref(&group)).await?;
+    }
+    let response = ControlsResponse { dry_run, impact, ..response(settings, controls) };
+    Ok(ControlPlan { change, before: group.controls, response })
+}
+
+fn to_change(
+    settings: &CoordinatorSettings,
+    group: &GroupKey,
+    seekable: ShardSet,
+    request: ControlRequest,
+    now: Timestamp,
+) -> Result<ControlChange> {
+    Ok(match request {
+        ControlRequest::Settings(SettingsRequest {
+            member_lease_ttl_ms: lease_ms,
+            rebalance_timeout_ms,
+            reset,
+            ..
+        }) => {
+            if lease_ms.is_none() && rebalance_timeout_ms.is_none() && !reset {
+                let message = "set memberLeaseTtlMs, rebalanceTimeoutMs or reset";
+                return Err(CoordinatorError::invalid(message));
+            }
+            check_limits(settings, lease_ms, rebalance_timeout_ms)?;
+            ControlChange::Timing { lease_ms, rebalance_timeout_ms, reset }
+        }
+        ControlRequest::Pause(PauseRequest { shards, duration_ms, requested_by, reason, .. }) => {
+            check_range("durationMs", duration_ms, 1..=MAX_PAUSE_MS)?;
+            let until = duration_ms.map(|ms| now.plus(ms.cast_signed()));
+            let (shards, resumed) = (selection(shards)?, ShardSet::new());
+            ControlChange::Pause(Pause { shards, resumed, since: now, until, requested_by, reason })
+        }
+        ControlRequest::Resume(request) => ControlChange::Resume(selection(request.shards)?),
+        ControlRequest::Seek(SeekRequest { to, shards, requested_by, reason, .. }) => {
+            check_reason(&requested_by, &reason.unwrap_or_default(), "the cursors are moved")?;
+            let shards = selection(shards)?.unwrap_or_else(|| seekable.clone());
+            let unknown = shards.minus(&seekable);
+            if !unknown.is_empty() {
+                let cause = ControlError::UnknownShards(unknown);
+                return Err(CommandError::Control { group: group.clone(), cause }.into());
+            }
+            ControlChange::StartSeek(seek_plan::unresolved(to, &shards))
+        }
+        ControlRequest::CancelSeek(_) => ControlChange::CancelSeek,
+    })
+}
+
+fn selection(shards: Option<Vec<u32>>) -> Result<Option<ShardSet>> {
+    if shards.as_ref().is_some_and(Vec::is_empty) {
+        return Err(CoordinatorError::invalid("shards is empty").with_hint("omit it to select all shards"));
+    }
+    Ok(shards.map(ShardSet::from_iter))
+}
+
+/// Checks a group's own timing against the coordinator's limits.
+pub(super) fn check_limits(
+    settings: &CoordinatorSettings,
+    lease_ms: Option<u64>,
+    rebalance_timeout_ms: Option<u64>,
+) -> Result<()> {
+    let leases = settings.group_lease_ms.clone();
+    let timeouts = *leases.start()..=settings.max_group_rebalance_timeout_ms;
+    let check = |field, value: Option<u64>, range: RangeInclusive<u64>, max_key| {
+        let key = if value < Some(*range.start()) { "min-group-lease-ttl" } else { max_key };
+        check_range(field, value, range)
+            .map_err(|error| error.with_hint(format!("the limit is coordination.{key} in the configuration")))
+    };
+    check("memberLeaseTtlMs", lease_ms, leases, "max-group-lease-ttl")?;
+    check("rebalanceTimeoutMs", rebalance_timeout_ms, timeouts, "max-group-rebalance-timeout")
+}
+
+fn check_range(field: &str, value: Option<u64>, range: RangeInclusive<u64>) -> Result<()> {
+    let Some(value) = value.filter(|value| !range.contains(value)) else { return Ok(()) };
+    let (min, max) = range.into_inner();
+    let (bound, limit) = if value < min { ("least", min) } else { ("most", max) };
+    Err(CoordinatorError::invalid(format!("{field} must be at {bound} {limit}, but is {value}")))
+}
+
+pub(crate) fn response(settings: &CoordinatorSettings, controls: Controls) -> ControlsResponse {
+    let timing = settings.timing.with_controls(&controls);
+    ControlsResponse {
+        dry_run: false,
+        member_lease_ttl_ms: timing.member_lease_ttl_ms,
+        rebalance_timeout_ms: timing.rebalance_timeout_ms,
+        heartbeat_interval_ms: timing.heartbeat_interval_ms,
+        controls,
+        impact: None,
+    }
+}

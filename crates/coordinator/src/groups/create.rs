@@ -1,0 +1,404 @@
+//! Creates streams and groups (protocol: "Group lifecycle").
+//!
+//! Creation reserves each metadata key, provisions the shard streams and then activates the groups.
+//! It is rolled back on failure. All groups of a stream must have the same shard count, so it runs
+//! under the stream mutex.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rsc_actors::Request;
+use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::index::{IndexEntry, resolve};
+use rsc_actors::storage::provision::{denied, provision};
+use rsc_actors::storage::{Storage, seek};
+use rsc_core::resharding::next_epoch;
+use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
+use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
+use rsc_protocol::controls::{Controls, Position};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::{MutexToken, ReadResult, StoreError, StreamSettings};
+
+use super::controls::check_limits;
+use super::reserve::{self, Reservation, Template};
+use super::{GroupAdmin, seek_plan};
+use crate::admin::validate::check_request;
+use crate::metrics;
+use crate::stream::groups::candidates_for_stream;
+use crate::stream::layouts;
+use crate::stream::stream_lock::{self, MutexKeepAlive};
+
+/// Bounds the work of one request: each group is reserved and provisioned separately.
+const MAX_GROUPS_PER_REQUEST: usize = 100;
+
+fn check_shard_count(storage: &Storage, requested: Option<i64>) -> Result<Option<u32>> {
+    let Some(requested) = requested else { return Ok(None) };
+    let max = storage.settings.max_shard_count;
+    match u32::try_from(requested) {
+        Ok(count) if (1..=max).contains(&count) => Ok(Some(count)),
+        _ => Err(CoordinatorError::invalid(format!(
+            "initialShardCount is {requested}: 1 to {max} are allowed"
+        ))),
+    }
+}
+
+fn own_timing(storage: &Storage, lease_ms: Option<u64>, timeout_ms: Option<u64>) -> Result<Controls> {
+    check_limits(&storage.settings, lease_ms, timeout_ms)?;
+    let controls =
+        Controls { member_lease_ttl_ms: lease_ms, rebalance_timeout_ms: timeout_ms, ..Controls::default() };
+    check_timing(&controls, &storage.settings.timing).map_err(CoordinatorError::from_validation)?;
+    Ok(controls)
+}
+
+/// A validated creation request.
+#[derive(Debug)]
+pub(crate) struct CreatePlan {
+    prefix: String,
+    groups: Vec<GroupKey>,
+    shard_count: Option<u32>,
+    ordered: Option<bool>,
+    timing: Controls,
+    start_position: Option<Position>,
+    /// The stream must not exist yet.
+    new_stream: bool,
+    requested_by: String,
+    reason: Option<String>,
+}
+
+impl CreatePlan {
+    /// Validates a request to create a stream and its initial groups.
+    pub(crate) fn stream(storage: &Storage, prefix: &str, request: CreateStreamRequest) -> Result<Self> {
+        check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
+        check_request(&request.requested_by, request.reason.as_deref())?;
+        let shard_count = check_shard_count(storage, request.initial_shard_count)?;
+        let names = request.consumer_groups.unwrap_or_else(|| vec![prefix.to_owned()]);
+        if names.is_empty() {
+            let hint = "name at least one group, or omit the field to create one named after the stream";
+            return Err(CoordinatorError::invalid("consumerGroups is empty").with_hint(hint));
+        }
+        if names.len() > MAX_GROUPS_PER_REQUEST {
+            let requested = names.len();
+            return Err(CoordinatorError::invalid(format!(
+                "consumerGroups names {requested} groups: at most {MAX_GROUPS_PER_REQUEST} are allowed in one request"
+            )));
+        }
+        let mut seen = BTreeSet::new();
+        let mut groups = Vec::with_capacity(names.len());
+        for name in names {
+            let group = GroupKey::new(prefix, name.as_str()).map_err(CoordinatorError::from_validation)?;
+            group.check_addressable().map_err(CoordinatorError::from_validation)?;
+            if !seen.insert(name.clone()) {
+                return Err(CoordinatorError::invalid(format!("consumerGroups names {name} twice")));
+            }
+            groups.push(group);
+        }
+        Ok(CreatePlan {
+            prefix: prefix.to_owned(),
+            groups,
+            shard_count,
+            ordered: request.ordered,
+            timing: own_timing(storage, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
+            start_position: request.start_position,
+            new_stream: true,
+            requested_by: request.requested_by,
+            reason: request.reason,
+        })
+    }
+
+    /// Validates a request to create one group.
+    pub(crate) fn group(storage: &Storage, group: &GroupKey, request: CreateGroupRequest) -> Result<Self> {
+        group.check_addressable().map_err(CoordinatorError::from_validation)?;
+        check_request(&request.requested_by, request.reason.as_deref())?;
+        let shard_count = check_shard_count(storage, request.initial_shard_count)?;
+        Ok(CreatePlan {
+            prefix: group.stream_prefix().to_owned(),
+            groups: vec![group.clone()],
+            shard_count,
+            ordered: request.ordered,
+            timing: own_timing(storage, request.member_lease_ttl_ms, request.rebalance_timeout_ms)?,
+            start_position: request.start_position,
+            new_stream: false,
+            requested_by: request.requested_by,
+            reason: request.reason,
+        })
+    }
+}
+
+/// Executes `plan` in a task that continues if the caller disconnects.
+pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Vec<Group>> {
+    let task_admin = Arc::clone(admin);
+    admin
+        .tasks
+        .run_detached(InDoubt::creation(&plan.groups), async move {
+            let result = lock_and_create(&task_admin, &plan).await;
+            let CreatePlan { prefix, requested_by, reason, .. } = &plan;
+            metrics::admin_operation("create", &result);
+            match &result {
+                Ok(groups) => {
+                    let names: Vec<String> = groups.iter().map(|group| group.key.to_string()).collect();
+                    let shards = groups.first().map_or(0, |group| group.shard_count);
+                    tracing::info!(groups = ?names, shards, requested_by, reason, "created");
+                }
+                Err(error) => error.log_admin_failure("create", prefix, requested_by),
+            }
+            result
+        })
+        .await
+}
+
+pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
+    CreateStreamResponse {
+        ordered: groups.iter().any(|group| group.ordering.is_some()),
+        stream_prefix: prefix.to_owned(),
+        shard_count: groups.first().map_or(0, |group| group.shard_count),
+        metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
+        consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
+        warnings,
+    }
+}
+
+pub(crate) fn group_response(groups: &[Group], warnings: Vec<String>) -> Result<GroupResponse> {
+    let group = groups.first().ok_or_else(CoordinatorError::internal)?;
+    Ok(GroupResponse { warnings, ..group.response() })
+}
+
+async fn lock_and_create(admin: &GroupAdmin, plan: &CreatePlan) -> Result<Vec<Group>> {
+    let token = admin.locks.lock(&plan.prefix).await?;
+    let result = create_locked(admin, plan, &token).await;
+    admin.locks.unlock(&plan.prefix, token).await;
+    result
+}
+
+async fn create_locked(
+    admin: &GroupAdmin,
+    plan: &CreatePlan,
+    stream_token: &MutexToken,
+) -> Result<Vec<Group>> {
+    let failed = |error| CoordinatorError::store_logged(&error, "access a stream's settings", &plan.prefix);
+    let settings = match admin.storage.store.stream_settings(&plan.prefix).await {
+        Ok(settings) => settings.unwrap_or_default(),
+        // Retention and deletion cannot run either while the key is inaccessible.
+        Err(StoreError::Rejected(error)) if error.is_permission_denied() || error.code == "WRONGTYPE" => {
+            StreamSettings::default()
+        }
+        Err(error) => return Err(failed(error)),
+    };
+    if settings.deletion.is_some() {
+        return Err(CoordinatorError::deleting(&plan.prefix));
+    }
+    let others = existing_groups(&admin.catalog, plan).await?;
+    let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
+    let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
+    let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
+    let mut controls = plan.timing.clone();
+    if let (Some(position), Some(group)) = (plan.start_position, plan.groups.first()) {
+        let replaying = ordering.iter().flat_map(|ordering| ordering.replaying.iter());
+        let shards: ShardSet = (0..shard_count).chain(replaying).collect();
+        let start = controls.seek.insert(seek_plan::unresolved(position, &shards));
+        let streams = seek_plan::resolve(&admin.storage, group, start).await?;
+        for group in &plan.groups {
+            check_no_read_position(&admin.storage, group, &streams).await?;
+            report_progress();
+        }
+    }
+    if settings.retention_window_ms.is_some() {
+        // A running retention pass has already read the index, and finds the new groups here.
+        let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
+        let groups = keys.map(|key| key.consumer_group().to_owned()).collect();
+        let settings = StreamSettings { groups, ..settings };
+        stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await?;
+        admin.storage.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
+    }
+    let template = Template { shard_count, controls, ordering };
+    let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
+    for group in &plan.groups {
+        // The shard count is valid only while the stream mutex is still held.
+        let result = match stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await {
+            Ok(()) => reserve::reserve(admin, group, &template, &others).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(reservation) => reservations.push(reservation),
+            Err(error) => return Err(reserve::roll_back(admin, reservations, error).await),
+        }
+    }
+    let mutexes = MutexKeepAlive {
+        stream: (&plan.prefix, stream_token),
+        groups: reservations
+            .iter()
+            .map(|reservation| (reservation.group.key.clone(), reservation.token.clone()))
+            .collect(),
+    };
+    let provisioned = mutexes.run(&admin.storage, provision_all(&admin.storage, &reservations)).await;
+    if let Err(error) = provisioned {
+        return Err(reserve::roll_back(admin, reservations, error).await);
+    }
+    let mut created = Vec::with_capacity(reservations.len());
+    let mut failed = None;
+    for reservation in reservations {
+        // No rollback from here on: the streams exist, so the group actor can finish the creation.
+        match reserve::activate(admin, reservation).await {
+            Ok(group) => created.push(group),
+            Err(error) => failed = Some(error),
+        }
+    }
+    for group in &created {
+        move_to_start_position(admin, group).await;
+    }
+    match failed {
+        None => Ok(created),
+        // Some of the other groups may have been created.
+        Some(error) if plan.groups.len() > 1 => Err(error.with_in_doubt(InDoubt::creation(&plan.groups))),
+        Some(error) => Err(error),
+    }
+}
+
+/// Returns the state of a new group whose stream is ordered (protocol: "Ordered streams").
+async fn initial_ordering(
+    storage: &Storage,
+    plan: &CreatePlan,
+    others: &[Group],
+    shard_count: u32,
+) -> Result<Option<KeyOrder>> {
+    let prefix = &plan.prefix;
+    let existing = others.iter().filter_map(|group| group.ordering.as_ref()).max_by_key(|it| it.layout.epoch);
+    let is_ordered = if others.is_empty() { plan.ordered.unwrap_or(true) } else { existing.is_some() };
+    if plan.ordered.is_some_and(|ordered| ordered != is_ordered) {
+        let (mode, requested) = if is_ordered { ("ordered", "unordered") } else { ("unordered", "ordered") };
+        let message = format!("cannot add an {requested} group to stream {prefix}, which is {mode}");
+        return Err(CoordinatorError::invalid(message).with_hint("omit ordered to use the stream's mode"));
+    }
+    if !is_ordered {
+        return Ok(None);
+    }
+    let (layout, first_epoch) = match existing {
+        Some(existing) => (existing.layout, others.iter().map(Group::watermark_floor).min().unwrap_or(0)),
+        None => {
+            let fences = storage.store.fences(prefix, &ShardSet::from(0..shard_count), None, None).await;
+            let fences = fences.map_err(|cause| match plan.groups.first() {
+                Some(group) if cause.is_permission_denied() => {
+                    denied(storage, group, "XGROUP CREATE or HGETALL").with_source(cause)
+                }
+                _ => CoordinatorError::store_logged(&cause, "read a fence", prefix),
+            })?;
+            let epoch = next_epoch(&[], &fences, storage.redis_time(prefix).await?);
+            // Fences that outlived the stream's groups still order its messages.
+            let has_history = fences.values().any(|fence| fence.layout.is_some());
+            let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };
+            (layout, if has_history { 0 } else { epoch })
+        }
+    };
+    let replaying = layouts::replayable_shards(storage, prefix, others, shard_count).await?;
+    Ok(Some(KeyOrder { watermark: first_epoch, first_epoch, replaying, ..KeyOrder::starting_at(layout) }))
+}
+
+/// Rejects a start position that would move the cursor of an existing Redis consumer group.
+///
+/// A creation that was rolled back leaves consumer groups at ID 0, which must not block its retry.
+/// Those have a backlog of their own only if a tombstone shows that the group has existed.
+async fn check_no_read_position(storage: &Storage, group: &GroupKey, streams: &seek::Streams) -> Result<()> {
+    let failed = |error| CoordinatorError::store_logged(&error, "create a group", &group.hash_tag());
+    let was_deleted = matches!(
+        storage.store.read(group).await.map_err(failed)?,
+        ReadResult::Missing { tombstone: Some(tombstone), .. } if tombstone.belongs_to(group)
+    );
+    let (prefix, name) = (group.stream_prefix(), group.consumer_group());
+    for (shard, stream) in streams {
+        let existing = stream.groups.iter().find(|view| view.consumer_group == name);
+        if existing.is_some_and(|view| view.cursor > EntryId::MIN || (was_deleted && stream.length > 0)) {
+            let key = shard_key(prefix, *shard);
+            let message =
+                format!("startPosition is not allowed: Redis already has consumer group {name} on {key}");
+            return Err(CoordinatorError::invalid(message)
+                .with_hint("create the group without a start position, then use rsc seek"));
+        }
+    }
+    Ok(())
+}
+
+/// Moves a new group's cursors before the response. If this fails, its actor does it.
+async fn move_to_start_position(admin: &GroupAdmin, group: &Group) {
+    if let Some(start) = group.ready_seek()
+        && let Ok(Some(moved)) = seek::advance(&admin.storage, &group.key, start.clone()).await
+    {
+        let _ = admin.actors.submit(&group.key, Request::Command(Command::Control(Box::new(moved)))).await;
+    } else if group.controls.seek.is_some() {
+        admin.catalog.registry.request_tick(&group.key);
+    }
+}
+
+async fn provision_all(storage: &Storage, reservations: &[Reservation]) -> Result<()> {
+    for (position, Reservation { group, .. }) in reservations.iter().enumerate() {
+        // The groups share their shards, so the first one raises all fences.
+        let layout = group.layout().filter(|_| position == 0);
+        provision(storage, &group.key, &group.read_set().to_set(), layout).await?;
+        report_progress();
+    }
+    Ok(())
+}
+
+/// Returns the stream's existing groups, which all have the same shard count.
+///
+/// Fails if an existing group prevents the creation.
+async fn existing_groups(catalog: &Catalog, plan: &CreatePlan) -> Result<Vec<Group>> {
+    let mut existing: Vec<Group> = Vec::new();
+    let failed = |error| CoordinatorError::store_logged(&error, "read a stream's groups", &plan.prefix);
+    for candidates in candidates_for_stream(catalog, &plan.prefix).await.map_err(failed)? {
+        let is_requested = candidates.iter().any(|group| plan.groups.contains(group));
+        let entry = resolve(&catalog.storage, candidates).await.map_err(failed)?;
+        report_progress();
+        // Reserving the key reports the problem.
+        if is_requested && matches!(entry, IndexEntry::Missing { .. } | IndexEntry::Corrupt { .. }) {
+            continue;
+        }
+        let Some(group) = entry.into_group_of(&plan.prefix)? else { continue };
+        check_compatible(plan, &group)?;
+        if existing.first().is_some_and(|first| first.shard_count != group.shard_count) {
+            let message = format!(
+                "the groups of stream {} have different shard counts and are being repaired",
+                plan.prefix
+            );
+            return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message).with_retry_hint());
+        }
+        existing.push(group);
+    }
+    Ok(existing)
+}
+
+/// Fails if `existing` conflicts with `plan`.
+fn check_compatible(plan: &CreatePlan, existing: &Group) -> Result<()> {
+    let group = &existing.key;
+    if plan.new_stream {
+        let message = format!("stream {} already exists with group {group}", plan.prefix);
+        return Err(CoordinatorError::new(ErrorCode::StreamPrefixAlreadyExists, message));
+    }
+    if plan.groups.contains(group) {
+        return Err(CoordinatorError::already_exists(group));
+    }
+    if let Some(migration) = &existing.active_resharding_id {
+        let message = format!("migration {migration} of stream {} is running", plan.prefix);
+        return Err(CoordinatorError::new(ErrorCode::ActiveMigrationExists, message)
+            .with_hint("wait for it to finish"));
+    }
+    if existing.metadata_correction.is_some() {
+        return Err(CoordinatorError::in_correction(group));
+    }
+    if let Some(requested) = plan.shard_count
+        && requested != existing.shard_count
+    {
+        let message = format!(
+            "stream {} has {}, but initialShardCount is {requested}",
+            plan.prefix,
+            rsc_protocol::pluralize(existing.shard_count, "shard")
+        );
+        return Err(CoordinatorError::new(ErrorCode::ShardCountMismatch, message)
+            .with_hint("omit initialShardCount to use the stream's count"));
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! Admin operations on groups (protocol: "Group lifecycle", "Group controls").
+
+pub(crate) mod controls;
+mod create;
+mod reserve;
+mod seek_plan;
+mod skip_wait;
+
+use std::sync::Arc;
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::{Actors, Reply, Request, Response};
+use rsc_core::Command;
+use rsc_protocol::admin::{
+    CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
+    EvictResponse, GroupResponse,
+};
+use rsc_protocol::controls::{Controls, ControlsResponse};
+use rsc_protocol::ordering::{SkipWaitRequest, SkipWaitResponse};
+use rsc_protocol::{GroupKey, ShardRef};
+
+use self::controls::{ControlPlan, ControlRequest};
+use self::create::CreatePlan;
+use crate::admin::task::AdminTasks;
+use crate::admin::validate::check_reason;
+use crate::admin::warnings;
+use crate::health::Health;
+use crate::lag::sampler::Sampler;
+use crate::query::streams::StreamReader;
+use crate::stream::groups::load_group;
+use crate::stream::stream_lock::StreamLocks;
+
+/// Creates, changes and deletes groups.
+pub struct GroupAdmin {
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) actors: Actors,
+    pub(crate) locks: StreamLocks,
+    pub(crate) tasks: AdminTasks,
+    pub(crate) health: Arc<Health>,
+    pub(crate) reader: Arc<StreamReader>,
+    pub(crate) sampler: Arc<Sampler>,
+}
+
+impl GroupAdmin {
+    /// Creates a stream and its initial groups.
+    ///
+    /// # Errors
+    /// See protocol: "HTTP API". No group was created unless the error is in doubt.
+    pub async fn create_stream(
+        self: &Arc<Self>,
+        stream_prefix: &str,
+        request: CreateStreamRequest,
+    ) -> Result<CreateStreamResponse> {
+        let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
+        let groups = create::create(self, plan).await?;
+        Ok(create::stream_response(
+            stream_prefix,
+            &groups,
+            warnings::of_creation(&self.storage, &groups).await,
+        ))
+    }
+
+    /// Creates a group, and its stream if this is the stream's first group.
+    ///
+    /// # Errors
+    /// See protocol: "HTTP API". The group was not created unless the error is in doubt.
+    pub async fn create(
+        self: &Arc<Self>,
+        group: &GroupKey,
+        request: CreateGroupRequest,
+    ) -> Result<GroupResponse> {
+        let plan = CreatePlan::group(&self.storage, group, request)?;
+        let groups = create::create(self, plan).await?;
+        create::group_response(&groups, warnings::of_creation(&self.storage, &groups).await)
+    }
+
+    /// Deletes a group and returns its final state.
+    ///
+    /// # Errors
+    /// `GROUP_HAS_ACTIVE_MEMBERS` or `GROUP_METADATA_CORRUPT` unless forced. See also protocol:
+    /// "HTTP API".
+    pub async fn delete(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
+        check_reason(&request.requested_by, &request.reason, "the group is deleted")?;
+        match self.submit_admin(group, Request::Delete(request)).await? {
+            Response::Deleted(mut response) => {
+                self.sampler.forget(group);
+                response
+                    .warnings
+                    .extend(warnings::of_deletion(&self.storage, group, response.shard_count).await);
+                Ok(*response)
+            }
+            _ => Err(CoordinatorError::internal()),
+        }
+    }
+
+    /// Fences a member. Its shards stay on hold until its lease would have expired.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` for an unknown member, or `METADATA_SYNC_IN_PROGRESS`. See also protocol: "HTTP
+    /// API".
+    pub async fn evict(
+        &self,
+        group: &GroupKey,
+        member_id: &str,
+        request: EvictRequest,
+    ) -> Result<EvictResponse> {
+        check_reason(&request.requested_by, &request.reason, "the member is evicted")?;
+        let command = Command::Evict { member_id: member_id.to_owned() };
+        match self.submit_admin(group, Request::Command(command)).await? {
+            Response::Evicted(evicted) => Ok(EvictResponse {
+                stream_prefix: group.stream_prefix().to_owned(),
+                consumer_group: group.consumer_group().to_owned(),
+                member_id: member_id.to_owned(),
+                previous_state: evicted.previous_state,
+                state: evicted.state,
+                held_shards: evicted.held.iter().map(|shard_index| ShardRef { shard_index }).collect(),
+                remaining_members: Some(evicted.remaining_members),
+            }),
+            _ => Err(CoordinatorError::internal()),
+        }
+    }
+
+    /// Returns a group's controls and the timing that results from them.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata).
+    pub async fn controls(&self, group: &GroupKey) -> Result<ControlsResponse> {
+        Ok(controls::response(&self.storage.settings, load_group(&self.catalog, group).await?.controls))
+    }
+
+    /// Changes a group's timing, pauses or seek (protocol: "Group controls"). Returns the former
+    /// controls and the result. A seek continues in the background.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`, `NOT_FOUND` for a shard, `SEEK_IN_PROGRESS`, `ACTIVE_MIGRATION_EXISTS` or
+    /// `METADATA_SYNC_IN_PROGRESS`. Nothing has changed unless the error is in doubt.
+    pub async fn control(
+        &self,
+        group: &GroupKey,
+        request: ControlRequest,
+    ) -> Result<(Controls, ControlsResponse)> {
+        let ControlPlan { change, before, response } = controls::plan(self, group, request).await?;
+        if !response.dry_run {
+            self.submit_admin(group, Request::Command(Command::Control(Box::new(change)))).await?;
+        }
+        Ok((before, response))
+    }
+
+    /// Gives up key order for the oldest resize that a group is waiting for.
+    ///
+    /// # Errors
+    /// `INVALID_REQUEST`, `GROUP_NOT_WAITING` or `METADATA_SYNC_IN_PROGRESS`, and those of
+    /// [`StreamReader::ordering`]. Nothing has changed unless the error is in doubt.
+    pub async fn skip_wait(&self, group: &GroupKey, request: SkipWaitRequest) -> Result<SkipWaitResponse> {
+        let (raise, response) = skip_wait::plan(self, group, &request).await?;
+        if !request.dry_run {
+            self.submit_admin(group, Request::Command(Command::RaiseWatermark(raise))).await?;
+        }
+        Ok(response)
+    }
+
+    /// Submits an admin request to the group actor. After a timeout the request may still be
+    /// applied.
+    async fn submit_admin(&self, group: &GroupKey, request: Request) -> Reply {
+        let in_doubt = request.in_doubt(group);
+        let reply = self.actors.submit(group, request);
+        tokio::time::timeout(self.storage.settings.admin_idle_timeout(), reply)
+            .await
+            .unwrap_or_else(|_| Err(CoordinatorError::store_timeout().with_in_doubt(in_doubt)))
+    }
+}

@@ -1,0 +1,339 @@
+//! Reserves a new group's metadata key, then activates the group or rolls the reservation back.
+
+use std::time::Instant;
+
+use rsc_actors::MAX_UNKNOWN_OUTCOME_RETRIES;
+use rsc_actors::error::{CoordinatorError, Corruption, InDoubt, Result};
+use rsc_actors::runtime::backoff::Backoff;
+use rsc_actors::runtime::time::millis;
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::storage::{Storage, index};
+use rsc_core::{Group, LoadError, Loaded, StoreVersion, Tombstone, lifecycle};
+use rsc_protocol::controls::Controls;
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::{MutexToken, ReadResult, StoreError, WriteOutcome};
+
+use super::GroupAdmin;
+use crate::metrics;
+use crate::stream::stream_lock::StreamLocks;
+use crate::stream::unlock::HeldMutex;
+
+/// A newly written group whose mutex is still held, so members cannot join before its streams
+/// exist.
+#[derive(Debug)]
+pub(crate) struct Reservation {
+    pub(crate) group: Group,
+    pub(crate) token: MutexToken,
+    version: StoreVersion,
+    /// Redis time when the key was reserved.
+    now: Timestamp,
+    /// The tombstone of an earlier group with the same key.
+    tombstone: Option<Tombstone>,
+}
+
+/// Reservation attempts that got no reply. Any of them may have succeeded.
+#[derive(Default)]
+struct UnconfirmedAttempts {
+    tokens: Vec<MutexToken>,
+    /// A later read found the metadata written by one of the attempts.
+    one_succeeded: bool,
+}
+
+/// The initial values of the groups that one request creates.
+pub(crate) struct Template {
+    pub(crate) shard_count: u32,
+    pub(crate) controls: Controls,
+    pub(crate) ordering: Option<rsc_core::KeyOrder>,
+}
+
+/// Reserves the metadata key of a group that does not exist yet. `others` are the stream's groups.
+pub(crate) async fn reserve(
+    admin: &GroupAdmin,
+    group: &GroupKey,
+    template: &Template,
+    others: &[Group],
+) -> Result<Reservation> {
+    let mut unconfirmed = UnconfirmedAttempts::default();
+    let result = try_reserve(admin, group, template, others, &mut unconfirmed).await;
+    if result.is_err() && !unconfirmed.tokens.is_empty() {
+        for token in unconfirmed.tokens {
+            unlock_group(&admin.locks, group, token).await;
+        }
+        // Index the group only if its metadata is known to exist: an index entry without metadata
+        // is reported as data loss. Otherwise the actor checks once Redis is back.
+        if unconfirmed.one_succeeded
+            && let Err(error) = admin.storage.store.index_add(group).await
+        {
+            tracing::debug!(%group, %error, "failed to index group; the supervisor will retry");
+        }
+        admin.actors.defer_creation(group);
+        return result.map_err(|error| error.with_in_doubt(InDoubt::GroupCreation(group.clone())));
+    }
+    if result.is_ok() {
+        report_progress();
+    }
+    result
+}
+
+async fn try_reserve(
+    admin: &GroupAdmin,
+    group: &GroupKey,
+    template: &Template,
+    others: &[Group],
+    unconfirmed: &mut UnconfirmedAttempts,
+) -> Result<Reservation> {
+    let deadline = Instant::now() + admin.storage.settings.mutex_acquire_timeout;
+    let metadata_token = uuid::Uuid::new_v4().simple().to_string();
+    let mut backoff = Backoff::new();
+    let mut unknown_outcomes = 0;
+    let mut tombstone_read = None;
+    loop {
+        // Use a new token per attempt, so a delayed attempt cannot be mistaken for a later one.
+        let token = MutexToken::generate(&admin.storage.settings.instance_id);
+        let (now, tombstone) = match inspect_key(&admin.catalog, group, &metadata_token).await? {
+            KeyState::Free { now, tombstone } => (now, tombstone),
+            // An unconfirmed attempt succeeded. It is usable only if it still holds the mutex.
+            KeyState::Ours { now, loaded } => {
+                unconfirmed.one_succeeded = true;
+                let Some(token) = renew_held_token(&admin.storage, group, &unconfirmed.tokens).await else {
+                    return Err(CoordinatorError::busy(group));
+                };
+                let (group, version) = (loaded.group, loaded.store_version);
+                return add_to_index(
+                    admin,
+                    Reservation { group, token, version, now, tombstone: tombstone_read },
+                )
+                .await;
+            }
+        };
+        tombstone_read.clone_from(&tombstone);
+        let timing = &admin.storage.settings.timing;
+        // A group lost with all Redis data has no tombstone, but its members may still be reading.
+        let lost_group =
+            admin.storage.trackers.orphaned_leases.remaining(group).filter(|_| tombstone.is_none()).map(
+                |remaining| Tombstone { reading_until: now.plus(millis(remaining)), ..Tombstone::default() },
+            );
+        let former = tombstone.as_ref().or(lost_group.as_ref());
+        let creation = lifecycle::create_in_stream(
+            group,
+            template.shard_count,
+            now,
+            &metadata_token,
+            former,
+            timing,
+            others,
+        )
+        .with(template.controls.clone(), template.ordering.clone());
+        match admin.storage.store.create(group, &token, tombstone.as_ref(), &creation.write).await {
+            WriteOutcome::Applied(version) => {
+                return add_to_index(
+                    admin,
+                    Reservation { group: creation.group, token, version, now, tombstone },
+                )
+                .await;
+            }
+            // The key was created or locked concurrently, or the tombstone expired. Read it again.
+            WriteOutcome::Conflict(conflict) => {
+                tracing::debug!(%group, ?conflict, "conflict reserving metadata key");
+                if !backoff.wait(deadline).await {
+                    return Err(CoordinatorError::busy(group));
+                }
+            }
+            WriteOutcome::Unknown(error) => {
+                unknown_outcomes += 1;
+                unconfirmed.tokens.push(token);
+                tracing::warn!(%group, %error, "outcome of group creation unknown; reloading");
+                if unknown_outcomes > MAX_UNKNOWN_OUTCOME_RETRIES {
+                    return Err(CoordinatorError::store(&error));
+                }
+            }
+            WriteOutcome::NotApplied(error) => return Err(store_error(group, &error)),
+        }
+    }
+}
+
+/// Renews the mutex and returns the token that holds it, if that is one of `tokens`.
+async fn renew_held_token(storage: &Storage, group: &GroupKey, tokens: &[MutexToken]) -> Option<MutexToken> {
+    for token in tokens.iter().rev() {
+        if matches!(storage.store.extend_lock(group, token).await, Ok(true)) {
+            return Some(token.clone());
+        }
+    }
+    None
+}
+
+fn store_error(group: &GroupKey, error: &StoreError) -> CoordinatorError {
+    CoordinatorError::store_logged(error, "create a group", &group.hash_tag())
+}
+
+/// The state of the metadata key of a group being created.
+enum KeyState {
+    Free {
+        now: Timestamp,
+        tombstone: Option<Tombstone>,
+    },
+    /// The key was written by an earlier attempt of this creation.
+    Ours {
+        now: Timestamp,
+        loaded: Box<Loaded>,
+    },
+}
+
+async fn inspect_key(catalog: &Catalog, group: &GroupKey, own_token: &str) -> Result<KeyState> {
+    match catalog.storage.store.read(group).await.map_err(|error| store_error(group, &error))? {
+        ReadResult::Missing { now, tombstone } => {
+            let was_deleted = tombstone.as_ref().is_some_and(|tombstone| tombstone.belongs_to(group));
+            if !was_deleted
+                && catalog.should_exist(group).await.map_err(|error| store_error(group, &error))?
+            {
+                return Err(CoordinatorError::missing(group));
+            }
+            Ok(KeyState::Free { now, tombstone })
+        }
+        ReadResult::WrongType { found, .. } => {
+            Err(CoordinatorError::corrupt(group, Corruption::WrongType(found)))
+        }
+        ReadResult::Metadata { now, fields, .. } => {
+            match rsc_core::load(group, &fields, &catalog.storage.settings.timing) {
+                Ok(loaded)
+                    if loaded.group.metadata_token == own_token && loaded.group.provisioning_pending =>
+                {
+                    Ok(KeyState::Ours { now, loaded: Box::new(loaded) })
+                }
+                Ok(_) => Err(CoordinatorError::already_exists(group)),
+                Err(LoadError::Collision { stream_prefix, consumer_group }) => {
+                    let message = format!(
+                        "group {group} would have the same Redis key as group {consumer_group} of stream {stream_prefix}"
+                    );
+                    Err(CoordinatorError::new(ErrorCode::GroupKeyCollision, message)
+                        .with_hint("choose another name"))
+                }
+                Err(error) => Err(CoordinatorError::corrupt(group, error.into())),
+            }
+        }
+    }
+}
+
+async fn add_to_index(admin: &GroupAdmin, reservation: Reservation) -> Result<Reservation> {
+    match admin.storage.store.index_add(&reservation.group.key).await {
+        Ok(()) => Ok(reservation),
+        Err(error) => {
+            let error = store_error(&reservation.group.key, &error);
+            Err(roll_back(admin, vec![reservation], error).await)
+        }
+    }
+}
+
+/// Rolls back reservations, newest first, and returns `cause`.
+///
+/// A reservation that cannot be rolled back is completed by the group actor instead. The error is
+/// then marked as in doubt.
+pub(crate) async fn roll_back(
+    admin: &GroupAdmin,
+    reservations: Vec<Reservation>,
+    cause: CoordinatorError,
+) -> CoordinatorError {
+    let mut remaining = Vec::new();
+    for reservation in reservations.into_iter().rev() {
+        if !try_roll_back(&admin.storage, &reservation).await {
+            let key = reservation.group.key;
+            unlock_group(&admin.locks, &key, reservation.token).await;
+            admin.actors.defer_creation(&key);
+            remaining.push(key);
+        }
+    }
+    let in_doubt = cause.in_doubt().cloned().or_else(|| InDoubt::creation(&remaining));
+    cause.with_in_doubt(in_doubt)
+}
+
+/// Returns `true` if the reservation was definitely removed.
+async fn try_roll_back(storage: &Storage, reservation: &Reservation) -> bool {
+    let group = &reservation.group.key;
+    // Restore the tombstone, with counters at least as high as this group's.
+    let tombstone = reservation.tombstone.as_ref().and_then(|_| {
+        lifecycle::delete(&reservation.group, &reservation.version, reservation.now, true).ok()
+    });
+    let store = &storage.store;
+    let is_deleted = match store
+        .delete(group, &reservation.token, Some(&reservation.version), tombstone.as_ref())
+        .await
+    {
+        WriteOutcome::Applied(_) => true,
+        WriteOutcome::Conflict(conflict) => {
+            tracing::warn!(%group, ?conflict, "failed to roll back group creation; it will be completed");
+            false
+        }
+        // The reservation is not retried, so a missing key proves that the deletion succeeded.
+        WriteOutcome::Unknown(error) => {
+            let is_deleted = matches!(store.read(group).await, Ok(ReadResult::Missing { .. }));
+            if !is_deleted {
+                tracing::warn!(%group, %error, "rollback of group creation unconfirmed; it may be completed");
+            }
+            is_deleted
+        }
+        WriteOutcome::NotApplied(error) => {
+            tracing::warn!(%group, %error, "failed to roll back group creation; it will be completed");
+            false
+        }
+    };
+    if is_deleted {
+        metrics::lifecycle("create", "rolled_back");
+        index::remove(storage, group).await;
+    }
+    is_deleted
+}
+
+/// Marks the group as provisioned, releases its mutex and starts its actor.
+///
+/// On failure, the next actor that loads the group completes the creation.
+pub(crate) async fn activate(admin: &GroupAdmin, reservation: Reservation) -> Result<Group> {
+    let key = reservation.group.key.clone();
+    let activated = try_activate(admin, reservation).await;
+    report_progress();
+    activated.map_err(|error| match error.code {
+        ErrorCode::GroupNotFound => error,
+        _ => error.with_in_doubt(InDoubt::GroupCreation(key)),
+    })
+}
+
+async fn try_activate(admin: &GroupAdmin, reservation: Reservation) -> Result<Group> {
+    let Reservation { group, token, version, now, .. } = reservation;
+    let key = group.key.clone();
+    let loaded = Loaded::from_snapshot(group, version);
+    let (outcome, activated) = admin.actors.activate(&loaded, &token, now).await?;
+    match outcome {
+        WriteOutcome::Applied(_) => Ok(activated),
+        // The mutex expired during provisioning.
+        WriteOutcome::Conflict(conflict) => {
+            tracing::debug!(group = %key, ?conflict, "conflict activating group; deferring to its actor");
+            activate_via_actor(admin, &key).await
+        }
+        WriteOutcome::Unknown(error) => {
+            tracing::warn!(group = %key, %error, "outcome of group activation unknown; deferring to its actor");
+            unlock_group(&admin.locks, &key, token).await;
+            activate_via_actor(admin, &key).await
+        }
+        WriteOutcome::NotApplied(error) => {
+            unlock_group(&admin.locks, &key, token).await;
+            admin.actors.defer_creation(&key);
+            Err(store_error(&key, &error))
+        }
+    }
+}
+
+/// Releases the mutex, which also fences any commit still in flight.
+async fn unlock_group(locks: &StreamLocks, group: &GroupKey, token: MutexToken) {
+    locks.release(HeldMutex::Group(group.clone(), token)).await;
+}
+
+async fn activate_via_actor(admin: &GroupAdmin, group: &GroupKey) -> Result<Group> {
+    admin.actors.activate_via_actor(group).await?;
+    let loaded = match admin.storage.store.read(group).await.map_err(|error| store_error(group, &error))? {
+        ReadResult::Metadata { fields, .. } => {
+            rsc_core::load(group, &fields, &admin.storage.settings.timing).ok()
+        }
+        ReadResult::Missing { .. } | ReadResult::WrongType { .. } => None,
+    };
+    loaded.map(|loaded| loaded.group).ok_or_else(|| CoordinatorError::missing(group))
+}

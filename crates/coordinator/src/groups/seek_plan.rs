@@ -1,0 +1,88 @@
+//! Resolves the cursors of a requested seek and counts its impact (protocol: "Seek").
+
+use std::time::Instant;
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::seek::{self, COUNT_BUDGET, Streams};
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::controls::{Position, Seek, SeekImpact};
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::{ErrorCode, GroupKey};
+use rsc_store::CountRange;
+
+use crate::stream::layouts;
+
+/// Returns the removed shards of an ordered stream that still exist and have the group.
+pub(crate) async fn kept_shards(storage: &Storage, group: &Group) -> Result<ShardSet> {
+    let (prefix, groups) = (group.key.stream_prefix(), std::slice::from_ref(group));
+    let kept = layouts::kept_shards(storage, prefix, groups, group.shard_count).await?;
+    let streams = seek::read_streams(storage, &group.key, &kept).await?;
+    Ok(kept.iter().filter(|shard| seek::cursor_of(&group.key, *shard, &streams).is_ok()).collect())
+}
+
+/// Returns a seek of `shards` whose cursors are not resolved yet.
+pub(crate) fn unresolved(to: Position, shards: &ShardSet) -> Seek {
+    let cursors = shards.iter().map(|shard| (shard, EntryId::MIN)).collect();
+    Seek { seek_id: format!("seek-{}", uuid::Uuid::new_v4()), to, cursors, moved_at: None, cancelled: false }
+}
+
+/// Sets the cursors of `seek` from the current ends of its shards, and returns what it read.
+pub(crate) async fn resolve(storage: &Storage, group: &GroupKey, seek: &mut Seek) -> Result<Streams> {
+    storage.require_messages("move a group's cursors")?;
+    if !storage.store.may_move_cursors(group).await.map_err(seek::store_error(group))? {
+        let message = format!("the Redis user may not run XGROUP SETID on {}:*", group.stream_prefix());
+        return Err(CoordinatorError::new(ErrorCode::RedisUnavailable, message)
+            .with_hint("add +xgroup|setid to its permissions on the shards"));
+    }
+    let streams = seek::read_streams(storage, group, &seek.shards()).await?;
+    reject_future(storage, group, seek.to, &streams).await?;
+    for (shard, stream) in &streams {
+        seek.cursors.insert(*shard, seek.to.cursor(stream.last_generated_id));
+    }
+    Ok(streams)
+}
+
+/// Rejects a position in the future, unless it is an ID that every shard has reached.
+async fn reject_future(storage: &Storage, group: &GroupKey, to: Position, streams: &Streams) -> Result<()> {
+    let reached = streams.values().map(|stream| stream.last_generated_id).min();
+    let time_ms = match to {
+        Position::Time(time) => time.as_millis(),
+        Position::Id(id) if Some(id) > reached => i64::try_from(id.milliseconds).unwrap_or(i64::MAX),
+        Position::Id(_) | Position::Earliest | Position::Latest => return Ok(()),
+    };
+    let now = storage.redis_time(&group.hash_tag()).await?;
+    // Allow for the requester's clock.
+    if time_ms > now.plus(60_000).as_millis() {
+        return Err(CoordinatorError::invalid(format!("{to} is in the future: Redis time is {now}")));
+    }
+    Ok(())
+}
+
+/// Counts the messages that `seek` would skip and replay. Fails if a shard lacks the Redis group.
+pub(crate) async fn impact(
+    storage: &Storage,
+    group: &GroupKey,
+    seek: &Seek,
+    streams: &Streams,
+) -> Result<SeekImpact> {
+    if storage.store.kind() == "memory" {
+        return Ok(SeekImpact::default());
+    }
+    let (mut impact, deadline) = (SeekImpact::default(), Instant::now() + COUNT_BUDGET);
+    for (&shard, &new) in &seek.cursors {
+        let old = seek::cursor_of(group, shard, streams)?;
+        let Some(stream) = streams.get(&shard) else { continue };
+        let has_pending = stream.groups.iter().any(|view| view.pending > 0);
+        let between = CountRange { after: old.min(new), until: old.max(new), pending: false };
+        let pending = CountRange { after: EntryId::MIN, until: new, pending: true };
+        for range in [between].into_iter().chain(has_pending.then_some(pending)) {
+            let (entries, is_complete) =
+                seek::count(storage, group, (shard, stream), range, deadline).await?;
+            let is_replayed = new < old && !range.pending;
+            *(if is_replayed { &mut impact.replayed } else { &mut impact.skipped }) += entries;
+            impact.is_at_least |= !is_complete;
+        }
+    }
+    Ok(impact)
+}

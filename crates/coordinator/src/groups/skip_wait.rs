@@ -1,0 +1,45 @@
+//! Validates a request to give up key order for one resize (protocol: "Ordered streams").
+
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_core::WatermarkRaise;
+use rsc_protocol::ordering::{SkipWaitRequest, SkipWaitResponse};
+use rsc_protocol::{ErrorCode, GroupKey};
+
+use super::GroupAdmin;
+use crate::admin::validate::check_reason;
+use crate::health::blocked;
+use crate::stream::groups::load_group;
+
+/// Returns the change to commit, and its effect on the group as it was read.
+pub(crate) async fn plan(
+    admin: &GroupAdmin,
+    key: &GroupKey,
+    request: &SkipWaitRequest,
+) -> Result<(WatermarkRaise, SkipWaitResponse)> {
+    check_reason(&request.requested_by, &request.reason, "key order is given up")?;
+    let group = load_group(&admin.catalog, key).await?;
+    if group.metadata_correction.is_some() {
+        return Err(CoordinatorError::in_correction(key));
+    }
+    let status = admin.reader.order_status(&group).await?;
+    let not_waiting = |detail: &str| {
+        CoordinatorError::new(ErrorCode::GroupNotWaiting, format!("group {key} is not waiting for {detail}"))
+    };
+    let (Some(ordering), Some(epoch)) = (&group.ordering, status.next_epoch) else {
+        return Err(not_waiting("messages from before a resize"));
+    };
+    if let Some(expected) = request.epoch.filter(|expected| *expected != epoch) {
+        return Err(not_waiting(&format!("the resize with epoch {expected}, but for epoch {epoch}")));
+    }
+    if request.dry_run {
+        blocked::ensure_writable(&admin.health, std::slice::from_ref(&group)).await?;
+    }
+    let response = SkipWaitResponse {
+        dry_run: request.dry_run,
+        previous_watermark: ordering.watermark,
+        epoch,
+        has_later_resize: epoch < ordering.layout.epoch,
+        skipped: status.waiting_for,
+    };
+    Ok((WatermarkRaise { is_override: true, ..ordering.raise_to(epoch) }, response))
+}

@@ -1,0 +1,13 @@
+//! Measures lag and detects stalled shards (protocol: "Lag and message flow", ADR 0034).
+//!
+//! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
+//! `problems` describes the result. `ordering` adds the state of an ordered stream. Views are served
+//! from memory.
+
+mod ordering;
+mod problems;
+pub(crate) mod sampler;
+mod shard;
+#[cfg(test)]
+mod tests;
+mod view;

@@ -1,0 +1,54 @@
+//! The sampler's checks of an ordered stream (protocol: "Ordered streams").
+
+use std::collections::BTreeMap;
+
+use rsc_actors::storage::Storage;
+use rsc_core::{KeyOrder, ShardSet};
+use rsc_protocol::GroupKey;
+use rsc_store::ShardSample;
+
+/// The shards that are involved in a group's wait for the watermark.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Wait {
+    /// Shards that hold back the watermark.
+    pub(super) blocking: ShardSet,
+    /// Shards whose oldest message waits for `blocking`.
+    pub(super) delayed: ShardSet,
+}
+
+impl Wait {
+    /// Reads a waiting group's position in its shards.
+    ///
+    /// The result is empty if that fails or no shard blocks the group. The watermark cannot be
+    /// expected to rise then, so every shard without progress is reported.
+    pub(super) async fn read(
+        storage: &Storage,
+        key: &GroupKey,
+        ordering: &KeyOrder,
+        shards: &ShardSet,
+    ) -> Self {
+        let fences =
+            storage.store.fences(key.stream_prefix(), shards, None, Some(key.consumer_group())).await;
+        let fences = fences.unwrap_or_default();
+        let blocking = ordering.waiting_for(&fences);
+        let delayed = if blocking.is_empty() { ShardSet::new() } else { ordering.delayed(&fences) };
+        Wait { blocking, delayed }
+    }
+}
+
+/// Returns whether Redis has lost a resize or the raise of a fence.
+///
+/// `groups` has the state and the read set of each ordered group.
+pub(super) fn has_lost_writes(
+    groups: &[(&KeyOrder, &ShardSet)],
+    samples: &BTreeMap<u32, ShardSample>,
+) -> bool {
+    let newest = groups.iter().map(|(ordering, _)| ordering.layout.epoch).max().unwrap_or(0);
+    groups.iter().any(|(ordering, read_set)| {
+        let mut epochs = read_set.iter().filter_map(|shard| match samples.get(&shard) {
+            Some(ShardSample::Stream(stream)) => stream.fence_epoch,
+            _ => None,
+        });
+        epochs.any(|epoch| epoch > newest || (ordering.fenced && epoch < ordering.layout.epoch))
+    })
+}

@@ -1,0 +1,187 @@
+//! Decides which shards have a problem, and describes it with a hint. Performs no I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rsc_core::ShardSet;
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind as Kind};
+use rsc_protocol::{GroupKey, pluralize, shell_quote};
+
+use super::sampler::Sample;
+use super::shard::{Head, ShardState};
+use crate::resize::status::StalledDrain;
+
+/// Lists a group's problems, most serious first, with one row per kind and owner.
+pub(super) fn find(
+    key: &GroupKey,
+    sample: &Sample,
+    drains: &[StalledDrain],
+    timeout: Duration,
+) -> Vec<FlowProblem> {
+    let Sample { group, shards, at, wait, .. } = sample;
+    // For each member, the latest values of `Head::advanced_at` among its shards with a backlog.
+    let mut advances: BTreeMap<&str, [Option<Instant>; 2]> = BTreeMap::new();
+    for (index, state) in shards {
+        if let (Some(owner), Some(head)) = (group.owner(*index), &state.head) {
+            let latest = advances.entry(owner).or_default();
+            *latest = [latest[0].max(head.advanced_at[0]), latest[1].max(head.advanced_at[1])];
+        }
+    }
+    // A slow member serves its shards in turn. A shard is waiting for its turn until the member
+    // stops, or has served another shard twice.
+    let awaits_turn = |owner: &str, head: &Head| {
+        let [last, second_last] = advances.get(owner).copied().unwrap_or_default();
+        last.is_some_and(|last| *at - last < timeout) && second_last.is_none_or(|it| it <= head.since)
+    };
+    let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
+    for (index, state) in shards {
+        let (owner, is_assigned) = (group.owner(*index), group.read_set.contains(*index));
+        let stall =
+            state.head.as_deref().filter(|head| *at - head.since >= timeout).and_then(|head| match owner {
+                _ if !is_assigned => Some(Kind::Stranded),
+                _ if group.paused.contains(*index) => Some(Kind::Stalled),
+                None => Some(Kind::NoConsumer),
+                Some(_) if head.is_overtaken => Some(Kind::MessageStuck),
+                Some(owner) => (!awaits_turn(owner, head)).then_some(Kind::Stalled),
+            });
+        let trimmed = state.trimmed.as_ref().map(|_| Kind::Trimmed);
+        for kind in [state.fault.filter(|_| is_assigned), trimmed, stall].into_iter().flatten() {
+            let blocks = kind != Kind::Trimmed && wait.blocking.contains(*index);
+            rows.entry((kind, owner, blocks)).or_default().push((*index, state));
+        }
+    }
+    let mut problems = Vec::new();
+    for ((kind, owner, blocks), shards) in rows {
+        let mut problem = describe(key, kind, owner, &shards, *at);
+        if kind == Kind::NoConsumer && group.has_members {
+            problem.hint = format!("run rsc explain {} to see why no member has it", names(key));
+        }
+        if blocks {
+            problem.message += "; this blocks the group, whose newer messages wait to keep key order";
+            problem.hint +=
+                &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", names(key));
+        }
+        problems.push(problem);
+    }
+    problems.extend(drains.iter().filter_map(|drain| stalled_scale_in(key, sample, drain)));
+    problems.extend(stalled_seek(key, sample, timeout));
+    problems.sort_by_key(|problem| problem.kind);
+    problems
+}
+
+/// Returns the stream and the group as shell arguments.
+fn names(key: &GroupKey) -> String {
+    format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()))
+}
+
+fn describe(
+    key: &GroupKey,
+    kind: Kind,
+    owner: Option<&str>,
+    states: &[(u32, &ShardState)],
+    now: Instant,
+) -> FlowProblem {
+    let shards: ShardSet = states.iter().map(|(index, _)| *index).collect();
+    let place = shards.describe() + &owner.map(|id| format!(" of member {id:?}")).unwrap_or_default();
+    let backlog = Backlog::sum(states.iter().filter_map(|(_, state)| state.backlog)).describe();
+    let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
+    let seconds = heads().map(|(_, head)| (now - head.since).as_secs()).min().unwrap_or(0);
+    let oldest = heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min();
+    let oldest = oldest.map(|(id, index)| {
+        format!("; the oldest pending message is {id} in {}", shard_key(key.stream_prefix(), index))
+    });
+    let (oldest, stream) = (oldest.unwrap_or_default(), shell_quote(key.stream_prefix()));
+    let repair = format!("run rsc repair shards {stream} --reason TEXT");
+    let (message, hint) = match kind {
+        Kind::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
+        Kind::KeyMissing => (
+            "the key does not exist, so its messages are lost".to_owned(),
+            format!("restore the key from a backup, or {repair}"),
+        ),
+        Kind::GroupMissing => (format!("the Redis consumer group does not exist, with {backlog}"), repair),
+        Kind::Trimmed => {
+            let trimmed = states.iter().filter_map(|(_, state)| state.trimmed.as_deref());
+            let (unread, pending) = trimmed.fold((0_u64, 0_u64), |(unread, pending), it| {
+                (unread.saturating_add(it.unread), pending.saturating_add(it.pending))
+            });
+            let counts = [(unread, "unread message"), (pending, "pending message")];
+            let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+            let count = counts.map(|(count, noun)| pluralize(count, noun)).collect::<Vec<_>>().join(" and ");
+            let hint = "publish the messages again, and raise or remove the MAXLEN or MINID limit";
+            (format!("trimming removed at least {count}"), hint.to_owned())
+        }
+        Kind::Stranded => (
+            format!("{backlog} arrived after the scale-in and will not be read"),
+            format!(
+                "stop the producer that uses the old shard count, then run rsc scale {stream} {} --reason TEXT",
+                shards.last().unwrap_or(0).saturating_add(1)
+            ),
+        ),
+        Kind::NoConsumer => (
+            format!("no consumer, and no progress for {seconds}s with {backlog}"),
+            "start a consumer, or delete the group if it is no longer needed".to_owned(),
+        ),
+        Kind::MessageStuck => (
+            format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
+            "check the member's log and fix its handler, or let it dead-letter the message".to_owned(),
+        ),
+        _ if owner.is_none() => {
+            (format!("paused for {seconds}s with {backlog}"), format!("run rsc resume {}", names(key)))
+        }
+        _ => (
+            format!("no progress for {seconds}s with {backlog}{oldest}"),
+            "check the member's log for a hung or failing handler, and restart it".to_owned(),
+        ),
+    };
+    FlowProblem {
+        kind,
+        shards,
+        member_id: owner.map(str::to_owned),
+        message: format!("{place}: {message}"),
+        hint,
+    }
+}
+
+/// Reports a seek that has outlasted the time that members have to release their shards.
+fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<FlowProblem> {
+    let (_, shards) = sample.group.seek.as_ref()?;
+    let elapsed = sample.at - sample.seeking_since;
+    let names = names(key);
+    (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
+        kind: Kind::SeekStalled,
+        shards: shards.clone(),
+        member_id: None,
+        message: format!("{}: the seek has not finished after {}s", shards.describe(), elapsed.as_secs()),
+        hint: format!("run rsc explain {names} and check the coordinator's log, or run rsc seek {names} --cancel --reason TEXT"),
+    })
+}
+
+/// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
+fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Option<FlowProblem> {
+    let StalledDrain { consumer_group: name, is_coordinated, shards } = drain;
+    let group = &sample.group;
+    let shards = if *is_coordinated { shards.minus(&sample.wait.delayed) } else { shards.clone() };
+    if shards.is_empty() || (*is_coordinated && name != key.consumer_group()) {
+        return None;
+    }
+    let owner = shards.iter().find_map(|shard| group.owner(shard)).filter(|_| *is_coordinated);
+    let (reader, hint) = match owner {
+        _ if *is_coordinated && shards.iter().any(|shard| group.paused.contains(shard)) => {
+            (format!("group {name:?}, which is paused,"), "resume it with rsc resume")
+        }
+        Some(id) => (format!("member {id:?}"), "fix or restart the member"),
+        None if *is_coordinated => (format!("group {name:?}, which has no consumer,"), "start a consumer"),
+        None => (
+            format!("unmanaged consumer group {name:?}"),
+            "check its consumers; if nothing reads it any more, remove it from these shards with XGROUP DESTROY",
+        ),
+    };
+    Some(FlowProblem {
+        kind: Kind::ScaleInStalled,
+        shards: shards.clone(),
+        member_id: owner.map(str::to_owned),
+        message: format!("the scale-in is stalled: {reader} is not draining {}", shards.describe()),
+        hint: format!("{hint}; see rsc migrations {}", shell_quote(key.stream_prefix())),
+    })
+}

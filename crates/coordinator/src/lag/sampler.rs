@@ -1,0 +1,342 @@
+//! The background task that samples every shard within a budget.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dashmap::DashMap;
+use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::catalog::Catalog;
+use rsc_actors::{LagSettings, WatchStream};
+use rsc_core::{Group, KeyOrder, Settings, ShardSet};
+use rsc_protocol::lag::{Backlog, FlowProblem};
+use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
+use rsc_store::{SampleOptions, ShardSample};
+
+use super::ordering::{Wait, has_lost_writes};
+use super::problems;
+use super::shard::ShardState;
+use crate::resize::Resizes;
+use crate::resize::status::{StalledDrain, stalled_drains};
+use crate::stream::groups::load_group;
+use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
+
+/// Unused budget accumulates for this long, so that cheap reads need no timer.
+const MAX_BURST: Duration = Duration::from_millis(20);
+/// Trimming is reported for this many stall timeouts, because nothing else shows it later.
+const TRIMMED_REPORT_TIMEOUTS: u32 = 10;
+
+/// The latest sample of every group that has an actor in this process.
+pub struct Sampler {
+    storage: Arc<Storage>,
+    catalog: Arc<Catalog>,
+    resizes: Arc<Resizes>,
+    pub(super) settings: LagSettings,
+    pub(super) groups: DashMap<GroupKey, Entry>,
+    /// The time until which past reads have used up the budget.
+    spent_until: Mutex<Instant>,
+}
+
+pub(super) struct Entry {
+    /// When the sampler first saw the group.
+    added_at: Instant,
+    pub(super) sample: Option<Arc<Sample>>,
+    /// Why the last attempt failed.
+    pub(super) error: Option<String>,
+}
+
+impl Entry {
+    /// Returns the time since the last sample, or since the group was added if there is none.
+    pub(super) fn age(&self) -> Duration {
+        self.sample.as_ref().map_or(self.added_at, |sample| sample.at).elapsed()
+    }
+}
+
+pub(super) struct Sample {
+    pub(super) group: Arc<SampledGroup>,
+    pub(super) at: Instant,
+    pub(super) redis_time: Option<Timestamp>,
+    /// In index order.
+    pub(super) shards: Vec<(u32, ShardState)>,
+    pub(super) total: Backlog,
+    pub(super) oldest_unpaused_age_ms: u64,
+    /// When a sample first showed the running seek.
+    pub(super) seeking_since: Instant,
+    pub(super) wait: Wait,
+    /// When a sample first showed shards that block the group, or else `at`.
+    pub(super) waiting_since: Instant,
+    pub(super) problems: Vec<FlowProblem>,
+}
+
+/// The part of a group's metadata that the sampler needs. Reloaded when the revision changes.
+pub(super) struct SampledGroup {
+    revision: StoreRevision,
+    created_at: Timestamp,
+    pub(super) read_set: ShardSet,
+    /// `read_set`, and the removed shards that a stale producer could still write to.
+    known: ShardSet,
+    /// Shards that a pause or a seek keeps unassigned.
+    pub(super) paused: ShardSet,
+    /// The ID and the shards of the running seek.
+    pub(super) seek: Option<(String, ShardSet)>,
+    pub(super) rebalance_timeout: Duration,
+    pub(super) has_members: bool,
+    owners: BTreeMap<u32, Box<str>>,
+    is_scaling_in: bool,
+    ordering: Option<KeyOrder>,
+}
+
+impl SampledGroup {
+    fn of(group: &Group, defaults: &Settings) -> Self {
+        SampledGroup {
+            revision: group.store_revision,
+            created_at: group.created_at,
+            read_set: group.read_set().to_set(),
+            known: group.known_shards(),
+            paused: group.paused_shards(),
+            seek: group.controls.seek.as_ref().map(|seek| (seek.seek_id.clone(), seek.shards())),
+            rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
+            has_members: group.live_members().next().is_some(),
+            owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
+            is_scaling_in: group.active_migration().is_some_and(|it| !it.removed().is_empty()),
+            ordering: group.ordering.clone(),
+        }
+    }
+
+    /// Returns a group in which `member` owns all shards.
+    #[cfg(test)]
+    pub(super) fn owned_by(member: &str, shard_count: u32) -> Self {
+        SampledGroup {
+            revision: StoreRevision(1),
+            created_at: Timestamp::default(),
+            read_set: ShardSet::from(0..shard_count),
+            known: ShardSet::from(0..shard_count),
+            paused: ShardSet::new(),
+            seek: None,
+            rebalance_timeout: Duration::from_secs(60),
+            has_members: true,
+            owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
+            is_scaling_in: false,
+            ordering: None,
+        }
+    }
+
+    pub(super) fn owner(&self, shard: u32) -> Option<&str> {
+        self.owners.get(&shard).map(AsRef::as_ref)
+    }
+}
+
+impl Sampler {
+    pub(crate) fn new(catalog: Arc<Catalog>, resizes: Arc<Resizes>) -> Self {
+        Sampler {
+            storage: Arc::clone(&catalog.storage),
+            settings: catalog.storage.settings.lag,
+            catalog,
+            resizes,
+            groups: DashMap::new(),
+            spent_until: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Samples forever, unless sampling is disabled or the store has no streams.
+    pub(crate) async fn run(self: Arc<Self>) {
+        if self.settings.sample_interval.is_zero() || self.storage.store.kind() == "memory" {
+            return;
+        }
+        let mut started = Instant::now();
+        loop {
+            tokio::time::sleep(self.settings.sample_interval.saturating_sub(started.elapsed())).await;
+            started = Instant::now();
+            self.round().await;
+        }
+    }
+
+    /// Drops the sample of a deleted group.
+    pub(crate) fn forget(&self, group: &GroupKey) {
+        self.groups.remove(group);
+    }
+
+    async fn round(&self) {
+        self.groups.retain(|key, _| self.catalog.registry.is_known_to_exist(key));
+        let mut streams: BTreeMap<String, Vec<GroupKey>> = BTreeMap::new();
+        for key in self
+            .catalog
+            .registry
+            .groups()
+            .into_iter()
+            .filter(|key| self.catalog.registry.is_known_to_exist(key))
+        {
+            let new = || Entry { added_at: Instant::now(), sample: None, error: None };
+            self.groups.entry(key.clone()).or_insert_with(new);
+            streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
+        }
+        let sample = |(prefix, keys): (String, Vec<GroupKey>)| async move {
+            if let Err(error) = self.sample_stream(&prefix, &keys).await {
+                keys.iter().for_each(|key| self.record_failure(key, &error));
+            }
+        };
+        stream::iter(streams).for_each_concurrent(MAX_CONCURRENT_READS, sample).await;
+    }
+
+    /// Samples each shard once for all groups of the stream.
+    async fn sample_stream(&self, prefix: &str, keys: &[GroupKey]) -> Result<()> {
+        let (mut groups, mut names, mut shards) = (Vec::new(), Vec::new(), ShardSet::new());
+        for key in keys {
+            match self.sampled_group(key).await {
+                Ok(Some(group)) => {
+                    shards.extend(group.known.iter());
+                    names.push(key.consumer_group().to_owned());
+                    groups.push((key, group));
+                }
+                Ok(None) => {}
+                Err(error) => self.record_failure(key, &error),
+            }
+            self.spend(1).await;
+        }
+        let ordered: Vec<_> =
+            groups.iter().filter_map(|(_, it)| Some((it.ordering.as_ref()?, &it.read_set))).collect();
+        let options = SampleOptions { fence: !ordered.is_empty(), until: None };
+        let at = Instant::now();
+        let samples =
+            sample_shards(&self.storage, prefix, &shards, &names, options, |cost| self.spend(cost)).await;
+        let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
+        if has_lost_writes(&ordered, &samples) {
+            self.resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: false });
+        }
+        let mut drains = Vec::new();
+        if groups.iter().any(|(_, group)| group.is_scaling_in) {
+            // Unusable metadata in one group is reported there, and must not hide the others' lag.
+            drains =
+                stalled_drains(&self.resizes, prefix, self.settings.stall_timeout).await.unwrap_or_default();
+        }
+        for (key, group) in groups {
+            let mut wait = Wait::default();
+            if let Some(ordering) = group.ordering.as_ref().filter(|ordering| ordering.is_waiting()) {
+                wait = Wait::read(&self.storage, key, ordering, &group.read_set).await;
+                self.spend(group.read_set.len() as u64).await;
+            }
+            let Some(mut entry) = self.groups.get_mut(key) else { continue };
+            let previous = entry.sample.take().filter(|it| it.group.created_at == group.created_at);
+            let sample =
+                Sample::next(previous.as_deref(), key, group, &samples, (&drains, wait), at, &self.settings);
+            log_changes(key, previous.as_ref().map_or(&[], |it| it.problems.as_slice()), &sample.problems);
+            (entry.sample, entry.error) = (Some(Arc::new(sample)), None);
+        }
+        Ok(())
+    }
+
+    /// Returns the group's current metadata, or `None` while its shards are being created.
+    async fn sampled_group(&self, key: &GroupKey) -> Result<Option<Arc<SampledGroup>>> {
+        let stored =
+            self.storage.store.read_version(key).await.map_err(|error| CoordinatorError::store(&error))?;
+        let cached = self.groups.get(key).and_then(|entry| Some(Arc::clone(&entry.sample.as_ref()?.group)));
+        if let Some(group) = cached.filter(|group| stored.is_some_and(|it| it.revision == group.revision)) {
+            return Ok(Some(group));
+        }
+        let group = load_group(&self.catalog, key).await?;
+        self.spend(1 + group.members.len() as u64).await;
+        Ok((!group.provisioning_pending)
+            .then(|| Arc::new(SampledGroup::of(&group, &self.storage.settings.timing))))
+    }
+
+    fn record_failure(&self, group: &GroupKey, error: &CoordinatorError) {
+        tracing::debug!(%group, %error, "failed to sample lag");
+        if let Some(mut entry) = self.groups.get_mut(group) {
+            entry.error = Some(error.to_string());
+        }
+    }
+
+    /// Charges `cost` reads to the budget, and waits until it has recovered.
+    async fn spend(&self, cost: u64) {
+        let now = Instant::now();
+        let until = {
+            let mut until = self.spent_until.lock();
+            let price = Duration::from_secs(cost) / self.settings.max_reads_per_second.max(1);
+            *until = now.max(*until) + price;
+            *until
+        };
+        if until > now + MAX_BURST {
+            tokio::time::sleep(until - now - MAX_BURST).await;
+        }
+    }
+}
+
+impl Sample {
+    /// Builds the sample that follows `previous`, from the stream's `samples` taken at `at`.
+    pub(super) fn next(
+        previous: Option<&Sample>,
+        key: &GroupKey,
+        group: Arc<SampledGroup>,
+        samples: &BTreeMap<u32, ShardSample>,
+        (drains, wait): (&[StalledDrain], Wait),
+        at: Instant,
+        settings: &LagSettings,
+    ) -> Sample {
+        let earlier = previous.map_or(&[][..], |previous| &previous.shards);
+        let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
+        // A paused shard is not expected to make progress, unless unpaused shards wait for it.
+        let is_awaited = group.seek.is_none() && !wait.delayed.minus(&group.paused).is_empty();
+        let mut idle = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
+        idle.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
+        if let Some(Sample { group: before, wait, .. }) = previous {
+            idle.extend(
+                before.paused.minus(&group.paused).iter().filter(|shard| wait.blocking.contains(*shard)),
+            );
+        }
+        let mut shards = Vec::with_capacity(group.known.len());
+        for (index, sample) in samples.iter().filter(|(index, _)| group.known.contains(**index)) {
+            let before =
+                earlier.binary_search_by_key(index, |(index, _)| *index).ok().map(|at| &earlier[at].1);
+            let mut state = ShardState::next(before, sample, (key.consumer_group(), group.created_at), at);
+            state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
+            if let Some(head) = state.head.as_mut().filter(|_| idle.contains(*index)) {
+                // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
+                (head.since, head.is_overtaken) = (at, false);
+            }
+            shards.push((*index, state));
+        }
+        let unreadable = Backlog { lag_is_estimate: true, entries_added: Some(0), ..Backlog::default() };
+        let assigned = shards.iter().filter(|(index, _)| group.read_set.contains(*index));
+        let unpaused = assigned.clone().filter(|(index, _)| !group.paused.contains(*index));
+        let oldest_unpaused_age_ms =
+            Backlog::sum(unpaused.filter_map(|(_, state)| state.backlog)).oldest_unacked_age_ms;
+        let seeking_since =
+            previous.filter(|it| it.group.seek == group.seek).map_or(at, |it| it.seeking_since);
+        let was_waiting = previous.filter(|it| !it.wait.blocking.is_empty() && !wait.blocking.is_empty());
+        let total = Backlog::sum(assigned.map(|(_, state)| state.backlog.unwrap_or(unreadable)));
+        let redis_time = samples.values().find_map(|sample| match sample {
+            ShardSample::Stream(stream) => Some(stream.now),
+            ShardSample::Absent | ShardSample::OtherType(_) => None,
+        });
+        let mut sample = Sample {
+            group,
+            at,
+            redis_time,
+            shards,
+            total,
+            oldest_unpaused_age_ms,
+            seeking_since,
+            wait,
+            waiting_since: was_waiting.map_or(at, |it| it.waiting_since),
+            problems: Vec::new(),
+        };
+        sample.problems = problems::find(key, &sample, drains, settings.stall_timeout);
+        sample
+    }
+}
+
+/// Logs the first problem of each new kind, and the recovery.
+fn log_changes(group: &GroupKey, before: &[FlowProblem], now: &[FlowProblem]) {
+    let first_of_each_kind = now.chunk_by(|one, other| one.kind == other.kind).filter_map(<[_]>::first);
+    for FlowProblem { kind, message, hint, .. } in first_of_each_kind {
+        if before.iter().all(|problem| problem.kind != *kind) {
+            tracing::warn!(%group, ?kind, problem = message, hint, "group is degraded");
+        }
+    }
+    if now.is_empty() && !before.is_empty() {
+        tracing::info!(%group, "group is no longer degraded");
+    }
+}

@@ -1,0 +1,163 @@
+//! Tracks one group's progress in one shard by comparing consecutive samples. Performs no I/O.
+
+use std::time::Instant;
+
+use rsc_protocol::Timestamp;
+use rsc_protocol::lag::{Backlog, FlowProblemKind};
+use rsc_protocol::monitoring::EntryId;
+use rsc_store::{GroupSample, ShardSample, StreamSample};
+
+use crate::stream::samples::{backlog, unix_millis};
+
+/// One group's latest sample of a shard, and what earlier samples showed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ShardState {
+    /// `None` if the key is missing or not a stream.
+    pub(super) backlog: Option<Backlog>,
+    /// Why the group cannot read the shard at all.
+    pub(super) fault: Option<FlowProblemKind>,
+    /// `None` while the group has nothing to process.
+    pub(super) head: Option<Box<Head>>,
+    pub(super) trimmed: Option<Box<Trimmed>>,
+    cursor: EntryId,
+    /// The last known [`GroupSample::skipped`].
+    skipped: Option<u64>,
+    /// The last [`GroupSample::trimmed_pending`].
+    trimmed_pending: u64,
+    /// The newest message known to have been removed from the start of the stream.
+    removed_id: EntryId,
+}
+
+/// The oldest message that the group has not finished.
+#[derive(Clone, Debug)]
+pub(super) struct Head {
+    pub(super) pending_id: Option<EntryId>,
+    next_id: Option<EntryId>,
+    /// When a sample first showed this message as the oldest.
+    pub(super) since: Instant,
+    /// Whether later messages were acknowledged since then.
+    pub(super) is_overtaken: bool,
+    /// The last two times that the group finished its oldest message, newest first.
+    pub(super) advanced_at: [Option<Instant>; 2],
+}
+
+/// Messages that were removed before they were acknowledged.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trimmed {
+    /// A lower bound of the undelivered messages.
+    pub(super) unread: u64,
+    /// A lower bound of the pending messages.
+    pub(super) pending: u64,
+    /// When the latest removal was detected.
+    pub(super) at: Instant,
+}
+
+impl ShardState {
+    /// Builds the state that follows `previous`. `created_at` is the group's creation time.
+    pub(super) fn next(
+        previous: Option<&Self>,
+        sample: &ShardSample,
+        (name, created_at): (&str, Timestamp),
+        at: Instant,
+    ) -> Self {
+        let broken = |fault, backlog| ShardState { fault: Some(fault), backlog, ..ShardState::default() };
+        let stream = match sample {
+            ShardSample::Absent => return broken(FlowProblemKind::KeyMissing, None),
+            ShardSample::OtherType(_) => return broken(FlowProblemKind::WrongType, None),
+            ShardSample::Stream(stream) => stream,
+        };
+        let backlog = Some(backlog(stream, name));
+        let Some(group) = stream.groups.get(name) else {
+            return broken(FlowProblemKind::GroupMissing, backlog);
+        };
+        // A repair or a rewind puts the cursor before messages that were removed long ago.
+        let is_reset =
+            previous.is_some_and(|previous| previous.fault.is_some() || group.cursor < previous.cursor);
+        let previous = previous.filter(|_| !is_reset);
+        let removed_id = removed_id(stream, group);
+        let lost = if is_reset { 0 } else { count_trimmed(previous, stream, group, created_at) };
+        let earlier = previous.and_then(|previous| previous.trimmed.clone());
+        let lost_pending = group.trimmed_pending.saturating_sub(previous.map_or(0, |it| it.trimmed_pending));
+        let (unread, pending) = earlier.as_ref().map_or((0, 0), |it| (it.unread, it.pending));
+        let trimmed = Trimmed {
+            unread: unread.saturating_add(lost),
+            pending: pending.saturating_add(lost_pending),
+            at,
+        };
+        ShardState {
+            backlog,
+            fault: None,
+            head: Head::next(previous, group, at).map(Box::new),
+            trimmed: if lost > 0 || lost_pending > 0 { Some(Box::new(trimmed)) } else { earlier },
+            trimmed_pending: group.trimmed_pending,
+            cursor: group.cursor,
+            skipped: group.skipped.or(previous.and_then(|previous| previous.skipped)),
+            removed_id,
+        }
+    }
+}
+
+impl Head {
+    fn next(previous: Option<&ShardState>, group: &GroupSample, at: Instant) -> Option<Head> {
+        let (pending_id, next_id) = (group.oldest_pending_id, group.next_id);
+        pending_id.or(next_id)?;
+        let new = Head { pending_id, next_id, since: at, is_overtaken: false, advanced_at: [None; 2] };
+        let Some(ShardState { head: Some(head), backlog: Some(backlog), cursor, .. }) = previous else {
+            return Some(new);
+        };
+        // Trimming also changes the next message, so only the cursor shows that it was delivered.
+        let has_read = group.cursor != *cursor;
+        if pending_id.is_some() && pending_id == head.next_id && head.pending_id.is_none() {
+            // Delivering a message does not finish it.
+            return Some(Head { advanced_at: head.advanced_at, ..new });
+        }
+        if pending_id != head.pending_id || (pending_id.is_none() && has_read) {
+            return Some(Head { advanced_at: [Some(at), head.advanced_at[0]], ..new });
+        }
+        let has_acked = group.pending < backlog.pending || (has_read && group.pending == backlog.pending);
+        Some(Head { next_id, is_overtaken: head.is_overtaken || has_acked, ..**head })
+    }
+}
+
+/// Returns the newest message that is known to be missing from the start of the stream.
+///
+/// Redis generates consecutive sequence numbers, so a first message `5-3` implies a former `5-2`.
+fn removed_id(stream: &StreamSample, group: &GroupSample) -> EntryId {
+    match group.next_id {
+        _ if !group.is_at_start => EntryId::MIN,
+        None => stream.last_generated_id,
+        Some(first) => first.previous().filter(|_| first.sequence > 0).unwrap_or(EntryId::MIN),
+    }
+}
+
+/// Returns a lower bound of the undelivered messages that were trimmed since `previous`.
+fn count_trimmed(
+    previous: Option<&ShardState>,
+    stream: &StreamSample,
+    group: &GroupSample,
+    created_at: Timestamp,
+) -> u64 {
+    // Messages from before the group existed may have been trimmed before it existed.
+    let is_in_lifetime =
+        |id: EntryId| (unix_millis(created_at)..=unix_millis(stream.now)).contains(&id.milliseconds);
+    let removed = removed_id(stream, group);
+    let has_new_gap = removed > group.cursor
+        && is_in_lifetime(removed)
+        && previous.is_none_or(|it| it.removed_id < removed);
+    let Some(previous) = previous else {
+        let first = group.next_id.unwrap_or(stream.last_generated_id);
+        let is_relevant = group.is_at_start && (group.cursor > EntryId::MIN || is_in_lifetime(first));
+        return group.skipped.filter(|_| is_relevant).unwrap_or(u64::from(has_new_gap));
+    };
+    if let (Some(before), Some(now)) = (previous.skipped, group.skipped) {
+        // `XDEL` is deliberate, but is indistinguishable from trimming at the start of the stream.
+        return if group.is_at_start || !stream.has_deletions { now.saturating_sub(before) } else { 0 };
+    }
+    let expected = previous.head.as_ref().and_then(|head| head.next_id);
+    if group.is_at_start && expected.is_some_and(|id| group.cursor < id && group.next_id != Some(id)) {
+        let lag =
+            previous.backlog.filter(|backlog| !backlog.lag_is_estimate).map_or(0, |backlog| backlog.lag);
+        return lag.saturating_sub(group.lag).max(1);
+    }
+    u64::from(has_new_gap)
+}

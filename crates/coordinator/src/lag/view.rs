@@ -1,0 +1,128 @@
+//! Builds API responses from the sampler's memory.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rsc_actors::runtime::time::millis;
+use rsc_core::ShardSet;
+use rsc_protocol::GroupKey;
+use rsc_protocol::lag::{FlowProblem, FlowProblemKind, FlowStatus, GroupLag, LagList, ShardLag};
+
+use super::sampler::{Entry, Sample, Sampler};
+
+const MAX_SUMMARY_PROBLEMS: usize = 10;
+/// A shard with fewer unacknowledged messages is never hot.
+const MIN_HOT_BACKLOG: u64 = 100;
+
+impl Sampler {
+    /// Returns a group's latest lag sample from memory (protocol: "Lag and message flow").
+    #[must_use]
+    pub fn group(&self, group: &GroupKey) -> GroupLag {
+        self.view(group, true)
+    }
+
+    /// Like [`Self::group`], without the shards.
+    #[must_use]
+    pub fn summary(&self, group: &GroupKey) -> GroupLag {
+        self.view(group, false)
+    }
+
+    /// Returns a group's latest sample, with its shards and all its problems if `is_detailed`.
+    fn view(&self, key: &GroupKey, is_detailed: bool) -> GroupLag {
+        let entry = self.groups.get(key);
+        let sample = entry.as_ref().and_then(|entry| entry.sample.as_deref());
+        let status = entry.as_ref().map_or(FlowStatus::Unknown, |entry| self.status(entry));
+        let stale = entry.as_deref().filter(|_| status == FlowStatus::Stale).map(stale_problem);
+        let problems = stale.into_iter().chain(sample.into_iter().flat_map(|it| &it.problems).cloned());
+        GroupLag {
+            stream_prefix: key.stream_prefix().to_owned(),
+            consumer_group: key.consumer_group().to_owned(),
+            status,
+            sample_age_ms: sample.map(|it| u64::try_from(it.at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            sampled_at: sample.and_then(|sample| sample.redis_time),
+            total: sample.map(|sample| sample.total),
+            oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
+            waiting_for: sample.map(|sample| sample.wait.blocking.clone()).unwrap_or_default(),
+            waiting_ms: sample.map_or(0, |it| millis(it.at - it.waiting_since).unsigned_abs()),
+            problems: problems.take(if is_detailed { usize::MAX } else { MAX_SUMMARY_PROBLEMS }).collect(),
+            shards: sample.filter(|_| is_detailed).map(shard_rows).unwrap_or_default(),
+        }
+    }
+
+    /// Summarizes the `limit` worst groups among the streams that `includes` accepts.
+    pub fn list(&self, includes: impl Fn(&str) -> bool, limit: usize) -> LagList {
+        let matching = self.groups.iter().filter(|entry| includes(entry.key().stream_prefix()));
+        let mut ranks: Vec<_> = matching
+            .map(|entry| {
+                let backlog = entry.sample.as_ref().map(|sample| sample.total.unacked());
+                (self.status(&entry), Reverse(backlog), entry.key().clone())
+            })
+            .collect();
+        let group_count = ranks.len();
+        let degraded_count = ranks.iter().filter(|(status, ..)| status.is_degraded()).count();
+        if limit < ranks.len() {
+            ranks.select_nth_unstable(limit);
+            ranks.truncate(limit);
+        }
+        ranks.sort_unstable();
+        let groups = ranks.iter().map(|(.., key)| self.summary(key)).collect();
+        LagList { group_count, degraded_count, groups }
+    }
+
+    /// Returns whether a group's messages are flowing.
+    pub fn flow(&self, key: &GroupKey) -> FlowStatus {
+        self.groups.get(key).map_or(FlowStatus::Unknown, |entry| self.status(&entry))
+    }
+
+    fn status(&self, entry: &Entry) -> FlowStatus {
+        let timeout = self.settings.stall_timeout;
+        match &entry.sample {
+            _ if entry.age() > timeout.max(self.settings.sample_interval * 3) => FlowStatus::Stale,
+            None => FlowStatus::Unknown,
+            Some(sample) if !sample.problems.is_empty() => FlowStatus::Degraded,
+            Some(sample) if Duration::from_millis(sample.total.oldest_unacked_age_ms) > timeout => {
+                FlowStatus::Behind
+            }
+            Some(_) => FlowStatus::Ok,
+        }
+    }
+}
+
+fn stale_problem(entry: &Entry) -> FlowProblem {
+    let seconds = entry.age().as_secs();
+    let (cause, hint) = match &entry.error {
+        Some(error) => (format!(": {error}"), "run rsc doctor"),
+        None => (String::new(), "check that Redis responds quickly, or raise lag.max-reads-per-second"),
+    };
+    FlowProblem {
+        kind: FlowProblemKind::SampleStale,
+        shards: ShardSet::new(),
+        member_id: None,
+        message: format!("lag has not been sampled for {seconds}s{cause}"),
+        hint: hint.to_owned(),
+    }
+}
+
+fn shard_rows(sample: &Sample) -> Vec<ShardLag> {
+    let Sample { group, total, .. } = sample;
+    let kinds = sample.problems.iter().rev().flat_map(|it| it.shards.iter().map(|shard| (shard, it.kind)));
+    let kinds: BTreeMap<u32, FlowProblemKind> = kinds.collect();
+    let others = group.read_set.len().saturating_sub(1) as u64;
+    let assigned = sample.shards.iter().filter(|(index, _)| group.read_set.contains(*index));
+    assigned
+        .map(|(index, state)| {
+            let unacked = state.backlog.map_or(0, |backlog| backlog.unacked());
+            let average = total.unacked().saturating_sub(unacked).checked_div(others);
+            ShardLag {
+                shard_index: *index,
+                owner: group.owner(*index).map(str::to_owned),
+                backlog: state.backlog,
+                hot: unacked >= MIN_HOT_BACKLOG && average.is_some_and(|average| unacked / 2 >= average),
+                paused: group.paused.contains(*index),
+                waiting: sample.wait.delayed.contains(*index),
+                problem: kinds.get(index).copied(),
+            }
+        })
+        .collect()
+}

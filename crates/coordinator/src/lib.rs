@@ -1,0 +1,64 @@
+//! The coordinator without its HTTP server: admin operations, background work and queries.
+//!
+//! [`Coordinator`] is the entry point. It starts the actors of `rsc-actors`, which serve heartbeats
+//! and commit every change to an existing group. This crate holds the work that spans several
+//! groups or does not need an actor, behind one handle per subject:
+//!
+//! ```text
+//! coordinator.resizes().scale("orders", None, request).await?;
+//! ```
+//!
+//! A handle's fields are its dependencies. A function takes the narrowest of them that it can:
+//! `Storage` for the store and the settings, `Catalog` to find groups, and `Actors` to change one.
+//!
+//! # Layers
+//!
+//! Each module imports only from those below it.
+//!
+//! | Module | Handle | Responsibility |
+//! | --- | --- | --- |
+//! | `coordinator` | [Coordinator] | Startup, heartbeats and shutdown |
+//! | `data` | [DataOperations] | Retention, stream deletion, dead letters and shard repair |
+//! | `groups` | [GroupAdmin] | Creating, controlling and deleting groups |
+//! | `lag` | [Sampler] | Sampling lag and detecting stalls |
+//! | `resize` | [Resizes] | Changing a stream's shard count |
+//! | `admin` | | Validating and running admin requests |
+//! | `query` | [Queries], [StreamReader], [Routing] | Reads that bypass the actors |
+//! | `health` | [Health] | The state of the store |
+//! | `stream` | | The groups, keys and mutex of a stream |
+//! | `metrics` | | The metrics of this crate |
+
+mod admin;
+mod coordinator;
+mod data;
+mod groups;
+mod health;
+mod lag;
+mod metrics;
+mod query;
+mod resize;
+mod stream;
+
+#[cfg(test)]
+mod tests;
+
+pub use admin::validate::{check_reason, check_request};
+pub use coordinator::Coordinator;
+pub use data::DataOperations;
+pub use groups::GroupAdmin;
+pub use groups::controls::ControlRequest;
+pub use health::Health;
+pub use health::access::AccessProblem;
+pub use lag::sampler::Sampler;
+pub use query::Queries;
+pub use query::group::GroupSnapshot;
+pub use query::health::{GroupHealth, GroupOverview};
+pub use query::list::{GroupList, GroupQuery};
+pub use query::lookup::StreamFilter;
+pub use query::routing::Routing;
+pub use query::streams::{MessagesQuery, StreamReader};
+pub use resize::Resizes;
+pub use resize::commands::{RollbackOutcome, ScaleOutcome};
+pub use rsc_actors::error::{CoordinatorError, InDoubt};
+pub use rsc_actors::{ActorStatus, CoordinatorSettings, LagSettings};
+pub use rsc_store::{DeadLetterAction, TRACE_TARGET};

@@ -1,0 +1,102 @@
+//! Lists groups.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use rsc_actors::error::Result;
+use rsc_protocol::GroupKey;
+
+use super::Queries;
+use super::last_reads::Row;
+use super::lookup::{StreamFilter, is_visible, lookup, lookup_all, may_be_visible, store_error};
+
+pub use rsc_protocol::instance::GroupList;
+
+/// A list without a limit waits for its turn if it has more entries than this.
+const LARGE_LIST: usize = 1_000;
+
+/// Selects a page of the group list. The default selects the whole list.
+#[derive(Clone, Debug, Default)]
+pub struct GroupQuery {
+    /// Only list the groups of this stream.
+    pub stream: Option<String>,
+    /// The `next` of the previous page.
+    pub after: Option<String>,
+    /// The maximum number of groups and missing entries together; at least 1.
+    pub limit: Option<usize>,
+}
+
+impl Queries {
+    /// Summarizes the groups that match `query`, in the streams that `allows` accepts.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn list(&self, query: &GroupQuery, allows: StreamFilter<'_>) -> Result<GroupList> {
+        // Reading the index again for every page would make a complete listing quadratic.
+        let index = match query.after {
+            Some(_) => self.catalog.index.recent().await,
+            None => self.catalog.index.read(Duration::ZERO).await,
+        };
+        let index = index.map_err(|error| store_error(&self.storage, error))?;
+        let stream = query.stream.as_deref();
+        let entries = index.select(stream, query.after.as_deref());
+        let is_large = query.limit.is_none() && entries.len() > LARGE_LIST;
+        let _permit = if is_large { self.full_lists.acquire().await.ok() } else { None };
+
+        let mut lookups =
+            pin!(lookup_all(self, entries.iter().filter(|entry| may_be_visible(entry, allows))));
+        let (mut rows, mut last, mut next) = (Vec::new(), None, None);
+        while let Some((entry, found)) = lookups.try_next().await? {
+            let in_stream =
+                found.owner().zip(stream).is_none_or(|(owner, name)| owner.stream_prefix() == name);
+            if !in_stream || !is_visible(entry, found.owner(), allows) {
+                continue;
+            }
+            let Some(row) = found.into_row(&self.health).await else { continue };
+            if query.limit.is_some_and(|limit| rows.len() >= limit) {
+                next = last;
+                break;
+            }
+            rows.push(row);
+            last = Some(entry);
+        }
+        Ok(GroupList { next: next.map(|entry| entry.cursor()), ..to_list(rows) })
+    }
+
+    /// Updates `known`, a map from index entry to group, to match the group index.
+    ///
+    /// Reads metadata only for new entries whose group name is ambiguous.
+    ///
+    /// # Errors
+    /// `REDIS_UNAVAILABLE`.
+    pub async fn refresh_names(&self, known: &mut BTreeMap<String, GroupKey>) -> Result<()> {
+        let failed = |error| store_error(&self.storage, error);
+        let index = self.catalog.index.read(Duration::ZERO).await.map_err(failed)?;
+        let mut names = BTreeMap::new();
+        for entry in &index.entries {
+            let Some(key) = &entry.key else { continue };
+            let group = match (known.get(key), entry.candidates.as_slice()) {
+                (Some(group), _) | (None, [group]) => Some(group.clone()),
+                // A name contains a colon, so only the metadata identifies the group.
+                (None, _) => lookup(self, entry).await.map_err(failed)?.owner().cloned(),
+            };
+            names.extend(group.map(|group| (key.clone(), group)));
+        }
+        *known = names;
+        Ok(())
+    }
+}
+
+pub(super) fn to_list(rows: Vec<Row>) -> GroupList {
+    let mut list = GroupList::default();
+    for row in rows {
+        match row {
+            Row::Group(group) => list.groups.push(*group),
+            Row::Missing(key) => list.missing.push(key),
+        }
+    }
+    list.sort();
+    list
+}

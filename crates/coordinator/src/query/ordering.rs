@@ -1,0 +1,71 @@
+//! Finds the shards that a group is waiting for after a resize (protocol: "Ordered streams").
+
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_actors::storage::Storage;
+use rsc_core::{Group, KeyOrder};
+use rsc_protocol::GroupKey;
+use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::{BlockingShard, OrderStatus};
+use rsc_store::{CountRange, SampleOptions, ShardSample, StoreError};
+
+const MAX_CONCURRENT_SHARDS: usize = 8;
+/// A shard's estimate is replaced by an exact count if it is at most this.
+const MAX_EXACT_COUNT: u64 = 10_000;
+/// The time for the exact counts of all shards.
+const COUNT_BUDGET: Duration = Duration::from_millis(200);
+
+/// Returns the `next_epoch` and `waiting_for` of a waiting group, without owners and pauses.
+pub(super) async fn measure(
+    storage: &Storage,
+    group: &Group,
+    ordering: &KeyOrder,
+) -> Result<OrderStatus, StoreError> {
+    let (key, read_set) = (&group.key, group.read_set().to_set());
+    let fences =
+        storage.store.fences(key.stream_prefix(), &read_set, None, Some(key.consumer_group())).await?;
+    let deadline = Instant::now() + COUNT_BUDGET;
+    let count = |shard| {
+        let boundary = fences.get(&shard).and_then(|it| it.boundaries.range(ordering.watermark + 1..).next());
+        count_until(storage, key, shard, boundary.map(|(_, last)| *last), deadline)
+    };
+    let counts: Vec<_> = ordering.waiting_for(&fences).iter().map(count).collect();
+    let waiting_for = stream::iter(counts).buffered(MAX_CONCURRENT_SHARDS).try_collect().await?;
+    Ok(OrderStatus { next_epoch: ordering.next_epoch(&fences), waiting_for, ..OrderStatus::default() })
+}
+
+/// Counts the group's undelivered and pending messages up to `until`, or all of them.
+async fn count_until(
+    storage: &Storage,
+    key: &GroupKey,
+    shard_index: u32,
+    until: Option<EntryId>,
+    deadline: Instant,
+) -> Result<BlockingShard, StoreError> {
+    let (store, name) = (&storage.store, key.consumer_group());
+    let options = SampleOptions { until, ..SampleOptions::default() };
+    let sample = store.sample_shard(key.stream_prefix(), shard_index, &[name.to_owned()], options).await?;
+    let row = |remaining, remaining_is_estimate| BlockingShard {
+        shard_index,
+        remaining,
+        remaining_is_estimate,
+        ..BlockingShard::default()
+    };
+    let ShardSample::Stream(stream) = sample else { return Ok(row(0, false)) };
+    // A missing Redis consumer group would be recreated at the start of the shard.
+    let Some(group) = stream.groups.get(name) else { return Ok(row(stream.length, true)) };
+    let until = until.unwrap_or(stream.last_generated_id);
+    let (range, uncounted) = match group.cursor > until {
+        // Later messages were delivered, and stay pending while they wait.
+        true => (CountRange { after: EntryId::MIN, until, pending: true }, 0),
+        false => (CountRange { after: group.cursor, until, pending: false }, group.pending),
+    };
+    let estimate = group.lag.saturating_add(group.pending);
+    if !range.pending && (!group.lag_is_estimate || group.lag > MAX_EXACT_COUNT) {
+        return Ok(row(estimate, group.lag_is_estimate));
+    }
+    let (counted, is_complete) = store.count(key, shard_index, range, deadline).await?;
+    let counted = counted.saturating_add(uncounted);
+    Ok(if is_complete { row(counted, false) } else { row(counted.max(estimate), true) })
+}

@@ -1,0 +1,284 @@
+//! Monitoring queries on Redis streams: offsets, message contents and history.
+//!
+//! To keep dashboards from overloading Redis, results are cached for a second, identical queries
+//! share one read, and concurrency is limited.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use moka::future::Cache;
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::catalog::{Catalog, Presence};
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::monitoring::{
+    EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
+};
+use rsc_protocol::ordering::OrderStatus;
+use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
+use rsc_store::{HistoryPage, MessagePage, MessageRange, ShardView, StoreError};
+use tokio::sync::Semaphore;
+
+use super::{ordering, views};
+use crate::metrics;
+use crate::stream::groups::{load_group, load_stream_groups};
+use crate::stream::managed_keys::{self, ManagedKeys};
+
+/// Limits pages, and the views that ask every shard. Requests that share a cached result take one.
+const MAX_CONCURRENT_READS: usize = 4;
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
+const CACHE_TTL: Duration = Duration::from_secs(1);
+const MAX_CACHED_GROUPS: u64 = 1_000;
+/// For the pages of messages, and again for those of histories.
+const MAX_CACHED_PAGES_KIB: u64 = 16 * 1024;
+
+/// A group and its metadata version.
+type GroupVersion = (GroupKey, MetadataVersion);
+
+/// Reads a group's shards and history, and caches the results.
+pub struct StreamReader {
+    storage: Arc<Storage>,
+    catalog: Arc<Catalog>,
+    permits: Semaphore,
+    views: Cache<GroupVersion, Arc<BTreeMap<u32, ShardView>>>,
+    waits: Cache<GroupVersion, Arc<OrderStatus>>,
+    messages: Cache<(String, u32, MessageRange), Arc<MessagePage>>,
+    histories: Cache<(GroupKey, Option<EntryId>, usize), Arc<HistoryPage>>,
+}
+
+impl StreamReader {
+    pub(crate) fn new(catalog: Arc<Catalog>) -> Self {
+        fn group_cache<K, V>() -> Cache<K, V>
+        where
+            K: std::hash::Hash + Eq + Send + Sync + 'static,
+            V: Clone + Send + Sync + 'static,
+        {
+            Cache::builder().max_capacity(MAX_CACHED_GROUPS).time_to_live(CACHE_TTL).build()
+        }
+        let messages = Cache::builder()
+            .weigher(|_, page: &Arc<MessagePage>| {
+                let fields = page.messages.iter().flat_map(|message| &message.fields);
+                kibibytes(fields.map(|(name, value)| name.len() + value.len()))
+            })
+            .max_capacity(MAX_CACHED_PAGES_KIB)
+            .time_to_live(CACHE_TTL)
+            .build();
+        let histories = Cache::builder()
+            .weigher(|_, page: &Arc<HistoryPage>| kibibytes(page.entries.iter().map(|(_, text)| text.len())))
+            .max_capacity(MAX_CACHED_PAGES_KIB)
+            .time_to_live(CACHE_TTL)
+            .build();
+        StreamReader {
+            storage: Arc::clone(&catalog.storage),
+            catalog,
+            permits: Semaphore::new(MAX_CONCURRENT_READS),
+            views: group_cache(),
+            waits: group_cache(),
+            messages,
+            histories,
+        }
+    }
+}
+
+/// Estimates a page's memory use from the lengths of its fields.
+fn kibibytes(lengths: impl Iterator<Item = usize>) -> u32 {
+    let bytes: usize = lengths.map(|length| length + 64).sum();
+    u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX)
+}
+
+impl StreamReader {
+    /// Returns the read position and lag of each shard.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `COORDINATOR_OVERLOADED`.
+    pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse> {
+        self.storage.require_messages("read offsets")?;
+        let group = load_group(&self.catalog, key).await?;
+        let fetch = self.limited("offsets", key, inspect_shards(&self.storage, &group));
+        let views = self.views.try_get_with((key.clone(), group.metadata_version), fetch).await;
+        let views = views.map_err(Arc::unwrap_or_clone)?;
+        let groups = match views::any_backlog(&views) {
+            // Only used to label consumer groups as coordinated, so errors are ignored.
+            true => load_stream_groups(&self.catalog, key.stream_prefix()).await.unwrap_or_default(),
+            false => Vec::new(),
+        };
+        Ok(views::offsets(&group, &groups, &views))
+    }
+
+    /// Returns the shards that a group is waiting for after a resize (protocol: "Ordered streams").
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `COORDINATOR_OVERLOADED`.
+    pub async fn ordering(&self, group: &GroupKey) -> Result<OrderStatus> {
+        self.order_status(&load_group(&self.catalog, group).await?).await
+    }
+
+    /// Returns the shards that `group` is waiting for. Reads no shard unless it is waiting.
+    pub(crate) async fn order_status(&self, group: &Group) -> Result<OrderStatus> {
+        let mut status = OrderStatus::default();
+        if let Some(state) = group.ordering.as_ref().filter(|state| state.is_waiting()) {
+            let fetch = self.limited("ordering", &group.key, ordering::measure(&self.storage, group, state));
+            let found = self.waits.try_get_with((group.key.clone(), group.metadata_version), fetch).await;
+            status = Arc::unwrap_or_clone(found.map_err(Arc::unwrap_or_clone)?);
+        }
+        let (owners, paused) = (group.owners(), group.paused_shards());
+        for row in &mut status.waiting_for {
+            row.owner = owners.get(&row.shard_index).map(|owner| (*owner).to_owned());
+            row.paused = paused.contains(row.shard_index);
+        }
+        Ok(OrderStatus {
+            watermark: group.watermark(),
+            has_consumers: group.live_members().next().is_some(),
+            replaying: group.ordering.as_ref().map(|state| state.replaying.clone()).unwrap_or_default(),
+            ..status
+        })
+    }
+
+    /// Reads messages from one shard.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
+    /// that the stream does not manage.
+    pub async fn messages(&self, key: &GroupKey, query: &MessagesQuery) -> Result<MessagesResponse> {
+        self.storage.require_messages("read messages")?;
+        let group = load_group(&self.catalog, key).await?;
+        let (prefix, shard) = (key.stream_prefix(), query.shard_index);
+        if !group.read_set().contains(shard)
+            && !*self.limited("messages", key, is_removed_shard(&self.storage, &group, shard)).await?
+        {
+            let message = format!(
+                "stream {prefix} has no shard {shard}: it has {}",
+                rsc_protocol::pluralize(group.shard_count, "shard")
+            );
+            return Err(CoordinatorError::new(ErrorCode::NotFound, message)
+                .with_hint("the offsets list current and removed shards"));
+        }
+        let newest_first = query.order == RecordOrder::Desc;
+        let range =
+            MessageRange { lowest: query.lowest, highest: query.highest, newest_first, limit: query.limit };
+        let fetch = self.limited("messages", key, self.storage.store.messages(prefix, shard, &range));
+        let page = self.messages.try_get_with((prefix.to_owned(), shard, range), fetch).await;
+        // The cache enforces its capacity only here, or after many more insertions.
+        self.messages.run_pending_tasks().await;
+        let page = page.map_err(Arc::unwrap_or_clone)?;
+        Ok(messages_response(key, query, &page))
+    }
+
+    /// Returns up to `limit` history entries older than `before`, newest first.
+    ///
+    /// Works even if the group's metadata is missing or corrupt.
+    ///
+    /// # Errors
+    /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`, `COORDINATOR_OVERLOADED`.
+    pub async fn history(
+        &self,
+        key: &GroupKey,
+        before: Option<EntryId>,
+        limit: usize,
+    ) -> Result<HistoryResponse> {
+        if let Presence::Absent(_) = self.catalog.presence(key).await? {
+            return Err(CoordinatorError::not_found(key));
+        }
+        let fetch = self.limited("history", key, self.storage.store.history(key, before, limit));
+        let page = self.histories.try_get_with((key.clone(), before, limit), fetch).await;
+        self.histories.run_pending_tasks().await;
+        let page = page.map_err(Arc::unwrap_or_clone)?;
+
+        Ok(HistoryResponse {
+            stream_prefix: key.stream_prefix().to_owned(),
+            consumer_group: key.consumer_group().to_owned(),
+            entries: page.entries.iter().map(views::history_entry).collect(),
+            next: page.entries.last().filter(|_| page.more).map(|(id, _)| *id),
+        })
+    }
+
+    /// Runs `read` under the concurrency limit.
+    async fn limited<T>(
+        &self,
+        query: &'static str,
+        group: &GroupKey,
+        read: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<Arc<T>> {
+        let Ok(Ok(_permit)) = tokio::time::timeout(PERMIT_TIMEOUT, self.permits.acquire()).await else {
+            metrics::stream_read(query, "overloaded");
+            let message = format!("timed out waiting behind {MAX_CONCURRENT_READS} other monitoring reads");
+            return Err(
+                CoordinatorError::new(ErrorCode::CoordinatorOverloaded, message).with_hint("try again later")
+            );
+        };
+        let result = read.await;
+        metrics::stream_read(query, if result.is_ok() { "done" } else { "failed" });
+        result.map(Arc::new).map_err(|error| CoordinatorError::store_logged(&error, query, &group.hash_tag()))
+    }
+}
+
+/// Selects a range of messages in one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessagesQuery {
+    /// The shard.
+    pub shard_index: u32,
+    /// The lowest id, inclusive.
+    pub lowest: EntryId,
+    /// The highest id, inclusive. The range is empty if it is below `lowest`.
+    pub highest: EntryId,
+    /// The order.
+    pub order: RecordOrder,
+    /// The maximum number of messages; at least 1.
+    pub limit: usize,
+}
+
+/// Returns whether the group's stream has had `shard`, and nothing else has taken its key.
+async fn is_removed_shard(storage: &Storage, group: &Group, shard: u32) -> Result<bool, StoreError> {
+    let prefix = group.key.stream_prefix();
+    let keys = ManagedKeys::load(storage, prefix, &[group]).await?;
+    if !keys.shards().contains(shard) {
+        return Ok(false);
+    }
+    Ok(match managed_keys::view(storage, prefix, shard).await? {
+        ShardView::Absent => true,
+        ShardView::OtherType { .. } => false,
+        ShardView::Stream(stream) => keys.owns(shard, &stream),
+    })
+}
+
+/// Returns the stream's shards, including those of a scale-out that Redis has lost (protocol:
+/// "Managed keys").
+async fn inspect_shards(storage: &Storage, group: &Group) -> Result<BTreeMap<u32, ShardView>, StoreError> {
+    let prefix = group.key.stream_prefix();
+    let keys = ManagedKeys::load(storage, prefix, &[group]).await?;
+    let mut shards = keys.find_unlisted(storage, prefix, group.shard_count).await?;
+    shards.extend(keys.shards().iter());
+    let unrouted: ShardSet = shards.iter().filter(|shard| *shard >= group.shard_count).collect();
+    let mut views = storage.store.shard_views(prefix, group.key.consumer_group(), &shards, &unrouted).await?;
+    let known = group.known_shards();
+    views.retain(|shard, view| match view {
+        ShardView::Absent => known.contains(*shard),
+        ShardView::OtherType { .. } => keys.is_in_use(*shard),
+        ShardView::Stream(stream) => keys.owns(*shard, stream) || keys.has_group_on(stream),
+    });
+    Ok(views)
+}
+
+fn messages_response(key: &GroupKey, query: &MessagesQuery, page: &MessagePage) -> MessagesResponse {
+    let last = page.messages.last().filter(|_| page.more);
+    MessagesResponse {
+        stream_prefix: key.stream_prefix().to_owned(),
+        consumer_group: key.consumer_group().to_owned(),
+        shard_index: query.shard_index,
+        stream_key: shard_key(key.stream_prefix(), query.shard_index),
+        exists: page.key_type.is_some(),
+        key_type: page.key_type.clone(),
+        order: query.order,
+        messages: page.messages.iter().map(to_api_message).collect(),
+        next: last.map(|message| format!("({}", message.id)),
+    }
+}
+
+pub(crate) fn to_api_message(message: &rsc_store::StreamMessage) -> Message {
+    let text = rsc_protocol::monitoring::FieldText;
+    let pair = |(name, value): &(Vec<u8>, Vec<u8>)| (text(name.clone()), text(value.clone()));
+    let fields = message.fields.iter().map(pair).collect();
+    Message { id: message.id, fields, omitted_bytes: message.omitted_bytes }
+}

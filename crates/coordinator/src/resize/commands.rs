@@ -1,0 +1,406 @@
+//! Handles scale and rollback requests.
+
+use std::sync::Arc;
+
+use rsc_actors::error::{CoordinatorError, InDoubt, Result};
+use rsc_actors::{Actors, WatchStream};
+use rsc_core::resharding::{creation_time, next_epoch, plan_layouts};
+use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
+use rsc_protocol::names::check_stream_prefix;
+use rsc_protocol::resharding::{
+    MigrationKind, MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan,
+    ScaleRequest, ScaleResponse,
+};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::MutexToken;
+
+use super::drain::group_names;
+use super::preconditions::{
+    check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
+    is_ordered, migration_conflict, migration_not_found, rollback_not_allowed, running_migration,
+};
+use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile};
+use super::status::describe_wait;
+use super::{Resizes, dry_run, key_order};
+use crate::admin::validate::check_reason;
+use crate::admin::warnings;
+use crate::health::blocked;
+use crate::metrics;
+use crate::stream::groups::load_stream_groups;
+use crate::stream::layouts;
+
+/// The result of a scale request.
+#[derive(Debug)]
+pub enum ScaleOutcome {
+    /// The migration finished or continues in the background.
+    Done(ScaleResponse),
+    /// The request was a dry run.
+    Planned(ScalePlan),
+}
+
+/// The result of a rollback request.
+#[derive(Debug)]
+pub struct RollbackOutcome {
+    /// The migration's current status.
+    pub migration: MigrationResponse,
+    /// Whether an earlier request had already started the rollback.
+    pub is_repeat: bool,
+}
+
+impl Resizes {
+    /// Changes the shard count of a stream in all of its groups (protocol: "Resharding").
+    ///
+    /// If `only_group` is set, it must be the stream's only group.
+    ///
+    /// # Errors
+    /// `ACTIVE_MIGRATION_EXISTS`; see also protocol: "HTTP API". If the error is in doubt, the
+    /// migration may have started and will then continue in the background.
+    pub async fn scale(
+        self: &Arc<Self>,
+        prefix: &str,
+        only_group: Option<&GroupKey>,
+        request: ScaleRequest,
+    ) -> Result<ScaleOutcome> {
+        check_stream_prefix(prefix).map_err(CoordinatorError::from_validation)?;
+        check_reason(&request.requested_by, &request.reason, "the shard count is changed")?;
+        let requested = check_target(&self.storage, &request)?;
+        let adoption = match requested {
+            Some(target) => warnings::of_adoption(&self.catalog, prefix, target).await,
+            None => None,
+        };
+        let in_doubt = (!request.dry_run).then(|| InDoubt::MigrationStart(prefix.to_owned()));
+        let operation = {
+            let resizes = Arc::clone(self);
+            let prefix = prefix.to_owned();
+            let only_group = only_group.cloned();
+            async move { check_and_scale(&resizes, &prefix, only_group.as_ref(), requested, &request).await }
+        };
+        let mut outcome = self.tasks.run_detached(in_doubt, operation).await?;
+        let (planned_count, found) = match &mut outcome {
+            ScaleOutcome::Done(done) => (None, &mut done.warnings),
+            ScaleOutcome::Planned(plan) => (Some(plan.target_shard_count), &mut plan.warnings),
+        };
+        found.extend(adoption);
+        found.extend(warnings::of_resize(&self.catalog, prefix, planned_count).await);
+        Ok(outcome)
+    }
+
+    /// Rolls back a migration in all groups of the stream (protocol: "Resharding").
+    ///
+    /// # Errors
+    /// `MIGRATION_NOT_FOUND` or `ROLLBACK_NOT_ALLOWED`. See also protocol: "HTTP API".
+    pub async fn roll_back(
+        self: &Arc<Self>,
+        group: &GroupKey,
+        resharding_id: &str,
+        request: RollbackRequest,
+    ) -> Result<RollbackOutcome> {
+        check_reason(&request.requested_by, &request.reason, "the migration is rolled back")?;
+        self.storage.require_messages("roll back a migration")?;
+        let in_doubt = Some(InDoubt::Rollback(resharding_id.to_owned()));
+        let operation = {
+            let resizes = Arc::clone(self);
+            let group = group.clone();
+            let id = resharding_id.to_owned();
+            async move { lock_and_roll_back(&resizes, &group, &id, &request).await }
+        };
+        let mut outcome = self.tasks.run_detached(in_doubt, operation).await?;
+        outcome.migration.warnings = warnings::of_resize(&self.catalog, group.stream_prefix(), None).await;
+        Ok(outcome)
+    }
+}
+
+/// Checks the preconditions that need no mutex, then plans or starts the resize.
+async fn check_and_scale(
+    resizes: &Arc<Resizes>,
+    prefix: &str,
+    only_group: Option<&GroupKey>,
+    requested: Option<u32>,
+    request: &ScaleRequest,
+) -> Result<ScaleOutcome> {
+    let groups = load_stream_groups(&resizes.catalog, prefix).await?;
+    check_groups(prefix, &groups, only_group)?;
+    check_no_seek(&groups)?;
+    let target = requested.unwrap_or(groups[0].shard_count);
+    let ordered = check_ordered(&groups, target, request)?;
+    if target < groups[0].shard_count {
+        resizes.storage.require_messages("drain shards")?;
+    }
+    if ordered && (target != groups[0].shard_count || !is_ordered(&groups)) {
+        resizes.storage.require_messages("keep key order across a resize")?;
+    }
+    if groups.iter().any(|group| target > group.shard_count) {
+        blocked::ensure_free_memory(&resizes.health).await?;
+    }
+    if request.dry_run {
+        blocked::ensure_writable(&resizes.health, &groups).await?;
+        return dry_run::plan(resizes, prefix, &groups, target, request).await.map(ScaleOutcome::Planned);
+    }
+    let token = resizes.locks.lock(prefix).await?;
+    let result = scale_locked(resizes, prefix, only_group, requested, request, &token).await;
+    resizes.locks.unlock(prefix, token).await;
+    let ScaleRequest { requested_by, reason, .. } = request;
+    metrics::admin_operation("scale", &result);
+    match &result {
+        Ok(ScaleResponse { resharding_id, .. }) => {
+            tracing::info!(prefix, target, resharding_id, requested_by, reason, "scaled");
+            resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: true });
+        }
+        Err(error) => error.log_admin_failure("scale", prefix, requested_by),
+    }
+    result.map(ScaleOutcome::Done)
+}
+
+async fn scale_locked(
+    resizes: &Resizes,
+    prefix: &str,
+    only_group: Option<&GroupKey>,
+    requested: Option<u32>,
+    request: &ScaleRequest,
+    token: &MutexToken,
+) -> Result<ScaleResponse> {
+    let mut groups = load_stream_groups(&resizes.catalog, prefix).await?;
+    check_groups(prefix, &groups, only_group)?;
+    let running = running_migration(&groups).cloned();
+    let target = requested.unwrap_or(groups[0].shard_count);
+    let (id, kind, from) = match running {
+        Some(running) => {
+            check_resumable(prefix, &running, target, request)?;
+            (running.resharding_id.clone(), running.kind(), running.from_shard_count)
+        }
+        None => {
+            check_no_correction(&groups)?;
+            // The fences of an ordered stream can reveal a lost resize.
+            if is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
+                groups = reconcile(resizes, prefix, token).await?.groups;
+                check_groups(prefix, &groups, only_group)?;
+                if let Some(running) = running_migration(&groups) {
+                    return Err(migration_conflict(prefix, running));
+                }
+            }
+            let ordered = check_ordered(&groups, target, request)?;
+            if groups.iter().all(|group| group.shard_count == target) && ordered == is_ordered(&groups) {
+                return Ok(noop(prefix, target, &groups));
+            }
+            let id = prepare(resizes, prefix, &groups, (target, ordered), request).await?;
+            (id, key_order::kind(&groups, ordered), groups[0].shard_count)
+        }
+    };
+    let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::MigrationProgress(id.clone()));
+    let pass = reconcile(resizes, prefix, token).await.map_err(mark_in_doubt)?;
+    check_groups(prefix, &pass.groups, only_group)?;
+    let is_behind = |group: &&Group| {
+        let state = group.migration(&id).map(|migration| migration.state);
+        !matches!(state, Some(MigrationState::Active | MigrationState::Draining | MigrationState::Deprecated))
+    };
+    if let Some(group) = pass.groups.iter().find(is_behind) {
+        return Err(mark_in_doubt(group_not_ready(group, &pass)));
+    }
+    let mut response = response(prefix, &id, target, &pass.groups);
+    response.warnings = key_order::warnings(prefix, &groups, kind, from != target);
+    for row in response.migrations.iter_mut().filter(|row| !row.state.is_terminal()) {
+        row.waits_for = describe_wait(&pass.next);
+        row.waits_until = pass.next.wake_at;
+    }
+    Ok(response)
+}
+
+fn group_not_ready(group: &Group, pass: &PassResult) -> CoordinatorError {
+    let message = format!("group {} is not ready yet: {}", group.key, describe_wait(&pass.next));
+    CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+}
+
+/// Adds a new migration to every group and returns its ID. Undoes it if any group fails.
+async fn prepare(
+    resizes: &Resizes,
+    prefix: &str,
+    groups: &[Group],
+    (target, ordered): (u32, bool),
+    request: &ScaleRequest,
+) -> Result<String> {
+    let id = new_migration_id();
+    let now = resizes.storage.redis_time(prefix).await?;
+    // A stream that was ordered before still has its fences.
+    let fences =
+        if ordered { layouts::read_first(&resizes.storage, prefix).await? } else { Default::default() };
+    let mut layouts = plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now));
+    if key_order::kind(groups, ordered) == MigrationKind::OrderingOn {
+        layouts.kept = layouts::replayable_shards(&resizes.storage, prefix, groups, target).await?;
+    }
+    let spec = MigrationSpec {
+        resharding_id: id.clone(),
+        from_shard_count: groups.first().map_or(0, |group| group.shard_count),
+        to_shard_count: target,
+        layouts,
+        created_at: creation_time(groups, now),
+        requested_by: request.requested_by.clone(),
+        reason: request.reason.clone(),
+        deprecated_after: request.deprecated_after,
+        retire: request.retire.unwrap_or_default(),
+        repairs: false,
+    };
+    for group in groups {
+        let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
+        if let Err(error) = commit_step(&resizes.actors, &group.key, &id, step).await {
+            let is_undone = undo_prepare(&resizes.actors, groups, &id, now, &error).await;
+            let in_doubt = (!is_undone).then(|| InDoubt::MigrationStart(prefix.to_owned()));
+            return Err(error.with_in_doubt(in_doubt));
+        }
+    }
+    Ok(id)
+}
+
+/// Rolls back a partially prepared migration. Returns `true` if that succeeded in every group.
+///
+/// This includes the group that failed, because its write may have been applied.
+async fn undo_prepare(
+    actors: &Actors,
+    groups: &[Group],
+    id: &str,
+    now: Timestamp,
+    error: &CoordinatorError,
+) -> bool {
+    let mut is_undone = true;
+    let note = RollbackNote {
+        requested_by: "coordinator".to_owned(),
+        reason: format!("failed to prepare one group: {}", error.clone().with_in_doubt(None)),
+        requested_at: now,
+    };
+    for group in groups {
+        let step =
+            MigrationStep::Rollback { note: Box::new(note.clone()), published: false, catch_up: false };
+        match commit_step(actors, &group.key, id, step).await {
+            Ok(()) => {}
+            Err(error) if error.code == ErrorCode::MigrationNotFound => {}
+            Err(error) => {
+                tracing::warn!(group = %group.key, resharding_id = id, %error, "failed to undo migration");
+                is_undone = false;
+            }
+        }
+    }
+    is_undone
+}
+
+fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleResponse {
+    let rows = groups.iter().filter_map(|group| Some(group.migration(id)?.response(&group.key)));
+    ScaleResponse {
+        stream_prefix: prefix.to_owned(),
+        resharding_id: id.to_owned(),
+        target_shard_count: target,
+        affected_consumer_groups: group_names(groups),
+        migrations: rows.collect(),
+        warnings: Vec::new(),
+    }
+}
+
+/// Builds the response for a stream that already has the requested count.
+fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
+    let row = |group: &Group| MigrationResponse {
+        resharding_id: NOOP.to_owned(),
+        stream_prefix: prefix.to_owned(),
+        consumer_group: group.key.consumer_group().to_owned(),
+        kind: MigrationKind::Resize,
+        from_shard_count: count,
+        to_shard_count: count,
+        state: MigrationState::Deprecated,
+        created_at: group.updated_at,
+        updated_at: group.updated_at,
+        requested_by: String::new(),
+        reason: String::new(),
+        deprecated_after: None,
+        retire: rsc_protocol::resharding::Retire::Keep,
+        activated_at: None,
+        draining_shards: Vec::new(),
+        retired_shards: Vec::new(),
+        rollback: None,
+        waits_for: String::new(),
+        waits_until: None,
+        drain: Vec::new(),
+        can_be_rolled_back: false,
+        rollback_blocked_by: Vec::new(),
+        warnings: Vec::new(),
+    };
+    ScaleResponse { migrations: groups.iter().map(row).collect(), ..response(prefix, NOOP, count, groups) }
+}
+
+async fn lock_and_roll_back(
+    resizes: &Arc<Resizes>,
+    group: &GroupKey,
+    id: &str,
+    request: &RollbackRequest,
+) -> Result<RollbackOutcome> {
+    let prefix = group.stream_prefix();
+    let token = resizes.locks.lock(prefix).await?;
+    let result = roll_back_locked(resizes, group, id, request, &token).await;
+    resizes.locks.unlock(prefix, token).await;
+    let RollbackRequest { requested_by, reason } = request;
+    metrics::admin_operation("rollback", &result);
+    match &result {
+        Ok(RollbackOutcome { migration: MigrationResponse { state, .. }, .. }) => {
+            tracing::info!(%group, resharding_id = id, ?state, requested_by, reason, "rolled back");
+            resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: true });
+        }
+        Err(error) => error.log_admin_failure("rollback", group, requested_by),
+    }
+    result
+}
+
+async fn roll_back_locked(
+    resizes: &Resizes,
+    group: &GroupKey,
+    id: &str,
+    request: &RollbackRequest,
+    token: &MutexToken,
+) -> Result<RollbackOutcome> {
+    let prefix = group.stream_prefix();
+    let groups = load_stream_groups(&resizes.catalog, prefix).await?;
+    if groups.iter().all(|found| found.key != *group) {
+        return Err(CoordinatorError::not_found(group));
+    }
+    let migrations = || groups.iter().filter_map(|group| Some((group, group.migration(id)?)));
+    let (first, migration) = migrations().next().ok_or_else(|| migration_not_found(group, id))?;
+    check_no_correction(&groups)?;
+    let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::Rollback(id.to_owned()));
+    let is_repeat = migrations().any(|(_, migration)| migration.state.is_rollback());
+    if !is_repeat {
+        let published = migrations().any(|(_, migration)| migration.activated_at.is_some());
+        let note = RollbackNote {
+            requested_by: request.requested_by.clone(),
+            reason: request.reason.clone(),
+            requested_at: resizes.storage.redis_time(prefix).await?,
+        };
+        // Check every group before changing any.
+        if let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible()) {
+            return Err(rollback_not_allowed(migration));
+        }
+        if published {
+            let known = migration.from_shard_count.max(migration.to_shard_count);
+            ensure_streams(&resizes.storage, &first.key, &ShardSet::from(0..known)).await?;
+        }
+        let step = MigrationStep::Rollback { note: Box::new(note), published, catch_up: false };
+
+        // Describe the uncertainty in terms of the rollback rather than one internal step.
+        let relabel =
+            |error: CoordinatorError| if error.in_doubt().is_some() { mark_in_doubt(error) } else { error };
+        commit_step(&resizes.actors, &first.key, id, step).await.map_err(relabel)?;
+    }
+
+    let pass = reconcile(resizes, prefix, token).await.map_err(mark_in_doubt)?;
+    let is_behind = |group: &&Group| {
+        let migration = group.migration(id);
+        migration.is_some_and(|migration| {
+            !(migration.count_restored || migration.state == MigrationState::RolledBack)
+        })
+    };
+    if let Some(group) = pass.groups.iter().find(is_behind) {
+        return Err(mark_in_doubt(group_not_ready(group, &pass)));
+    }
+    let found = pass.groups.iter().find(|found| found.key == *group);
+    let row = found.and_then(|found| Some(found.migration(id)?.response(&found.key)));
+    let mut row = row.ok_or_else(|| migration_not_found(group, id))?;
+    if !row.state.is_terminal() {
+        row.waits_for = describe_wait(&pass.next);
+        row.waits_until = pass.next.wake_at;
+    }
+    Ok(RollbackOutcome { migration: row, is_repeat })
+}

@@ -1,0 +1,84 @@
+//! Checks whether consumer groups have finished reading removed shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use moka::future::Cache;
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_core::resharding::DrainCheck;
+use rsc_core::{Group, ShardSet};
+use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore};
+
+use super::stall::StallTracker;
+
+const CACHE_TTL: Duration = Duration::from_secs(1);
+const MAX_CACHED_STREAMS: u64 = 1_000;
+
+/// The drain status of each checked shard.
+pub(super) type DrainStatuses = BTreeMap<u32, DrainStatus>;
+
+pub(crate) struct DrainChecker {
+    store: Arc<dyn GroupStore>,
+    cache: Cache<String, Arc<DrainStatuses>>,
+    pub(super) stalls: StallTracker,
+}
+
+impl DrainChecker {
+    pub(crate) fn new(store: Arc<dyn GroupStore>) -> Self {
+        let cache = Cache::builder().max_capacity(MAX_CACHED_STREAMS).time_to_live(CACHE_TTL).build();
+        Self { store, cache, stalls: StallTracker::default() }
+    }
+
+    /// Checks `shards` for every Redis consumer group, including those that are not in `groups`.
+    pub(super) async fn check(
+        &self,
+        prefix: &str,
+        shards: &ShardSet,
+        groups: &[Group],
+    ) -> Result<DrainStatuses> {
+        let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
+        let statuses =
+            self.store.check_drained(prefix, shards, &group_names(groups)).await.map_err(failed)?;
+        self.stalls.track(prefix, groups, &statuses);
+        Ok(statuses)
+    }
+
+    /// Like [`Self::check`], but cached per stream so that dashboards do not overload Redis.
+    ///
+    /// The result is for display only.
+    pub(super) async fn check_cached(
+        &self,
+        prefix: &str,
+        shards: &ShardSet,
+        groups: &[Group],
+    ) -> Result<Arc<DrainStatuses>> {
+        let fetch = async { self.check(prefix, shards, groups).await.map(Arc::new) };
+        self.cache.try_get_with(prefix.to_owned(), fetch).await.map_err(Arc::unwrap_or_clone)
+    }
+}
+
+pub(super) fn planner_checks(statuses: &DrainStatuses) -> BTreeMap<u32, DrainCheck> {
+    statuses.iter().map(|(shard, status)| (*shard, planner_check(status))).collect()
+}
+
+/// Converts a drain check into planner input.
+pub(super) fn planner_check(check: &DrainStatus) -> DrainCheck {
+    match check {
+        DrainStatus::Empty { key_exists, .. } => {
+            DrainCheck { is_empty: true, exists: *key_exists, ..DrainCheck::default() }
+        }
+        DrainStatus::NotEmpty { blockers } => {
+            DrainCheck { exists: true, missing_groups: missing_groups(blockers), ..DrainCheck::default() }
+        }
+    }
+}
+
+pub(super) fn missing_groups(blockers: &[DrainBlocker]) -> Vec<String> {
+    let missing = blockers.iter().filter(|blocker| blocker.reason == BlockReason::GroupMissing);
+    missing.map(|blocker| blocker.consumer_group.clone()).collect()
+}
+
+pub(super) fn group_names(groups: &[Group]) -> Vec<String> {
+    groups.iter().map(|group| group.key.consumer_group().to_owned()).collect()
+}

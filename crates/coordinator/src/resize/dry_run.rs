@@ -1,0 +1,70 @@
+//! Dry runs of scale requests.
+
+use std::collections::BTreeMap;
+
+use rsc_actors::error::Result;
+use rsc_core::{Group, ShardSet, resharding as planning};
+use rsc_protocol::ShardRef;
+use rsc_protocol::resharding::{MigrationKind, ScalePlan, ScaleRequest};
+
+use super::drain::group_names;
+use super::preconditions::{check_no_correction, check_resumable, is_ordered, running_migration};
+use super::status::unconsumed_groups;
+use super::{Resizes, key_order};
+
+/// Describes the effect of a scale request, and lists the preconditions that would reject it.
+pub(super) async fn plan(
+    resizes: &Resizes,
+    prefix: &str,
+    groups: &[Group],
+    target: u32,
+    request: &ScaleRequest,
+) -> Result<ScalePlan> {
+    let running = running_migration(groups);
+    let allowed = match running {
+        Some(running) => check_resumable(prefix, running, target, request),
+        None => check_no_correction(groups),
+    };
+    let continued = running.filter(|_| allowed.is_ok());
+    let from = match continued {
+        Some(running) => running.from_shard_count,
+        None => groups.first().map_or(0, |group| group.shard_count),
+    };
+    let ordered = request.ordered.unwrap_or(is_ordered(groups));
+    let kind = continued.map_or(key_order::kind(groups, ordered), |running| running.kind());
+    // Include shards that a rollback is still draining: consumers read them until they are empty.
+    let mut read = ShardSet::from(0..from);
+    if continued.is_none() {
+        // Replayed shards are drained only if the stream becomes unordered.
+        let read_set =
+            if kind == MigrationKind::OrderingOff { Group::read_set } else { Group::migration_read_set };
+        groups.iter().for_each(|group| read.extend(read_set(group).iter()));
+    }
+    let wanted = ShardSet::from(0..target);
+    let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
+    let to_drain = read.minus(&wanted);
+    let found = match to_drain.is_empty() {
+        true => BTreeMap::new(),
+        false => resizes.drains.check(prefix, &to_drain, groups).await?,
+    };
+    let routing_ttl_ms = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
+    Ok(ScalePlan {
+        dry_run: true,
+        stream_prefix: prefix.to_owned(),
+        kind,
+        ordered,
+        from_shard_count: from,
+        target_shard_count: target,
+        affected_consumer_groups: group_names(groups),
+        added_shards: refs(wanted.minus(&read)),
+        shards_to_drain: refs(to_drain),
+        keys_changing_shard: planning::share_of_keys_moved(from, target),
+        retire: request.retire.or(continued.map(|running| running.retire)).unwrap_or_default(),
+        producer_cache_wait_ms: routing_ttl_ms
+            .saturating_add(resizes.storage.settings.timing.publish_margin_ms),
+        groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
+        blocked_by: unconsumed_groups(groups, &found),
+        warnings: key_order::warnings(prefix, groups, kind, from != target),
+        refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
+    })
+}

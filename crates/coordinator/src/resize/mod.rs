@@ -1,0 +1,41 @@
+//! Changes a stream's shard count (protocol: "Resharding"). One such change is a *migration*.
+//!
+//! Every instance that serves a group of the stream works on its migrations, one instance at a time
+//! under the stream mutex. All progress is stored in the group metadata, so any instance can resume
+//! a migration that another one started.
+
+pub(crate) mod commands;
+pub(crate) mod drain;
+mod dry_run;
+mod key_order;
+mod preconditions;
+mod reconcile;
+mod stall;
+pub(crate) mod status;
+pub(crate) mod watcher;
+
+use std::sync::Arc;
+
+use rsc_actors::Actors;
+use rsc_actors::runtime::Runtime;
+use rsc_actors::storage::Storage;
+use rsc_actors::storage::catalog::Catalog;
+
+use self::drain::DrainChecker;
+use self::watcher::Watches;
+use crate::admin::task::AdminTasks;
+use crate::health::Health;
+use crate::stream::stream_lock::StreamLocks;
+
+/// Starts, drives, rolls back and reports resizes.
+pub struct Resizes {
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) catalog: Arc<Catalog>,
+    pub(crate) actors: Actors,
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) locks: StreamLocks,
+    pub(crate) tasks: AdminTasks,
+    pub(crate) health: Arc<Health>,
+    pub(crate) drains: DrainChecker,
+    pub(crate) watches: Watches,
+}

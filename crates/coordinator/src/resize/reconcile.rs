@@ -1,0 +1,250 @@
+//! Runs one reconciliation pass: asks the planner for the next steps and executes them until none
+//! is ready. The caller holds the stream mutex.
+
+use std::collections::BTreeMap;
+
+use futures_util::StreamExt;
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::provision::provision;
+use rsc_actors::storage::{Storage, fences};
+use rsc_actors::{Actors, Request};
+use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
+use rsc_core::{Command, Group, Migration, MigrationStep, ShardSet};
+use rsc_protocol::keys::shard_key;
+use rsc_protocol::resharding::Retire;
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
+use rsc_store::{BlockReason, DrainStatus, MutexToken, ShardDeletion};
+
+use super::Resizes;
+use super::drain::{group_names, missing_groups, planner_checks};
+use crate::metrics;
+use crate::stream::groups::load_stream_groups;
+use crate::stream::stream_lock::{self, MutexKeepAlive};
+use crate::stream::{layouts, managed_keys};
+
+/// Limits how long a pass holds the stream mutex. The next pass continues the work.
+const MAX_ITERATIONS: usize = 64;
+const MAX_CONCURRENT_DELETIONS: usize = 16;
+
+/// The state of the stream at the end of a pass.
+pub(super) struct PassResult {
+    pub(super) groups: Vec<Group>,
+    pub(super) next: Plan,
+    /// The Redis time at which `next` was planned.
+    pub(super) now: Timestamp,
+}
+
+/// Executes every migration step that is ready.
+///
+/// # Errors
+/// Stops at the first error. Committed steps remain, and the next pass resumes after them.
+pub(super) async fn reconcile(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
+    let mutexes = MutexKeepAlive { stream: (prefix, token), groups: Vec::new() };
+    let result = mutexes.run(&resizes.storage, run_steps(resizes, prefix, token)).await;
+    metrics::migration_pass(if result.is_ok() { "done" } else { "failed" });
+    result
+}
+
+async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
+    let (mut checks, mut fences) = (BTreeMap::new(), BTreeMap::new());
+    let new_migration_id = new_migration_id();
+    let mut iterations = 0;
+    loop {
+        let groups = load_stream_groups(&resizes.catalog, prefix).await?;
+        let now = resizes.storage.redis_time(prefix).await?;
+        layouts::check_plausible(&resizes.storage, prefix, &groups, &fences, now)?;
+        let view = StreamView {
+            groups: &groups,
+            now,
+            settings: &resizes.storage.settings.timing,
+            checks: &checks,
+            fences: &fences,
+            fresh_id: &new_migration_id,
+        };
+        let next = plan_next(&view);
+        iterations += 1;
+        if next.actions.is_empty() || iterations > MAX_ITERATIONS {
+            return Ok(PassResult { groups, next, now });
+        }
+        // The plan is valid only if the mutex was held throughout.
+        stream_lock::renew(&resizes.storage, prefix, token).await?;
+        for action in next.actions {
+            match action {
+                Action::CheckDrained(shards) => {
+                    checks.extend(planner_checks(&resizes.drains.check(prefix, &shards, &groups).await?))
+                }
+                Action::Delete(shards) => {
+                    let retained =
+                        leave_to_retention(&resizes.storage, prefix, &groups, &shards, now).await?;
+                    // The migration treats them as deleted, so that it does not wait for the window.
+                    let deleted = DrainCheck { is_empty: true, ..DrainCheck::default() };
+                    checks.extend(retained.iter().map(|shard| (shard, deleted.clone())));
+                    let shards = shards.minus(&retained);
+                    let deadlines =
+                        stream_lock::shard_deadlines(&resizes.storage, prefix, token, &shards).await?;
+                    checks.extend(delete(&resizes.storage, prefix, deadlines, &groups).await?);
+                }
+                Action::RaiseFences { layout, shards } => {
+                    fences.extend(fences::read(&resizes.storage, prefix, &shards, Some(layout), None).await?);
+                    report_progress();
+                }
+                Action::Provision { group, shards } => {
+                    checks.clear();
+                    fences.clear();
+                    ensure_streams(&resizes.storage, &group, &shards).await?;
+                    report_progress();
+                }
+                Action::Step { group, resharding_id, step } => {
+                    checks.clear();
+                    if step == MigrationStep::Finish {
+                        record_kept_shards(&resizes.storage, &groups, &group, now).await?;
+                    }
+                    commit_step(&resizes.actors, &group, &resharding_id, step).await?;
+                }
+            }
+        }
+    }
+}
+
+pub(super) fn new_migration_id() -> String {
+    format!("reshard-{}", uuid::Uuid::new_v4())
+}
+
+/// Commits one migration step through the group's actor.
+pub(super) async fn commit_step(
+    actors: &Actors,
+    group: &GroupKey,
+    resharding_id: &str,
+    step: MigrationStep,
+) -> Result<()> {
+    let name = step.name();
+    let command = Command::Migrate { resharding_id: resharding_id.to_owned(), step };
+    let result = actors.submit(group, Request::Command(command)).await.map(|_| ());
+    match &result {
+        Ok(()) => report_progress(),
+        Err(error) => {
+            let code = error.code.as_str();
+            tracing::debug!(%group, resharding_id, step = name, code, %error, "migration step failed");
+        }
+    }
+    result
+}
+
+/// Provisions the shards or, if provisioning is disabled, checks that they exist.
+pub(super) async fn ensure_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<()> {
+    if storage.settings.provisioning_enabled || storage.store.kind() == "memory" {
+        return provision(storage, group, shards, None).await;
+    }
+    let (prefix, name) = (group.stream_prefix(), group.consumer_group().to_owned());
+    let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
+    let drain_checks =
+        storage.store.check_drained(prefix, shards, std::slice::from_ref(&name)).await.map_err(failed)?;
+    let is_missing = |check: &DrainStatus| match check {
+        DrainStatus::Empty { key_exists, .. } => !key_exists,
+        DrainStatus::NotEmpty { blockers } => {
+            blockers.iter().any(|blocker| blocker.reason == BlockReason::GroupMissing)
+        }
+    };
+    match drain_checks.iter().find(|(_, check)| is_missing(check)) {
+        None => Ok(()),
+        Some((shard, _)) => {
+            let message = format!(
+                "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}"
+            );
+            Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint(format!(
+                "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the migration will continue"
+            )))
+        }
+    }
+}
+
+/// Records the shards that a group's migration has removed and kept, before the migration finishes.
+async fn record_kept_shards(
+    storage: &Storage,
+    groups: &[Group],
+    key: &GroupKey,
+    now: Timestamp,
+) -> Result<()> {
+    let migration = groups.iter().find(|group| group.key == *key).and_then(Group::active_migration);
+    let kept = migration.filter(|migration| !migration.deleting).map(Migration::removed).unwrap_or_default();
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let prefix = key.stream_prefix();
+    let recorded = managed_keys::record_retired(storage, prefix, groups, &kept, Retire::Keep, now).await;
+    recorded.map_err(|error| CoordinatorError::store_logged(&error, "record removed shards", prefix))
+}
+
+/// Returns those of `shards` that hold messages while retention is on. Retention deletes them once
+/// it has trimmed their last message.
+async fn leave_to_retention(
+    storage: &Storage,
+    prefix: &str,
+    groups: &[Group],
+    shards: &ShardSet,
+    now: Timestamp,
+) -> Result<ShardSet> {
+    let failed = |error| CoordinatorError::store_logged(&error, "apply the replay window", prefix);
+    let settings = storage.store.stream_settings(prefix).await.map_err(failed)?;
+    let mut retained = ShardSet::new();
+    if settings.is_none_or(|settings| settings.retention_window_ms.is_none()) {
+        return Ok(retained);
+    }
+    for shard in shards.iter() {
+        let (_, length) = storage.store.time_and_length(&shard_key(prefix, shard)).await.map_err(failed)?;
+        retained.extend((length > 0).then_some(shard));
+        report_progress();
+    }
+    if !retained.is_empty() {
+        managed_keys::record_retired(storage, prefix, groups, &retained, Retire::Delete, now)
+            .await
+            .map_err(failed)?;
+        tracing::info!(prefix, shards = %retained, "keeping removed shards for the replay window");
+    }
+    Ok(retained)
+}
+
+/// Deletes removed shards. Each deletion atomically checks that the shard is drained and that its
+/// deadline has not passed.
+async fn delete(
+    storage: &Storage,
+    prefix: &str,
+    shards: BTreeMap<u32, Timestamp>,
+    groups: &[Group],
+) -> Result<BTreeMap<u32, DrainCheck>> {
+    let coordinated = group_names(groups);
+    let coordinated = coordinated.as_slice();
+    let deletions = shards.into_iter().map(|(shard, not_after)| async move {
+        let outcome = managed_keys::delete_shard(storage, prefix, shard, coordinated, not_after).await;
+        outcome.map(|outcome| (shard, outcome))
+    });
+    let mut checks = BTreeMap::new();
+    let mut outcomes = futures_util::stream::iter(deletions).buffer_unordered(MAX_CONCURRENT_DELETIONS);
+    while let Some(outcome) = outcomes.next().await {
+        let failed = |error| CoordinatorError::store_logged(&error, "delete an empty shard", prefix);
+        let (shard, outcome) = outcome.map_err(failed)?;
+        let check = match outcome {
+            ShardDeletion::Deleted | ShardDeletion::Absent => {
+                DrainCheck { is_empty: true, ..DrainCheck::default() }
+            }
+            ShardDeletion::TooLate => {
+                let message = format!("timed out deleting removed shards of stream {prefix}");
+                return Err(CoordinatorError::new(ErrorCode::MutexUnavailable, message)
+                    .with_hint("the deletion will be retried"));
+            }
+            ShardDeletion::NotEmpty { blockers } => {
+                let is_scattered =
+                    blockers.iter().all(|blocker| blocker.reason == BlockReason::PendingUndecided);
+                DrainCheck {
+                    is_empty: is_scattered,
+                    exists: true,
+                    is_scattered,
+                    missing_groups: missing_groups(&blockers),
+                }
+            }
+        };
+        checks.insert(shard, check);
+    }
+    Ok(checks)
+}

@@ -1,0 +1,258 @@
+//! Reports the status of migrations and the drain progress of removed shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rsc_actors::error::Result;
+use rsc_actors::storage::fences;
+use rsc_core::resharding::{Action, Plan, StreamView, plan_next};
+use rsc_core::{Group, Migration, MigrationStep, ShardSet};
+use rsc_protocol::resharding::{DrainRow, MigrationResponse, MigrationsResponse, UnreadGroup};
+use rsc_protocol::{GroupKey, ShardRef};
+use rsc_store::DrainStatus;
+
+use super::Resizes;
+use super::drain::{planner_check, planner_checks};
+use super::preconditions::migration_not_found;
+use crate::query::views::drain_wait;
+use crate::stream::groups::{load_group, load_stream_groups};
+
+impl Resizes {
+    /// Lists a group's migrations, including the progress of the active one.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata).
+    pub async fn migrations(&self, key: &GroupKey) -> Result<MigrationsResponse> {
+        let group = load_group(&self.catalog, key).await?;
+        let mut rows: Vec<MigrationResponse> =
+            group.migrations_by_age().into_iter().map(|migration| migration.response(key)).collect();
+        if let Some(active) = group.active_migration()
+            && let Some(row) = rows.iter_mut().find(|row| row.resharding_id == active.resharding_id)
+        {
+            explain(self, &group, active, row).await?;
+        }
+        Ok(MigrationsResponse { active_resharding_id: group.active_resharding_id.clone(), migrations: rows })
+    }
+
+    /// Returns one migration and its progress.
+    ///
+    /// # Errors
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `MIGRATION_NOT_FOUND`.
+    pub async fn migration(&self, key: &GroupKey, id: &str) -> Result<MigrationResponse> {
+        let group = load_group(&self.catalog, key).await?;
+        let migration = group.migration(id).ok_or_else(|| migration_not_found(key, id))?;
+        let mut row = migration.response(key);
+        if !migration.state.is_terminal() {
+            explain(self, &group, migration, &mut row).await?;
+        }
+        Ok(row)
+    }
+}
+
+/// Adds progress details to `row`, using the same planner that drives the migration.
+async fn explain(
+    resizes: &Resizes,
+    group: &Group,
+    migration: &Migration,
+    row: &mut MigrationResponse,
+) -> Result<()> {
+    let prefix = group.key.stream_prefix();
+    let groups = match load_stream_groups(&resizes.catalog, prefix).await {
+        Ok(groups) => groups,
+        Err(error) => {
+            row.waits_for = error.to_string();
+            return Ok(());
+        }
+    };
+    let removed = migration.removed();
+    let statuses = match removed.is_empty() {
+        true => Arc::default(),
+        false => resizes.drains.check_cached(prefix, &removed, &groups).await?,
+    };
+
+    let now = resizes.storage.redis_time(prefix).await?;
+    // Assume that no fence has to be raised. The plan still shows an unfenced layout.
+    let shards = groups.iter().flat_map(|group| group.known_shards().iter().collect::<Vec<_>>());
+    let fences = shards.chain([0]).map(|shard| (shard, rsc_core::ShardFence::default())).collect();
+    let view = StreamView {
+        fences: &fences,
+        groups: &groups,
+        now,
+        settings: &resizes.storage.settings.timing,
+        checks: &planner_checks(&statuses),
+        fresh_id: "",
+    };
+    let next = plan_next(&view);
+    row.waits_for = describe_wait(&next);
+    row.waits_until = next.wake_at;
+    // A step that is ready but not done may have failed in the last pass.
+    let last_blocker = resizes.last_blocker(prefix);
+    if !next.actions.is_empty() && !last_blocker.is_empty() {
+        row.waits_for = format!("{}; last attempt: {last_blocker}", row.waits_for);
+    }
+    let owners = group.owners();
+    // A drained shard is no longer assigned, but its owner may not have released it yet.
+    let is_listed = |shard: &u32| migration.draining().contains(*shard) || owners.contains_key(shard);
+    row.drain = removed
+        .iter()
+        .filter(is_listed)
+        .filter_map(|shard| {
+            let owner = owners.get(&shard).copied();
+            Some(drain_row(group, &groups, shard, owner, statuses.get(&shard)?, migration.draining_since))
+        })
+        .collect();
+    // Allow for a consumer that is processing one slow message.
+    let defaults = &resizes.storage.settings.timing;
+    for shard in &mut row.drain {
+        for blocker in &mut shard.waits_for {
+            let (index, name) = (shard.shard_index, blocker.consumer_group.as_str());
+            let reader = groups.iter().find(|group| group.key.consumer_group() == name);
+            blocker.paused = reader.is_some_and(|group| group.controls.is_paused(index));
+            let timing = reader.map_or_else(|| defaults.clone(), |group| group.settings(defaults));
+            let threshold =
+                Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
+            if shard.since.is_some() && !blocker.paused {
+                blocker.stalled_since =
+                    resizes.drains.stalls.stalled_since(prefix, index, name, threshold, now);
+            }
+            // A consumer is not stalled on messages that wait for the watermark.
+            let ordering = reader.and_then(|group| group.ordering.as_ref());
+            if let Some(ordering) = ordering.filter(|it| it.is_waiting() && blocker.stalled_since.is_some()) {
+                let fence = fences::read(&resizes.storage, prefix, &[index].into(), None, Some(name)).await;
+                blocker
+                    .stalled_since
+                    .take_if(|_| fence.is_ok_and(|fence| ordering.delayed(&fence).contains(index)));
+            }
+        }
+    }
+    let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);
+    let can_roll_back = !migration.state.is_rollback() && row.can_be_rolled_back;
+    // Only a group without members can block a rollback, so skip the check if there is none.
+    if can_roll_back && !added.is_empty() && !groups.iter().all(has_active_members) {
+        let statuses = resizes.drains.check_cached(prefix, &added, &groups).await?;
+        row.rollback_blocked_by = unconsumed_groups(&groups, &statuses);
+    }
+    Ok(())
+}
+
+/// A consumer group that is not making progress in shards that are being removed.
+pub(crate) struct StalledDrain {
+    pub(crate) consumer_group: String,
+    pub(crate) is_coordinated: bool,
+    pub(crate) shards: ShardSet,
+}
+
+/// Returns the consumer groups that have blocked the stream's migration for at least `threshold`.
+pub(crate) async fn stalled_drains(
+    resizes: &Resizes,
+    prefix: &str,
+    threshold: Duration,
+) -> Result<Vec<StalledDrain>> {
+    let groups = load_stream_groups(&resizes.catalog, prefix).await?;
+    let migrations = groups.iter().filter_map(Group::active_migration);
+    let removed = migrations.flat_map(|migration| migration.removed().iter().collect::<Vec<_>>()).collect();
+    let statuses = resizes.drains.check(prefix, &removed, &groups).await?;
+    let now = resizes.storage.redis_time(prefix).await?;
+    let mut stalled: BTreeMap<&str, ShardSet> = BTreeMap::new();
+    for (shard, status) in &statuses {
+        let DrainStatus::NotEmpty { blockers } = status else { continue };
+        for name in blockers.iter().map(|blocker| blocker.consumer_group.as_str()) {
+            if resizes.drains.stalls.stalled_since(prefix, *shard, name, threshold, now).is_some() {
+                stalled.entry(name).or_default().insert(*shard);
+            }
+        }
+    }
+    let row = |(name, shards): (&str, ShardSet)| StalledDrain {
+        consumer_group: name.to_owned(),
+        is_coordinated: groups.iter().any(|group| group.key.consumer_group() == name),
+        shards,
+    };
+    Ok(stalled.into_iter().map(row).collect())
+}
+
+fn has_active_members(group: &Group) -> bool {
+    group.live_members().next().is_some()
+}
+
+/// Returns the consumer groups that have a backlog in the checked shards but no active members.
+///
+/// A paused shard does not count, because its backlog is being kept on purpose.
+pub(super) fn unconsumed_groups(groups: &[Group], statuses: &BTreeMap<u32, DrainStatus>) -> Vec<UnreadGroup> {
+    let mut unconsumed_groups: BTreeMap<&str, UnreadGroup> = BTreeMap::new();
+    for (shard, check) in statuses {
+        let DrainStatus::NotEmpty { blockers } = check else { continue };
+        for blocker in blockers.iter().filter(|blocker| blocker.undelivered > 0 || blocker.pending > 0) {
+            let coordinated =
+                groups.iter().find(|group| group.key.consumer_group() == blocker.consumer_group);
+            if coordinated.is_some_and(|group| has_active_members(group) || group.controls.is_paused(*shard))
+            {
+                continue;
+            }
+            let row = unconsumed_groups.entry(&blocker.consumer_group).or_insert_with(|| UnreadGroup {
+                consumer_group: blocker.consumer_group.clone(),
+                coordinated: coordinated.is_some(),
+                shards: Vec::new(),
+                records: 0,
+                records_is_at_least: false,
+            });
+            row.shards.push(ShardRef { shard_index: *shard });
+            row.records = row.records.saturating_add(blocker.undelivered).saturating_add(blocker.pending);
+            row.records_is_at_least |= blocker.undelivered_is_lower_bound;
+        }
+    }
+    unconsumed_groups.into_values().collect()
+}
+
+fn drain_row(
+    group: &Group,
+    groups: &[Group],
+    shard_index: u32,
+    owner: Option<&str>,
+    check: &DrainStatus,
+    since: Option<rsc_protocol::Timestamp>,
+) -> DrainRow {
+    let next = group.targets.iter().find(|(_, target)| target.contains(shard_index));
+    let next = next.map(|(id, _)| id.as_str()).filter(|id| Some(*id) != owner);
+    let summary = planner_check(check);
+    let waits_for = match check {
+        DrainStatus::Empty { .. } => Vec::new(),
+        DrainStatus::NotEmpty { blockers } => {
+            blockers.iter().map(|blocker| drain_wait(groups, blocker)).collect()
+        }
+    };
+    DrainRow {
+        shard_index,
+        stream_key: rsc_protocol::keys::shard_key(group.key.stream_prefix(), shard_index),
+        empty: summary.is_empty,
+        exists: summary.exists,
+        owner: owner.map(str::to_owned),
+        next_owner: next.map(str::to_owned),
+        since,
+        waits_for,
+    }
+}
+
+/// Describes what a migration is waiting for, or else the phase that its next step belongs to.
+pub(super) fn describe_wait(next: &Plan) -> String {
+    const PREPARING: &str = "the shards are being prepared";
+    const ROUTING: &str = "producer routing is being updated";
+    const DRAINING: &str = "the removed shards are being drained";
+    const DELETING: &str = "the keys of the removed shards are being deleted";
+    let phase = match next.actions.first() {
+        None => next.waits_for.as_str(),
+        Some(Action::Provision { .. }) => PREPARING,
+        Some(Action::RaiseFences { .. }) => ROUTING,
+        Some(Action::CheckDrained(_)) => DRAINING,
+        Some(Action::Delete(_)) => DELETING,
+        Some(Action::Step { step, .. }) => match step {
+            MigrationStep::Prepare { .. } | MigrationStep::Provisioned => PREPARING,
+            MigrationStep::Activate | MigrationStep::Fenced(_) | MigrationStep::RestoreCount => ROUTING,
+            MigrationStep::BeginDrain | MigrationStep::Retire(_) | MigrationStep::Reopen(_) => DRAINING,
+            MigrationStep::BeginDelete => DELETING,
+            MigrationStep::Rollback { .. } => "the rollback is starting",
+            MigrationStep::Finish => "the migration is finishing",
+        },
+    };
+    phase.to_owned()
+}

@@ -1,0 +1,8 @@
+//! Reads and locks that concern a whole stream, shared by the queries and the admin operations.
+
+pub(crate) mod groups;
+pub(crate) mod layouts;
+pub(crate) mod managed_keys;
+pub(crate) mod samples;
+pub(crate) mod stream_lock;
+pub(crate) mod unlock;

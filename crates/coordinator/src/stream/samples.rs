@@ -1,0 +1,64 @@
+//! Samples the backlog of a stream's shards (protocol: "Lag and message flow").
+
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use rsc_actors::runtime::timeout::report_progress;
+use rsc_actors::storage::Storage;
+use rsc_core::ShardSet;
+use rsc_protocol::Timestamp;
+use rsc_protocol::lag::Backlog;
+use rsc_store::{SampleOptions, ShardSample, StoreError, StreamSample};
+
+pub(crate) const MAX_CONCURRENT_READS: usize = 8;
+
+/// Samples `shards` for `groups`, or for all Redis consumer groups if `groups` is empty.
+///
+/// `pace` receives the cost of each read and may delay the next one.
+pub(crate) async fn sample_shards<F: Future<Output = ()>>(
+    storage: &Storage,
+    prefix: &str,
+    shards: &ShardSet,
+    groups: &[String],
+    options: SampleOptions,
+    pace: impl Fn(u64) -> F,
+) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
+    let pace = &pace;
+    let sample = |shard| async move {
+        let sample = storage.store.sample_shard(prefix, shard, groups, options).await?;
+        pace(if let ShardSample::Stream(stream) = &sample { stream.cost.max(1) } else { 1 }).await;
+        Ok((shard, sample))
+    };
+    let shards: Vec<u32> = shards.iter().collect();
+    stream::iter(shards).map(sample).buffer_unordered(MAX_CONCURRENT_READS).try_collect().await
+}
+
+/// Like [`sample_shards`] for an admin operation, which does not wait for the sampler's budget.
+pub(crate) async fn sample_now(
+    storage: &Storage,
+    prefix: &str,
+    shards: &ShardSet,
+    groups: &[String],
+) -> Result<BTreeMap<u32, ShardSample>, StoreError> {
+    sample_shards(storage, prefix, shards, groups, SampleOptions::default(), |_| async { report_progress() })
+        .await
+}
+
+/// Returns a group's backlog in a shard. A missing Redis consumer group has the whole shard to read.
+pub(crate) fn backlog(stream: &StreamSample, group: &str) -> Backlog {
+    let whole = Backlog { length: stream.length, entries_added: stream.entries_added, ..Backlog::default() };
+    let Some(group) = stream.groups.get(group) else { return Backlog { lag: stream.length, ..whole } };
+    let oldest = group.oldest_pending_id.into_iter().chain(group.next_id).min();
+    Backlog {
+        lag: group.lag,
+        lag_is_estimate: group.lag_is_estimate,
+        pending: group.pending,
+        oldest_unacked_age_ms: oldest.map_or(0, |id| unix_millis(stream.now).saturating_sub(id.milliseconds)),
+        ..whole
+    }
+}
+
+/// Converts a time to the unit of an entry ID.
+pub(crate) fn unix_millis(time: Timestamp) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(0)
+}

@@ -1,0 +1,7 @@
+//! Creating, deleting and resizing.
+
+mod create;
+mod delete;
+mod in_doubt;
+mod interrupted;
+mod resize;

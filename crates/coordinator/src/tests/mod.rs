@@ -1,0 +1,237 @@
+//! In-process coordinator tests. They also cover the actors, which need a created group.
+//!
+//! Tests use a real `redis-server` where storage matters, and the memory store otherwise.
+
+mod admin;
+mod ext;
+mod faults;
+mod group;
+mod metrics;
+mod query;
+mod supervisor;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rsc_actors::{Registry, TestHooks};
+use rsc_core::{Command, Group, Loaded};
+use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, GroupResponse};
+use rsc_protocol::keys::Keys;
+use rsc_protocol::resharding::ScaleRequest;
+use rsc_protocol::{GroupKey, HeartbeatResponse};
+use rsc_store::{GroupStore, MemoryStore};
+use rsc_testkit::{MemberState, RedisServer};
+use tokio::task::JoinHandle;
+
+use self::ext::{MemberExt, RedisServerExt};
+use self::faults::{Fault, FaultyStore};
+use crate::{Coordinator, CoordinatorError, CoordinatorSettings};
+
+/// Generous, so that tests pass on a loaded machine.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(100);
+
+type DecisionHook = Box<dyn Fn(&[Command]) + Send + Sync>;
+type TxnHook = Box<dyn Fn(&[&Command]) + Send + Sync>;
+
+/// Callbacks that let tests inject panics and delays into the actors.
+#[derive(Default)]
+pub(crate) struct Hooks {
+    before_decision: Mutex<Option<DecisionHook>>,
+    before_txn: Mutex<Option<TxnHook>>,
+    index_read: AtomicBool,
+}
+
+impl TestHooks for Hooks {
+    fn before_decision(&self, commands: &[Command]) {
+        let hook = self.before_decision.lock();
+        if let Some(hook) = &*hook {
+            hook(commands);
+        }
+    }
+
+    fn before_txn(&self, commands: &[&Command]) {
+        let hook = self.before_txn.lock();
+        if let Some(hook) = &*hook {
+            hook(commands);
+        }
+    }
+
+    fn after_index_refresh(&self) {
+        self.index_read.store(true, Ordering::SeqCst);
+    }
+
+    fn on_cache_mismatch(&self, cached: &Loaded, stored: &Loaded) {
+        assert_eq!(cached, stored, "cache differs from stored metadata");
+    }
+}
+
+impl Hooks {
+    fn set_before_decision(&self, hook: impl Fn(&[Command]) + Send + Sync + 'static) {
+        *self.before_decision.lock() = Some(Box::new(hook));
+    }
+
+    fn set_before_txn(&self, hook: impl Fn(&[&Command]) + Send + Sync + 'static) {
+        *self.before_txn.lock() = Some(Box::new(hook));
+    }
+}
+
+/// Runs a test inside an actix system and ends its arbiters afterwards.
+pub(crate) fn in_system<T>(test: impl Future<Output = T>) -> T {
+    let system = actix::System::new();
+    let result = system.block_on(async { tokio::time::timeout(Duration::from_secs(120), test).await });
+    actix::System::current().stop();
+    system.run().unwrap();
+    result.expect("the test timed out")
+}
+
+/// Settings with short times: a lease of two seconds.
+pub(crate) fn settings(instance_id: &str) -> CoordinatorSettings {
+    CoordinatorSettings {
+        timing: rsc_core::Settings {
+            heartbeat_interval_ms: 100,
+            member_lease_ttl_ms: 2_000,
+            rebalance_timeout_ms: 4_000,
+            stale_member_retention_ms: 60_000,
+            ..rsc_core::Settings::default()
+        },
+        tick_interval: Duration::from_millis(50),
+        mutex_ttl: Duration::from_secs(1),
+        mutex_acquire_timeout: Duration::from_secs(2),
+        index_refresh_interval: Duration::from_secs(3_600),
+        lag: crate::LagSettings { sample_interval: Duration::ZERO, ..Default::default() },
+        ..CoordinatorSettings::new(instance_id)
+    }
+}
+
+/// Settings with a lease that outlasts any test.
+pub(crate) fn long_lease(instance_id: &str) -> CoordinatorSettings {
+    let mut settings = settings(instance_id);
+    settings.timing.member_lease_ttl_ms = 600_000;
+    settings.timing.rebalance_timeout_ms = 600_000;
+    settings
+}
+
+pub(crate) fn memory_store() -> Arc<MemoryStore> {
+    Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(1)))
+}
+
+/// A memory store whose mutexes outlast any test.
+pub(crate) fn long_mutex_store() -> Arc<MemoryStore> {
+    Arc::new(MemoryStore::new(Keys::default(), Duration::from_secs(600)))
+}
+
+pub(crate) fn start(settings: CoordinatorSettings, store: &Arc<impl GroupStore>) -> Coordinator {
+    Coordinator::start(settings, store.clone())
+}
+
+pub(crate) fn key(prefix: &str, group: &str) -> GroupKey {
+    GroupKey::new(prefix, group).unwrap()
+}
+
+pub(crate) fn orders() -> GroupKey {
+    key("orders", "billing")
+}
+
+pub(crate) fn group_request(shards: Option<i64>) -> CreateGroupRequest {
+    CreateGroupRequest { initial_shard_count: shards, requested_by: "test".into(), ..Default::default() }
+}
+
+pub(crate) fn stream_request(shards: Option<i64>, groups: &[&str]) -> CreateStreamRequest {
+    CreateStreamRequest {
+        initial_shard_count: shards,
+        requested_by: "test".into(),
+        reason: Some("a test".into()),
+        consumer_groups: Some(groups.iter().map(|name| (*name).to_owned()).collect()),
+        ..Default::default()
+    }
+}
+
+pub(crate) fn delete_request(force: bool) -> DeleteGroupRequest {
+    DeleteGroupRequest { requested_by: "test".into(), reason: "a test".into(), force }
+}
+
+/// Creates a group whose actor runs no transaction until it receives a request.
+pub(crate) async fn create(coordinator: &Coordinator, group: &GroupKey, shards: u32) {
+    // The first index refresh requests a tick for every group it finds, so let it finish.
+    let hooks = &coordinator.hooks;
+    eventually("the index was read", || async { hooks.index_read.load(Ordering::SeqCst) }).await;
+    coordinator.groups().create(group, group_request(Some(i64::from(shards)))).await.unwrap();
+}
+
+pub(crate) fn code<T: std::fmt::Debug>(result: Result<T, CoordinatorError>) -> &'static str {
+    result.expect_err("expected an error").code.as_str()
+}
+
+/// Waits until `condition` holds.
+pub(crate) async fn eventually(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition().await {
+        assert!(Instant::now() < deadline, "timed out waiting until: {description}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Reads the group's metadata and checks its invariants.
+pub(crate) async fn stored_group(coordinator: &Coordinator, group: &GroupKey) -> Group {
+    let group = coordinator.queries().metadata(group).await.unwrap();
+    assert_eq!(group.validate(), [], "invariant violations");
+    group
+}
+
+/// Waits until the actor has no running transaction and an empty inbox.
+pub(crate) async fn wait_until_idle(coordinator: &Coordinator, group: &GroupKey) {
+    eventually("the actor is idle", || async {
+        let status = coordinator.queries().actor(group).await.unwrap();
+        status.state != "IN_TRANSACTION" && status.mailbox_depth == 0
+    })
+    .await;
+}
+
+pub(crate) fn scale_request(count: i64) -> ScaleRequest {
+    ScaleRequest {
+        ordered: None,
+        target_shard_count: Some(count),
+        requested_by: "test".into(),
+        reason: "a test".into(),
+        deprecated_after: None,
+        retire: None,
+        dry_run: false,
+    }
+}
+
+/// Waits until the inbox of the `orders` group holds `depth` requests.
+pub(crate) async fn wait_until_queued(coordinator: &Coordinator, depth: usize) {
+    let is_queued = async || coordinator.queries().actor(&orders()).await.unwrap().mailbox_depth == depth;
+    eventually(&format!("{depth} requests are queued"), is_queued).await;
+}
+
+/// Joins a new member to the `orders` group in the background.
+pub(crate) fn spawn_join(
+    coordinator: &Coordinator,
+    id: &str,
+) -> JoinHandle<Result<HeartbeatResponse, CoordinatorError>> {
+    let (coordinator, mut member) = (coordinator.clone(), MemberState::new(id));
+    actix::spawn(async move { member.heartbeat(&coordinator, &orders()).await })
+}
+
+/// Creates the `orders` group in the background.
+pub(crate) fn spawn_create(
+    coordinator: &Coordinator,
+    shards: i64,
+) -> JoinHandle<Result<GroupResponse, CoordinatorError>> {
+    let coordinator = coordinator.clone();
+    actix::spawn(async move { coordinator.groups().create(&orders(), group_request(Some(shards))).await })
+}
+
+impl crate::Coordinator {
+    fn registry(&self) -> &Registry {
+        &self.actors.catalog().registry
+    }
+
+    /// Summarizes all groups.
+    async fn all_groups(&self) -> Result<crate::GroupList, CoordinatorError> {
+        self.queries().list(&crate::GroupQuery::default(), &|_| true).await
+    }
+}

@@ -1,0 +1,5 @@
+//! Starting, restarting and stopping actors.
+
+mod discovery;
+mod panics;
+mod shutdown;

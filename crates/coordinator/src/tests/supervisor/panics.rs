@@ -1,0 +1,130 @@
+//! Panic isolation and actor restarts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::join_all;
+use rsc_core::Command;
+use rsc_protocol::Status;
+
+use crate::Coordinator;
+use crate::tests::*;
+
+fn is_from(command: &Command, id: &str) -> bool {
+    matches!(command, Command::Heartbeat { request, .. } if request.member_id == id)
+}
+
+/// Queues four heartbeats behind a running transaction.
+async fn four_in_one_batch(
+    coordinator: &Coordinator,
+    store: &FaultyStore,
+) -> Vec<tokio::task::JoinHandle<Result<rsc_protocol::HeartbeatResponse, crate::CoordinatorError>>> {
+    store.block("commit");
+    let before = store.calls("commit");
+    let mut heartbeats = vec![spawn_join(coordinator, "first")];
+    eventually("a transaction is running", || async { store.calls("commit") > before }).await;
+    for id in ["one", "poison", "two", "three"] {
+        heartbeats.push(spawn_join(coordinator, id));
+    }
+    wait_until_queued(coordinator, 4).await;
+    store.unblock("commit");
+    heartbeats
+}
+
+#[test]
+fn engine_panic_fails_only_the_offending_command() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        coordinator.hooks.set_before_decision(|commands| {
+            assert!(!commands.iter().any(|command| is_from(command, "poison")), "injected panic");
+        });
+        let heartbeats = four_in_one_batch(&coordinator, &store).await;
+        let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
+        for at in [0, 1, 3, 4] {
+            assert_eq!(responses[at].as_ref().unwrap().status, Status::Ok, "response {at}");
+        }
+        assert_eq!(code(responses[2].clone()), "INTERNAL_ERROR");
+        let group = stored_group(&coordinator, &orders()).await;
+        assert_eq!(group.members.keys().collect::<Vec<_>>(), ["first", "one", "three", "two"]);
+        assert_eq!(
+            coordinator.queries().actor(&orders()).await.unwrap().restarts,
+            0,
+            "the actor did not crash"
+        );
+    });
+}
+
+#[test]
+fn crashed_actor_fails_its_batch_and_restarts() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        let crashed = AtomicBool::new(false);
+        coordinator.hooks.set_before_txn(move |commands| {
+            let poisoned = commands.iter().any(|command| is_from(command, "poison"));
+            assert!(!poisoned || crashed.swap(true, Ordering::SeqCst), "injected panic");
+        });
+        let heartbeats = four_in_one_batch(&coordinator, &store).await;
+        let responses: Vec<_> = join_all(heartbeats).await.into_iter().map(Result::unwrap).collect();
+        assert_eq!(responses[0].as_ref().unwrap().status, Status::Ok);
+        for response in &responses[1..] {
+            assert_eq!(code(response.clone()), "INTERNAL_ERROR", "part of the crashed batch");
+        }
+        for id in ["one", "poison", "two", "three"] {
+            assert_eq!(spawn_join(&coordinator, id).await.unwrap().unwrap().status, Status::Ok);
+        }
+        let status = coordinator.queries().actor(&orders()).await.unwrap();
+        assert_eq!(status.restarts, 1);
+        assert_eq!(stored_group(&coordinator, &orders()).await.live_members().count(), 5);
+    });
+}
+
+#[test]
+fn restarted_actor_expires_members_without_further_requests() {
+    in_system(async {
+        let coordinator = start(settings("a"), &memory_store());
+        create(&coordinator, &orders(), 8).await;
+        spawn_join(&coordinator, "silent").await.unwrap().unwrap();
+        let crashed = AtomicBool::new(false);
+        coordinator.hooks.set_before_txn(move |_| {
+            assert!(crashed.swap(true, Ordering::SeqCst), "injected panic");
+        });
+        assert_eq!(code(spawn_join(&coordinator, "lost").await.unwrap()), "INTERNAL_ERROR");
+        eventually("the member expires", || async {
+            stored_group(&coordinator, &orders()).await.live_members().count() == 0
+        })
+        .await;
+    });
+}
+
+#[test]
+fn restarted_actor_serves_queued_requests() {
+    in_system(async {
+        let store = FaultyStore::new(memory_store());
+        let coordinator = start(long_lease("a"), &store);
+        create(&coordinator, &orders(), 8).await;
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        let held = std::sync::Mutex::new(held);
+        let started = Arc::new(AtomicBool::new(false));
+        let has_started = started.clone();
+        coordinator.hooks.set_before_txn(move |_| {
+            if !started.swap(true, Ordering::SeqCst) {
+                // Block the actor's thread until the other requests are queued.
+                let _released = held.lock().unwrap().recv();
+                panic!("injected panic");
+            }
+        });
+        let lost = spawn_join(&coordinator, "lost");
+        eventually("the transaction starts", || async { has_started.load(Ordering::SeqCst) }).await;
+        let waiting: Vec<_> = ["one", "two"].map(|id| spawn_join(&coordinator, id)).into_iter().collect();
+        wait_until_queued(&coordinator, 2).await;
+        release.send(()).unwrap();
+        assert_eq!(code(lost.await.unwrap()), "INTERNAL_ERROR");
+        for response in join_all(waiting).await {
+            assert_eq!(response.unwrap().unwrap().status, Status::Ok);
+        }
+    });
+}
