@@ -8,21 +8,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, SpawnHandle, WrapFuture};
-use rsc_core::{Command, Group, KeyOrder, Loaded};
+use rsc_core::Loaded;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::scheduler::Scheduler;
 use super::state::ActorState;
+use super::task::Task;
 use super::txn::{self, TxnOutcome, TxnReport};
 use crate::error::{Absence, CoordinatorError, TxnError};
 use crate::group::shared::Shared;
 use crate::handle::inbox::{CloseReason, Wake, Work};
-use crate::handle::message::{ActorEnded, Envelope, Request, WatchStream};
+use crate::handle::message::{ActorEnded, Envelope, WatchStream};
 use crate::handle::registry::GroupHandle;
-use crate::storage::provision::provision;
-use crate::storage::{fences, seek};
 
 /// The group is reported as unhealthy after more consecutive lock timeouts than this.
 const MAX_LOCK_TIMEOUTS: u32 = 2;
@@ -30,8 +29,6 @@ const PEER_POLLS_PER_HEARTBEAT_INTERVAL: u32 = 60;
 const MAX_PEER_POLL_DELAY: Duration = Duration::from_millis(50);
 /// Multiplies the peer poll delay while no rebalance is in progress.
 const STABLE_PEER_POLL_FACTOR: u32 = 5;
-const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
-const TASK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 pub(crate) struct GroupActor {
     shared: Arc<Shared>,
@@ -44,11 +41,7 @@ pub(crate) struct GroupActor {
     /// The actix timer for the scheduler's next wake-up.
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
-    provisioning: Provisioning,
-    /// A task is running a phase of the group's seek.
-    is_seeking: bool,
-    /// The task that measures the watermark, and the state that it started from.
-    measuring: Option<(KeyOrder, SpawnHandle)>,
+    task: Option<RunningTask>,
     stream_check: StreamCheck,
     consecutive_lock_timeouts: u32,
     _shutdown_guard: TaskTrackerToken,
@@ -60,14 +53,9 @@ enum Phase {
     InTxn,
 }
 
-/// The progress of completing an interrupted group creation.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Provisioning {
-    Idle,
-    /// The streams are being created, with retries.
-    Running,
-    /// The streams exist, and the next transaction commits that.
-    ReadyToCommit,
+struct RunningTask {
+    task: Task,
+    future: SpawnHandle,
 }
 
 /// The actor's last request to compare its group with the other groups of the stream.
@@ -98,9 +86,7 @@ impl GroupActor {
                 scheduler: Scheduler::default(),
                 wakeup: None,
                 peer_poll: None,
-                provisioning: Provisioning::Idle,
-                is_seeking: false,
-                measuring: None,
+                task: None,
                 stream_check: StreamCheck::NotRequested,
                 consecutive_lock_timeouts: 0,
                 _shutdown_guard: shutdown_guard,
@@ -132,9 +118,6 @@ impl GroupActor {
     fn next_work(&mut self, state: &mut ActorState) -> Option<Work> {
         if let Some(envelope) = self.isolated.pop_front() {
             return Some(Work::Single(envelope));
-        }
-        if self.provisioning == Provisioning::ReadyToCommit {
-            return Some(Work::Single(Envelope::internal(Command::Provisioned)));
         }
         self.scheduler.next_work(state, &self.handle.inbox)
     }
@@ -182,12 +165,10 @@ impl GroupActor {
             TxnOutcome::Absent(_) | TxnOutcome::Completed => None,
             TxnOutcome::Failed(error) => Some(error),
         };
-        self.resume_provisioning(&state, error.is_some(), ctx);
+        self.update_task(&state, ctx);
         self.scheduler.reset_timers(&mut state, error.as_ref(), &self.shared.storage.settings, now);
         self.phase = Phase::Idle(state);
         self.poll_peer(ctx);
-        self.advance_seek(ctx);
-        self.measure_watermark(ctx);
         self.advance(ctx);
     }
 
@@ -299,119 +280,25 @@ impl GroupActor {
         }
     }
 
-    /// Runs the next phase of the group's seek, if it is ready. Peers may do the same.
-    fn advance_seek(&mut self, ctx: &mut Context<Self>) {
-        let (Phase::Idle(state), false) = (&self.phase, self.is_seeking) else { return };
-        let group = state.cache.last_seen().map(|seen| &seen.group).filter(|it| !it.provisioning_pending);
-        let Some(ready) = group.and_then(|group| group.ready_seek()).cloned() else { return };
-        self.is_seeking = true;
-        let (shared, group) = (Arc::clone(&self.shared), self.group.clone());
-        let inbox = Arc::clone(&self.handle.inbox);
-        let phase = async move {
-            match seek::advance(&shared.storage, &group, ready).await {
-                Ok(Some(change)) => {
-                    let reply = inbox.push(Request::Command(Command::Control(Box::new(change)))).ok();
-                    if let Some(reply) = reply
-                        && matches!(reply.await, Ok(Ok(_)))
-                    {
-                        return;
-                    }
-                }
-                Ok(None) => {}
-                Err(error) => tracing::warn!(%group, %error, "failed to move cursors; retrying"),
-            }
-            // The tick reloads the metadata, which a peer may have changed.
-            inbox.request_tick();
-            tokio::time::sleep(TASK_RETRY_DELAY).await;
-        };
-        ctx.spawn(phase.into_actor(self).map(|(), actor, ctx| {
-            actor.is_seeking = false;
-            actor.advance_seek(ctx);
-        }));
-    }
-
-    /// Raises the watermark as the group finishes older layouts. Peers may do the same.
-    fn measure_watermark(&mut self, ctx: &mut Context<Self>) {
-        let Phase::Idle(state) = &self.phase else { return };
-        let Some(Loaded { group, .. }) = state.cache.last_seen() else { return };
-        let is_ready = !group.provisioning_pending && group.metadata_correction.is_none();
-        // The end of a seek invalidates every earlier measurement.
-        let ordering = group
-            .ordering
-            .as_ref()
-            .filter(|it| is_ready && it.needs_measuring() && group.controls.seek.is_none());
-        if self.measuring.as_ref().map(|(started_from, _)| started_from) == ordering {
+    /// Starts the task that the group needs, and cancels one that it no longer needs.
+    fn update_task(&mut self, state: &ActorState, ctx: &mut Context<Self>) {
+        let needed = state.cache.last_seen().and_then(|seen| Task::needed_by(&seen.group));
+        if needed.as_ref() == self.task.as_ref().map(|running| &running.task) {
             return;
         }
-        if let Some((_, task)) = self.measuring.take() {
-            ctx.cancel_future(task);
+        if let Some(running) = self.task.take() {
+            ctx.cancel_future(running.future);
         }
-        let Some(ordering) = ordering.cloned() else { return };
-        let (shared, key, inbox) =
-            (Arc::clone(&self.shared), self.group.clone(), Arc::clone(&self.handle.inbox));
-        let (started_from, read_set) = (ordering.clone(), group.read_set().to_set());
-        let task = async move {
-            match fences::await_progress(&shared.storage, &key, &ordering, &read_set).await {
-                Ok(None) => return false,
-                Ok(Some(raise)) => {
-                    if let Ok(reply) = inbox.push(Request::Command(Command::RaiseWatermark(raise))) {
-                        let _ = reply.await;
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(group = %key, %error, "failed to measure the watermark; retrying")
-                }
-            }
-            // A successful commit changes the state, which cancels this task.
-            tokio::time::sleep(TASK_RETRY_DELAY).await;
-            true
+        let Some(task) = needed else { return };
+        let run = {
+            let task = task.clone();
+            let storage = Arc::clone(&self.shared.storage);
+            let group = self.group.clone();
+            let handle = self.handle.clone();
+            async move { task.run(&storage, &group, &handle).await }
         };
-        let task = ctx.spawn(task.into_actor(self).map(|should_retry, actor, ctx| {
-            actor.measuring = None;
-            // A group without members makes no progress. Its next transaction restarts the task.
-            let Phase::Idle(state) = &actor.phase else { return };
-            if should_retry || state.cache.last_seen().is_some_and(|it| it.group.state != GroupState::Empty) {
-                actor.measure_watermark(ctx);
-            }
-        }));
-        self.measuring = Some((started_from, task));
-    }
-
-    /// Completes an interrupted creation. Provisioning is idempotent, so peers may do the same.
-    fn resume_provisioning(&mut self, state: &ActorState, txn_failed: bool, ctx: &mut Context<Self>) {
-        let pending = state.cache.last_seen().filter(|seen| seen.group.provisioning_pending);
-        match (self.provisioning, pending.map(|seen| &seen.group)) {
-            (Provisioning::Running, _) => {}
-            (_, None) => self.provisioning = Provisioning::Idle,
-            (Provisioning::Idle, Some(group)) => self.provision(group.clone(), 0, ctx),
-            // Start over with a delay rather than retry the commit in a tight loop.
-            (Provisioning::ReadyToCommit, Some(group)) if txn_failed => self.provision(group.clone(), 1, ctx),
-            (Provisioning::ReadyToCommit, Some(_)) => {}
-        }
-    }
-
-    fn provision(&mut self, group: Group, failures: u32, ctx: &mut Context<Self>) {
-        self.provisioning = Provisioning::Running;
-        let shared = Arc::clone(&self.shared);
-        let shards = group.read_set().to_set();
-        tracing::info!(group = %group.key, shards = shards.len(), "resuming the creation of the group's streams");
-        let attempt = async move {
-            if failures > 0 {
-                let delay = shared.storage.settings.tick_interval * 2_u32.pow(failures.min(16));
-                tokio::time::sleep(delay.min(MAX_PROVISIONING_DELAY)).await;
-            }
-            (provision(&shared.storage, &group.key, &shards, group.layout()).await, group)
-        };
-        ctx.spawn(attempt.into_actor(self).map(move |(result, group), actor, ctx| match result {
-            Ok(()) => {
-                actor.provisioning = Provisioning::ReadyToCommit;
-                actor.advance(ctx);
-            }
-            Err(error) => {
-                actor.handle.status.stats().error = Some(error);
-                actor.provision(group, failures + 1, ctx);
-            }
-        }));
+        let future = ctx.spawn(run.into_actor(self).map(|(), actor, _| actor.task = None));
+        self.task = Some(RunningTask { task, future });
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`scheduler`] decides when to run a transaction, [`txn`] runs it, and [`state`] is carried from
 //! one transaction to the next. [`actor`] drives them in production, and [`manual`] in the
-//! simulation.
+//! simulation. The actor also runs one [`task`] beside its transactions.
 
 pub(crate) mod actor;
 mod cache;
@@ -15,4 +15,5 @@ pub mod manual;
 mod scheduler;
 pub(crate) mod shared;
 pub(crate) mod state;
+mod task;
 pub(crate) mod txn;
