@@ -79,16 +79,18 @@ pub enum RequestError {
     Transport {
         /// The coordinator's URL, without credentials.
         url: String,
-        /// The connection, timeout or decoding error.
+        /// The connection or timeout error.
         cause: TransportError,
     },
-    /// Another server answered at one of several URLs. The client tries the next one.
-    #[error("{url} returned {status} without an error code; check that it is a coordinator's URL")]
+    /// Another server answered. The client tries the next URL, if there is one.
+    #[error("{url} returned {status}, but the response is not from a coordinator ({reason}); check the URL")]
     NotCoordinator {
         /// The URL, without credentials.
         url: String,
         /// The HTTP status.
         status: StatusCode,
+        /// How the body differs from a coordinator's.
+        reason: String,
     },
     /// The coordinator returned an HTTP error.
     #[error("coordinator {url} returned {code}: {message}{}", hint(code))]

@@ -1,10 +1,12 @@
-//! HTTP client setup and error classification, shared with the `rsc` admin commands.
+//! HTTP client setup and response classification, shared with the `rsc` admin commands.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use reqwest::ClientBuilder;
+use reqwest::{ClientBuilder, Response};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use thiserror::Error;
 use url::Url;
 
@@ -78,6 +80,80 @@ pub fn client_builder(
 pub fn install_crypto_provider() {
     // An error means that a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+/// Decoding errors quote the body, which can have any size.
+const MAX_REASON_CHARACTERS: usize = 200;
+
+/// A response, classified by [`decode`].
+#[derive(Debug)]
+pub enum Decoded<T> {
+    /// A coordinator accepted the request.
+    Success {
+        /// The decoded body.
+        body: T,
+        /// The body as it was sent, including fields that `T` does not have.
+        text: String,
+    },
+    /// A coordinator rejected the request.
+    Error(ErrorResponse),
+    /// Another server responded, such as a proxy or an unrelated application on the same port.
+    NotCoordinator {
+        /// How the body differs from a coordinator's.
+        reason: String,
+    },
+}
+
+/// A coordinator's error body. It accepts codes that this version does not know.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ErrorResponse {
+    /// The machine-readable code, such as `GROUP_NOT_FOUND`.
+    pub error_code: String,
+    /// The description.
+    #[serde(default)]
+    pub message: String,
+    /// Whether the operation may have succeeded.
+    #[serde(default)]
+    pub in_doubt: bool,
+}
+
+/// The body of a successful `/readyz` or `/livez`.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "status")]
+pub enum Probe {
+    /// `{"status": "UP"}`.
+    #[serde(rename = "UP")]
+    Up,
+}
+
+/// The body type for [`decode`] when the caller already knows that the response is not a success.
+#[derive(Debug, Deserialize)]
+pub enum NoSuccess {}
+
+/// Reads a response and decides whether a coordinator sent it (protocol: "HTTP API").
+///
+/// The protocol has no identifying header, so the body decides: a success must decode as `T`, and
+/// an error must have an `errorCode`. Unknown fields are ignored.
+///
+/// # Errors
+/// Fails if the body cannot be received.
+pub async fn decode<T: DeserializeOwned>(response: Response) -> Result<Decoded<T>, reqwest::Error> {
+    let is_success = response.status().is_success();
+    let text = response.text().await?;
+    if is_success {
+        return Ok(match serde_json::from_str(&text) {
+            Ok(body) => Decoded::Success { body, text },
+            Err(error) => {
+                let reason = format!("unexpected body: {error}");
+                Decoded::NotCoordinator { reason: reason.chars().take(MAX_REASON_CHARACTERS).collect() }
+            }
+        });
+    }
+    Ok(match serde_json::from_str::<ErrorResponse>(&text) {
+        Ok(error) if !error.error_code.is_empty() => Decoded::Error(error),
+        _ => Decoded::NotCoordinator { reason: "no error code".to_owned() },
+    })
 }
 
 /// An HTTP request that got no valid response. Displays the root cause and a hint for TLS errors.

@@ -242,6 +242,15 @@ async fn first_publish_tries_every_url() {
 }
 
 #[tokio::test]
+async fn reports_success_from_another_server() {
+    let redis = RedisServer::start();
+    let url = format!("http://127.0.0.1:{}", start_web_server("200 OK", r#"{"status": "UP"}"#).await);
+    let producer = builder(&url, &redis).start().await.unwrap();
+    let error = publish(&producer, 0).await.unwrap_err();
+    assert!(error.to_string().contains("not from a coordinator"), "{error}");
+}
+
+#[tokio::test]
 async fn fails_to_start_if_every_url_returns_401_without_error_code() {
     let redis = RedisServer::start();
     let url = async || format!("http://127.0.0.1:{}", start_web_server("401 Unauthorized", "").await);

@@ -138,12 +138,34 @@ async fn does_not_take_another_server_for_a_coordinator() {
         }
     }
     // A read is repeated at the next URL. A change is not, because it may have been forwarded.
-    for (head, body) in [("200 OK", "<html>"), ("204 No Content", "")] {
+    let successes =
+        [("200 OK", "<html>"), ("204 No Content", ""), ("200 OK", "{}"), ("200 OK", r#"{"ok": true}"#)];
+    for (head, body) in successes {
         let cli = with_first_url(head, body).await;
         cli.run(&["groups"]).await.expect_success();
+        let lag = cli.run(&["lag", "--output", "json"]).await.expect_success().json();
+        assert!(lag["groups"].is_array(), "{body}: {lag}");
         let run = cli.run(&delete).await;
         assert!(run.code == 5 && run.stderr.contains("not from a coordinator"), "{run:?}");
     }
-    let run = with_first_url("200 OK", "{}").await.run(&delete).await;
-    assert!(run.code == 1 && run.stderr.contains("failed to parse"), "{run:?}");
+}
+
+#[tokio::test]
+async fn every_kind_of_request_detects_another_server() {
+    // Spring Boot, for example, answers probes with this body.
+    let port = start_web_server("200 OK", r#"{"status": "UP"}"#).await;
+    let cli = Cli::for_urls(&[&format!("http://127.0.0.1:{port}")]).env("RSC_PASSWORD", "secret");
+    for command in [
+        "health",
+        "health --live",
+        "login --user ops",
+        "watch",
+        "group orders g --output json",
+        "pause orders g --output json",
+        "create orders --output json",
+    ] {
+        let run = cli.run(&Vec::from_iter(command.split(' '))).await;
+        assert!(run.code == 5 && run.stderr.contains("not from a coordinator"), "{command}: {run:?}");
+        assert_eq!(run.stdout, "", "{command}");
+    }
 }

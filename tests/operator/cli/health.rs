@@ -1,6 +1,6 @@
 //! `rsc health`: the health check of the container image (docs/operations/command-line.md).
 
-use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, start_web_server, wait_until};
+use rsc_testkit::{Cli, Daemon, Proxy, RedisServer, wait_until};
 
 #[tokio::test]
 async fn reports_readiness_and_liveness() {
@@ -28,10 +28,4 @@ async fn fails_unless_every_address_is_a_ready_coordinator() {
     let run = Cli::for_urls(&[&daemon.url(), "http://127.0.0.1:9"]).run(&["health"]).await;
     assert_eq!(run.code, 5, "{run:?}");
     assert!(run.stdout.contains(&daemon.url()) && run.stderr.contains("127.0.0.1:9"), "{run:?}");
-
-    // An unrelated server that always responds with 200.
-    let url = format!("http://127.0.0.1:{}", start_web_server("200 OK", "hi").await);
-    let run = Cli::for_urls(&[&url]).run(&["health"]).await;
-    assert_eq!(run.code, 1, "{run:?}");
-    assert!(run.stderr.contains("not from a coordinator"), "{run:?}");
 }

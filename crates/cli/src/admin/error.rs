@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use rsc_protocol::{ErrorBody, ErrorCode};
+use rsc_client::http::ErrorResponse;
+use rsc_protocol::ErrorCode;
 use thiserror::Error;
 
 /// Shown by `--help` and in the generated reference.
@@ -34,7 +35,7 @@ pub(crate) type CommandResult<T = ()> = Result<T, CommandError>;
 pub(crate) struct CommandError {
     pub(crate) exit: Exit,
     pub(crate) message: String,
-    /// The API error code, if the coordinator returned one.
+    /// The API error code, if the coordinator returned one that this version knows.
     pub(crate) code: Option<ErrorCode>,
 }
 
@@ -52,10 +53,13 @@ impl CommandError {
     }
 
     /// Converts a coordinator's error response.
-    pub(crate) fn from_response(status: u16, body: &ErrorBody) -> Self {
-        let doubt = if body.in_doubt { " (the change may have been applied)" } else { "" };
-        let message = format!("{}: {}{doubt}", body.error_code.as_str(), body.message);
-        CommandError { code: Some(body.error_code), ..CommandError::new(exit_for_status(status), message) }
+    pub(crate) fn from_response(status: u16, response: &ErrorResponse) -> Self {
+        let doubt = if response.in_doubt { " (the change may have been applied)" } else { "" };
+        CommandError {
+            exit: exit_for_status(status),
+            message: format!("{}: {}{doubt}", response.error_code, response.message),
+            code: ErrorCode::ALL.iter().copied().find(|code| code.as_str() == response.error_code),
+        }
     }
 
     pub(crate) fn with_hint(mut self, hint: &str) -> Self {
@@ -79,14 +83,11 @@ fn exit_for_status(status: u16) -> Exit {
     }
 }
 
-/// Returns whether this instance is shutting down, so that another might succeed.
-pub(crate) fn is_terminating(body: &ErrorBody) -> bool {
-    body.error_code == ErrorCode::CoordinatorTerminating
-}
-
 /// Creates the error that an API response with this code would produce.
 pub(crate) fn api_error(code: ErrorCode, message: &str) -> CommandError {
-    CommandError::from_response(code.http_status(), &ErrorBody::new(code, message))
+    let response =
+        ErrorResponse { error_code: code.as_str().to_owned(), message: message.to_owned(), in_doubt: false };
+    CommandError::from_response(code.http_status(), &response)
 }
 
 #[cfg(test)]
@@ -96,8 +97,7 @@ mod tests {
     #[test]
     fn maps_api_errors_to_exit_codes() {
         for code in ErrorCode::ALL {
-            let body = ErrorBody::new(*code, "message");
-            let error = CommandError::from_response(code.http_status(), &body);
+            let error = api_error(*code, "message");
             let expected = match code.http_status() {
                 400 | 405 | 413 | 415 => 2,
                 404 => 3,
@@ -113,20 +113,14 @@ mod tests {
     #[test]
     fn shows_api_message_verbatim() {
         let message = r#"no member `"force": true`"#;
-        let error = CommandError::from_response(404, &ErrorBody::new(ErrorCode::NotFound, message));
+        let error = api_error(ErrorCode::NotFound, message);
         assert_eq!(error.message, format!("NOT_FOUND: {message}"));
     }
 
     #[test]
     fn reports_unknown_outcome() {
-        let body = ErrorBody { in_doubt: true, ..ErrorBody::new(ErrorCode::RedisUnavailable, "lost") };
-        assert!(CommandError::from_response(503, &body).message.contains("may have been applied"));
-    }
-
-    #[test]
-    fn fails_over_only_if_instance_is_unavailable() {
-        let body = |code| ErrorBody::new(code, "message");
-        assert!(is_terminating(&body(ErrorCode::CoordinatorTerminating)));
-        assert!(!is_terminating(&body(ErrorCode::RedisUnavailable)));
+        let response =
+            ErrorResponse { error_code: "NEW_CODE".to_owned(), message: "lost".to_owned(), in_doubt: true };
+        assert!(CommandError::from_response(503, &response).message.contains("may have been applied"));
     }
 }

@@ -18,7 +18,7 @@ use super::affinity::Affinity;
 use super::tokens::{self, Renewal, Token, TokenCache};
 use crate::credentials::{Credentials, Kind};
 use crate::error::{RequestError, StartError, TokenError};
-use crate::http;
+use crate::http::{self, Decoded, ErrorResponse, NoSuccess, Probe};
 
 #[derive(Clone, Default)]
 pub(crate) struct CoordinatorSettings {
@@ -42,14 +42,6 @@ pub(crate) struct CoordinatorClient {
 pub(crate) enum RoutingResponse {
     Fresh { routing: Box<ProducerRouting>, etag: Option<String> },
     Unchanged,
-}
-
-/// A lenient error body: the response may come from a proxy or a newer coordinator.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct ErrorBody {
-    error_code: String,
-    message: String,
 }
 
 /// The fields of a login response that the client needs.
@@ -147,6 +139,7 @@ impl CoordinatorClient {
         }
         let response = self.send(instance, request, timeout).await?;
         if response.status() == StatusCode::NOT_MODIFIED && etag.is_some() {
+            self.affinity.record_foreign_status(instance, None);
             return Ok(RoutingResponse::Unchanged);
         }
         let etag = response.headers().get(ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
@@ -167,8 +160,9 @@ impl CoordinatorClient {
                 if let Ok(mut segments) = url.path_segments_mut() {
                     segments.pop_if_empty().push("readyz");
                 }
-                let probe = async { client.get(url).timeout(timeout).send().await?.json().await };
-                if probe.await.is_ok_and(|body: serde_json::Value| body["status"] == "UP") {
+                let probe =
+                    async { http::decode::<Probe>(client.get(url).timeout(timeout).send().await?).await };
+                if matches!(probe.await, Ok(Decoded::Success { .. })) {
                     return affinity.fail_back(instance);
                 }
             }
@@ -229,29 +223,11 @@ impl CoordinatorClient {
     ) -> Result<Response, RequestError> {
         let sent = request.timeout(timeout).send().await;
         let response = sent.map_err(|error| self.on_transport_error(instance, error))?;
-        let status = response.status();
-        if matches!(status, StatusCode::OK | StatusCode::NOT_MODIFIED) {
-            self.affinity.record_foreign_status(instance, None);
+        if matches!(response.status(), StatusCode::OK | StatusCode::NOT_MODIFIED) {
             return Ok(response);
         }
-        let url = http::redact(self.affinity.url(instance));
-        let retry_after = response
-            .headers()
-            .get(RETRY_AFTER)
-            .and_then(|seconds| seconds.to_str().ok()?.parse().ok())
-            .map(Duration::from_secs);
-        let ErrorBody { error_code, message } = response.json().await.unwrap_or_default();
-        let is_foreign = error_code.is_empty();
-        self.affinity.record_foreign_status(instance, is_foreign.then_some(status));
-        if is_foreign || status.is_server_error() {
-            self.affinity.fail_over(instance, Instant::now());
-        }
-        // The same status at every URL is final. It can come from a proxy that replaces error bodies.
-        if is_foreign && !self.affinity.all_returned(status) {
-            return Err(RequestError::NotCoordinator { url, status });
-        }
-        let code = if is_foreign { status.to_string() } else { error_code };
-        Err(RequestError::Status { url, status, code, message, retry_after })
+        let Err(error) = self.parse::<NoSuccess>(instance, response).await;
+        Err(error)
     }
 
     /// Gets a new token from the source that the credentials name.
@@ -302,12 +278,36 @@ impl CoordinatorClient {
         }
     }
 
+    /// Decodes a response. Switches to the next instance after a server error or another server's response.
     async fn parse<T: DeserializeOwned>(
         &self,
         instance: usize,
         response: Response,
     ) -> Result<T, RequestError> {
-        response.json().await.map_err(|error| self.on_transport_error(instance, error))
+        let status = response.status();
+        let retry_after = retry_after(&response);
+        let decoded =
+            http::decode(response).await.map_err(|error| self.on_transport_error(instance, error))?;
+        let is_foreign = matches!(decoded, Decoded::NotCoordinator { .. });
+        self.affinity.record_foreign_status(instance, is_foreign.then_some(status));
+        if is_foreign || status.is_server_error() {
+            self.affinity.fail_over(instance, Instant::now());
+        }
+        let url = || http::redact(self.affinity.url(instance));
+        match decoded {
+            Decoded::Success { body, .. } => Ok(body),
+            Decoded::Error(ErrorResponse { error_code, message, .. }) => {
+                Err(RequestError::Status { url: url(), status, code: error_code, message, retry_after })
+            }
+            // The same error at every URL is final. It can come from a proxy that replaces error bodies.
+            Decoded::NotCoordinator { .. } if !status.is_success() && self.affinity.all_returned(status) => {
+                let code = status.to_string();
+                Err(RequestError::Status { url: url(), status, code, message: String::new(), retry_after })
+            }
+            Decoded::NotCoordinator { reason } => {
+                Err(RequestError::NotCoordinator { url: url(), status, reason })
+            }
+        }
     }
 
     fn on_transport_error(&self, instance: usize, error: reqwest::Error) -> RequestError {
@@ -315,6 +315,12 @@ impl CoordinatorClient {
         self.affinity.fail_over(instance, Instant::now());
         RequestError::Transport { url: http::redact(self.affinity.url(instance)), cause: error.into() }
     }
+}
+
+/// Reads the `Retry-After` header, which a coordinator sends in seconds.
+fn retry_after(response: &Response) -> Option<Duration> {
+    let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?;
+    seconds.parse().ok().map(Duration::from_secs)
 }
 
 /// Turns a 401 into a fatal error, for credentials that cannot be renewed.

@@ -1,30 +1,34 @@
 //! HTTP client that fails over to the next coordinator if one is unreachable or shutting down.
 
-use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use percent_encoding::percent_decode_str;
-use reqwest::header::{ACCEPT, DATE};
-use reqwest::{Method, RequestBuilder, Response};
-use rsc_client::http::{TransportError, client_builder, parse_base_url};
+use reqwest::header::{ACCEPT, CONTENT_TYPE, DATE};
+use reqwest::{Method, RequestBuilder, Response, StatusCode};
+use rsc_client::http::{Decoded, NoSuccess, Probe, TransportError, client_builder, decode, parse_base_url};
+use rsc_protocol::auth::{LoginRequest, LoginResponse, SessionResponse};
 use rsc_protocol::instance::GroupList;
-use rsc_protocol::{ErrorBody, Timestamp};
+use rsc_protocol::{ErrorCode, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
 
 use super::session::{self, Session, address};
 use crate::admin::args::ServerArguments;
-use crate::admin::error::{CommandError, CommandResult, Exit, is_terminating};
+use crate::admin::error::{CommandError, CommandResult, Exit};
 use crate::admin::output::shell::bash_quote;
 use crate::admin::prompt::read_password;
+use crate::connection::CoordinatorArguments;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const PAGE_SIZE: usize = 1_000;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long, because shards are created sequentially and mutations are never retried.
 const MUTATION_TIMEOUT: Duration = Duration::from_secs(120);
+/// Allows for slow password hashing.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
+const EVENT_STREAM: &str = "text/event-stream";
 /// Must exceed the 2 s that `/readyz` waits for the store.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -48,48 +52,66 @@ pub(crate) struct Client {
 }
 
 /// The body of a successful response.
-pub(crate) struct ResponseBody {
+pub(crate) struct ResponseBody<T> {
+    pub(crate) value: T,
+    /// The JSON as it was sent, for `--output json`.
     pub(crate) text: String,
 }
 
-impl ResponseBody {
-    pub(crate) fn parse<T: DeserializeOwned>(&self) -> CommandResult<T> {
-        serde_json::from_str(&self.text).map_err(|error| {
-            CommandError::failed(format!(
-                "failed to parse the response ({error}); check that the coordinator matches rsc {}",
-                env!("CARGO_PKG_VERSION")
-            ))
-        })
-    }
+/// Why a request to one coordinator failed.
+enum Failure {
+    /// The request had no effect, so any request may be sent to the next coordinator.
+    Unavailable(String),
+    /// The request may have been applied, so only a read may be sent to the next coordinator.
+    OutcomeUnknown(String),
+    /// The coordinator returned an error.
+    Rejected(CommandError),
 }
 
-/// Outcome of sending a request to one coordinator.
-enum Attempt {
-    Succeeded(Response),
-    /// The request had no effect, so it is safe to try another coordinator.
+/// Whether a request may be repeated after an unknown outcome.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repeat {
+    Safe,
+    Unsafe,
+}
+
+/// The result of [`Client::subscribe`].
+pub(crate) enum Subscription {
+    Open(Box<EventStream>),
+    /// This coordinator is unavailable for the given reason. Another may be tried.
     Unavailable(String),
-    Failed(CommandError),
 }
 
 impl Client {
     /// Creates a client without connecting. May prompt for a password.
+    ///
+    /// Flags take precedence over credentials in a URL, and those over a stored token.
     pub(crate) fn new(arguments: &ServerArguments) -> CommandResult<Self> {
         let urls = parse_urls(&arguments.coordinator.coordinators)?;
-        let http = http_client(&urls, arguments.coordinator.coordinator_ca_file.as_deref())?;
+        let http = http_client(&urls, &arguments.coordinator)?;
         let explicit = explicit_credentials(arguments)?;
         let mut coordinators = Vec::new();
-        for mut url in urls {
-            let in_url = url_credentials(&url);
-            let _ = (url.set_username(""), url.set_password(None));
-            let credentials = match (&explicit, in_url) {
-                (Some(explicit), _) => explicit.clone(),
-                (None, Some(in_url)) => in_url,
-                (None, None) => session::load(&address(&url))?
-                    .map_or(Credentials::Anonymous, |session| Credentials::Stored(Box::new(session))),
+        for url in urls {
+            let credentials = match explicit.clone().or_else(|| url_credentials(&url)) {
+                Some(credentials) => credentials,
+                None => stored_credentials(&url)?,
             };
-            coordinators.push(Coordinator { url, credentials });
+            coordinators.push(Coordinator::new(url, credentials));
         }
         Ok(Client { http, coordinators })
+    }
+
+    /// Creates a client that sends no credentials, for logging in.
+    pub(crate) fn anonymous(arguments: &CoordinatorArguments) -> CommandResult<Self> {
+        let urls = parse_urls(&arguments.coordinators)?;
+        let http = http_client(&urls, arguments)?;
+        let coordinators = urls.into_iter().map(|url| Coordinator::new(url, Credentials::Anonymous));
+        Ok(Client { http, coordinators: coordinators.collect() })
+    }
+
+    /// Returns the address of each coordinator, without credentials.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = String> {
+        self.coordinators.iter().map(Coordinator::address)
     }
 
     /// Returns the user name, if the credentials include one.
@@ -103,7 +125,7 @@ impl Client {
 
     /// Sends a `GET` request and parses the response.
     pub(crate) async fn fetch<T: DeserializeOwned>(&self, path: &[&str]) -> CommandResult<T> {
-        self.get(path, &[]).await?.parse()
+        Ok(self.get(path, &[]).await?.value)
     }
 
     /// Fetches all pages of the group list, optionally for one stream.
@@ -113,7 +135,7 @@ impl Client {
             let mut query = vec![("limit", PAGE_SIZE.to_string())];
             query.extend(stream.map(|stream| ("stream", stream.to_owned())));
             query.extend(list.next.take().map(|next| ("after", next)));
-            let page: GroupList = self.get(&["monitoring", "groups"], &query).await?.parse()?;
+            let page: GroupList = self.get(&["monitoring", "groups"], &query).await?.value;
             list.groups.extend(page.groups);
             list.missing.extend(page.missing);
             list.next = page.next;
@@ -136,75 +158,88 @@ impl Client {
         Ok(groups.into_iter().map(|group| group.consumer_group).collect())
     }
 
-    pub(crate) async fn get(&self, path: &[&str], query: &[(&str, String)]) -> CommandResult<ResponseBody> {
-        self.request(path, query, true, |url| self.http.get(url).timeout(READ_TIMEOUT)).await
+    /// Sends a `GET` request to `path` under `/coord/v1`.
+    pub(crate) async fn get<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> CommandResult<ResponseBody<T>> {
+        self.request(path, query, Repeat::Safe, |url| self.http.get(url).timeout(READ_TIMEOUT)).await
     }
 
     /// Sends a mutation. Fails over only if the request certainly had no effect.
-    pub(crate) async fn mutate(
+    pub(crate) async fn mutate<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &[&str],
         body: &Value,
-    ) -> CommandResult<ResponseBody> {
+    ) -> CommandResult<ResponseBody<T>> {
         let build = |url| self.http.request(method.clone(), url).json(body).timeout(MUTATION_TIMEOUT);
-        self.request(path, &[], false, build).await
+        self.request(path, &[], Repeat::Unsafe, build).await
+    }
+
+    /// Exchanges a user name and password for a token.
+    pub(crate) async fn log_in(&self, request: &LoginRequest) -> CommandResult<LoginResponse> {
+        let build = |url| self.http.post(url).json(request).timeout(LOGIN_TIMEOUT);
+        Ok(self.request(&["auth", "login"], &[], Repeat::Safe, build).await?.value)
     }
 
     /// Sends a request to each coordinator in turn, until one is available.
-    async fn request(
+    async fn request<T: DeserializeOwned>(
         &self,
         path: &[&str],
         query: &[(&str, String)],
-        is_read: bool,
+        repeat: Repeat,
         build: impl Fn(Url) -> RequestBuilder,
-    ) -> CommandResult<ResponseBody> {
+    ) -> CommandResult<ResponseBody<T>> {
         let mut unavailable = Vec::new();
         for coordinator in &self.coordinators {
-            let request = build(api_url(&coordinator.url, path, query)?);
-            let cause = match self.send(coordinator, request, is_read).await {
-                Attempt::Succeeded(response) => match response.text().await {
-                    Ok(text) if text.trim_start().starts_with(['{', '[']) => {
-                        return Ok(ResponseBody { text });
-                    }
-                    Ok(_) => not_a_coordinator(&coordinator.url),
-                    Err(error) => transport_error(coordinator, error),
-                },
-                Attempt::Unavailable(reason) => {
-                    unavailable.push(reason);
-                    continue;
+            let request = coordinator.authorize(build(api_url(&coordinator.url, path, query)?));
+            match coordinator.call(request).await {
+                Ok(body) => return Ok(body),
+                Err(Failure::OutcomeUnknown(reason)) if repeat == Repeat::Unsafe => {
+                    return Err(outcome_unknown(&reason));
                 }
-                Attempt::Failed(error) => return Err(error),
-            };
-            if !is_read {
-                return Err(outcome_unknown(&cause));
+                Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => {
+                    unavailable.push(reason)
+                }
+                Err(Failure::Rejected(error)) if error.code == Some(ErrorCode::CoordinatorTerminating) => {
+                    unavailable.push(format!("{}: {error}", coordinator.address()));
+                }
+                // A failed login must not advise the user to log in.
+                Err(Failure::Rejected(error)) if path == ["auth", "login"] => return Err(error),
+                Err(Failure::Rejected(error)) => return Err(coordinator.with_login_hint(error)),
             }
-            unavailable.push(cause);
         }
         Err(all_unavailable(&unavailable))
     }
 
     /// Requests a probe such as `readyz` from every coordinator. Returns the results by address.
     pub(crate) async fn probe(&self, name: &str) -> Vec<(String, CommandResult)> {
-        let probe_one = async |coordinator: &Coordinator| {
-            let at = address(&coordinator.url);
-            let mut url = coordinator.url.clone();
-            url.set_query(None);
-            if let Ok(mut segments) = url.path_segments_mut() {
-                segments.pop_if_empty().push(name);
+        let probes = self.coordinators.iter().map(|coordinator| self.probe_one(coordinator, name));
+        self.addresses().zip(join_all(probes).await).collect()
+    }
+
+    async fn probe_one(&self, coordinator: &Coordinator, name: &str) -> CommandResult {
+        let to_error = |failure| match failure {
+            Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason) => {
+                CommandError::new(Exit::Unreachable, reason)
             }
-            let result = match self.send(coordinator, self.http.get(url).timeout(PROBE_TIMEOUT), true).await {
-                // An unrelated server may respond with 200 to any path.
-                Attempt::Succeeded(response) => match response.json::<Value>().await {
-                    Ok(response) if response["status"] == "UP" => Ok(()),
-                    _ => Err(CommandError::failed(not_a_coordinator(&coordinator.url))),
-                },
-                Attempt::Unavailable(reason) => Err(CommandError::new(Exit::Unreachable, reason)),
-                Attempt::Failed(error) => Err(CommandError::new(error.exit, format!("{at}: {error}"))),
-            };
-            (at, result)
+            Failure::Rejected(error) => {
+                CommandError::new(error.exit, format!("{}: {error}", coordinator.address()))
+            }
         };
-        join_all(self.coordinators.iter().map(probe_one)).await
+        let request = self.http.get(url_with_path(&coordinator.url, &[name])).timeout(PROBE_TIMEOUT);
+        coordinator.call::<Probe>(coordinator.authorize(request)).await.map_err(to_error)?;
+
+        // Many servers answer a probe with `{"status": "UP"}`, so also call the API. This route does
+        // not use the store, and a rejection identifies a coordinator as well as a success does.
+        let url = api_url(&coordinator.url, &["monitoring", "session"], &[])?;
+        let request = coordinator.authorize(self.http.get(url).timeout(PROBE_TIMEOUT));
+        match coordinator.call::<SessionResponse>(request).await {
+            Ok(_) | Err(Failure::Rejected(_)) => Ok(()),
+            Err(failure) => Err(to_error(failure)),
+        }
     }
 
     /// Returns the number of coordinators.
@@ -212,70 +247,126 @@ impl Client {
         self.coordinators.len()
     }
 
-    /// Opens the event stream of coordinator `at` (modulo their number).
-    ///
-    /// The inner error means that this coordinator is unavailable and another may be tried.
+    /// Opens an event stream. Consecutive values of `attempt` go through the coordinators in turn.
     pub(crate) async fn subscribe(
         &self,
-        at: usize,
+        attempt: usize,
         query: &[(&str, String)],
-        last: Option<&str>,
-    ) -> CommandResult<Result<EventStream, String>> {
-        let coordinator = &self.coordinators[at % self.coordinators.len()];
+        last_event_id: Option<&str>,
+    ) -> CommandResult<Subscription> {
+        let coordinator = &self.coordinators[attempt % self.coordinators.len()];
         let url = api_url(&coordinator.url, &["monitoring", "events"], query)?;
-        let mut request = self.http.get(url).header(ACCEPT, "text/event-stream");
-        if let Some(last) = last {
-            request = request.header("last-event-id", last);
+        let mut request = coordinator.authorize(self.http.get(url)).header(ACCEPT, EVENT_STREAM);
+        if let Some(id) = last_event_id {
+            request = request.header("last-event-id", id);
         }
-        let attempt = tokio::time::timeout(READ_TIMEOUT, self.send(coordinator, request, true)).await;
-        Ok(match attempt {
-            Ok(Attempt::Succeeded(response)) => {
-                Ok(EventStream { address: address(&coordinator.url), date: date(&response), response })
+        let Ok(opened) = tokio::time::timeout(READ_TIMEOUT, coordinator.open_events(request)).await else {
+            return Ok(Subscription::Unavailable(format!("{}: timed out", coordinator.address())));
+        };
+        match opened {
+            Ok(events) => Ok(Subscription::Open(Box::new(events))),
+            Err(Failure::Unavailable(reason) | Failure::OutcomeUnknown(reason)) => {
+                Ok(Subscription::Unavailable(reason))
             }
-            Ok(Attempt::Unavailable(reason)) => Err(reason),
-            Ok(Attempt::Failed(error)) if error.exit == Exit::Unreachable => Err(error.message),
-            Ok(Attempt::Failed(error)) => return Err(error),
-            Err(_) => Err(format!("{}: timed out", address(&coordinator.url))),
-        })
+            Err(Failure::Rejected(error)) if error.exit == Exit::Unreachable => {
+                Ok(Subscription::Unavailable(error.message))
+            }
+            Err(Failure::Rejected(error)) => Err(coordinator.with_login_hint(error)),
+        }
+    }
+}
+
+impl Coordinator {
+    fn new(mut url: Url, credentials: Credentials) -> Self {
+        // reqwest would send credentials in the URL as a second `Authorization` header. These calls
+        // fail only for a URL without a host.
+        let _ = url.set_username("");
+        let _ = url.set_password(None);
+        Coordinator { url, credentials }
     }
 
-    async fn send(&self, coordinator: &Coordinator, request: RequestBuilder, is_read: bool) -> Attempt {
-        let request = match &coordinator.credentials {
+    fn address(&self) -> String {
+        address(&self.url)
+    }
+
+    fn authorize(&self, request: RequestBuilder) -> RequestBuilder {
+        match &self.credentials {
             Credentials::Anonymous => request,
             Credentials::Token(token) => request.bearer_auth(token),
             Credentials::Stored(session) => request.bearer_auth(&session.access_token),
             Credentials::Basic { user, password } => request.basic_auth(user, Some(password)),
-        };
-        let response = match request.send().await {
-            Ok(response) if response.status().is_success() => return Attempt::Succeeded(response),
-            Ok(response) => response,
-            // Reads are idempotent, and a failed connect sent nothing.
-            Err(error) if is_read || error.is_connect() => {
-                return Attempt::Unavailable(transport_error(coordinator, error));
+        }
+    }
+
+    /// Sends a request whose response is one JSON document.
+    async fn call<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<ResponseBody<T>, Failure> {
+        let response = request.send().await.map_err(|error| self.transport_failure(error))?;
+        self.read(response).await
+    }
+
+    /// Sends a request whose response is a stream of events.
+    async fn open_events(&self, request: RequestBuilder) -> Result<EventStream, Failure> {
+        let response = request.send().await.map_err(|error| self.transport_failure(error))?;
+        let content_type = response.headers().get(CONTENT_TYPE);
+        let has_events =
+            content_type.is_some_and(|value| value.as_bytes().starts_with(EVENT_STREAM.as_bytes()));
+        if response.status().is_success() && has_events {
+            return Ok(EventStream { address: self.address(), date: date(&response), response });
+        }
+        let Err(failure) = self.read::<NoSuccess>(response).await;
+        Err(failure)
+    }
+
+    async fn read<T: DeserializeOwned>(&self, response: Response) -> Result<ResponseBody<T>, Failure> {
+        let status = response.status();
+        match decode(response).await.map_err(|error| self.transport_failure(error))? {
+            Decoded::Success { body, text } => Ok(ResponseBody { value: body, text }),
+            Decoded::Error(response) => {
+                Err(Failure::Rejected(CommandError::from_response(status.as_u16(), &response)))
             }
-            Err(error) if error.is_builder() => {
-                return Attempt::Failed(CommandError::usage(format!(
-                    "failed to build the request: {}",
-                    TransportError::from(error)
-                )));
+            Decoded::NotCoordinator { reason } => {
+                let reason = format!(
+                    "{}: the response is not from a coordinator (HTTP status {}, {reason})",
+                    self.address(),
+                    status.as_u16()
+                );
+                // A proxy may have forwarded the request, unless its status says that it did not.
+                let was_refused = status.is_redirection()
+                    || status.is_client_error()
+                    || status == StatusCode::SERVICE_UNAVAILABLE;
+                Err(if was_refused { Failure::Unavailable(reason) } else { Failure::OutcomeUnknown(reason) })
             }
-            Err(error) => return Attempt::Failed(outcome_unknown(&transport_error(coordinator, error))),
-        };
-        let status = response.status().as_u16();
-        let body: Option<ErrorBody> =
-            response.text().await.ok().and_then(|text| serde_json::from_str(&text).ok());
-        let Some(body) = body.as_ref().filter(|body| !is_terminating(body)) else {
-            let cause = body.map_or_else(|| format!("HTTP status {status}"), |body| body.message);
-            let unavailable = format!("{}: {cause}", address(&coordinator.url));
-            // A proxy that returns another server error may already have forwarded the request.
-            return if is_read || status < 500 || status == 503 {
-                Attempt::Unavailable(unavailable)
-            } else {
-                Attempt::Failed(outcome_unknown(&unavailable))
-            };
-        };
-        let error = CommandError::from_response(status, body);
-        Attempt::Failed(if status == 401 { error.with_hint(&login_hint(coordinator)) } else { error })
+        }
+    }
+
+    fn transport_failure(&self, error: reqwest::Error) -> Failure {
+        let error = TransportError::from(error);
+        if error.inner().is_builder() {
+            return Failure::Rejected(CommandError::usage(format!("failed to build the request: {error}")));
+        }
+        let reason = format!("{}: {error}", self.address());
+        if error.inner().is_connect() {
+            Failure::Unavailable(reason)
+        } else {
+            Failure::OutcomeUnknown(reason)
+        }
+    }
+
+    /// Adds advice on logging in if `error` says that the credentials are missing or wrong.
+    fn with_login_hint(&self, error: CommandError) -> CommandError {
+        if error.code != Some(ErrorCode::Unauthorized) {
+            return error;
+        }
+        let run = format!("run rsc login --coordinator {}", bash_quote(&self.address()));
+        error.with_hint(&match &self.credentials {
+            Credentials::Anonymous => run,
+            Credentials::Token(_) => format!("the token from --token or RSC_TOKEN was rejected: {run}"),
+            Credentials::Stored(session) => format!(
+                "the stored token for {:?} (valid until {}) was rejected: {run}",
+                session.user, session.expires_at
+            ),
+            Credentials::Basic { user, .. } => format!("wrong user name or password for {user:?}"),
+        })
     }
 }
 
@@ -287,8 +378,8 @@ pub(crate) struct EventStream {
     pub(crate) date: Option<Timestamp>,
 }
 
-pub(crate) fn http_client(urls: &[Url], ca_file: Option<&Path>) -> CommandResult<reqwest::Client> {
-    client_builder(urls, ca_file)
+fn http_client(urls: &[Url], arguments: &CoordinatorArguments) -> CommandResult<reqwest::Client> {
+    client_builder(urls, arguments.coordinator_ca_file.as_deref())
         .map_err(|error| CommandError::usage(format!("--coordinator-ca-file: {error}")))?
         .connect_timeout(CONNECT_TIMEOUT)
         // Never reuse connections: a stale one would make a mutation's outcome unknown.
@@ -307,19 +398,33 @@ pub(crate) fn parse_urls(texts: &[String]) -> CommandResult<Vec<Url>> {
 }
 
 /// Builds a URL under `/coord/v1`, percent-encoding each path segment.
-pub(crate) fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> CommandResult<Url> {
-    let mut url = base.clone();
+fn api_url(base: &Url, path: &[&str], query: &[(&str, String)]) -> CommandResult<Url> {
     if let Some(name) = path.iter().find(|name| matches!(**name, "." | ".." | "")) {
         return Err(CommandError::usage(format!("{name:?} is not a valid URL path segment")));
     }
-    url.set_query(None);
-    if let Ok(mut segments) = url.path_segments_mut() {
-        segments.pop_if_empty().extend(["coord", "v1"]).extend(path);
-    }
+    let mut url = url_with_path(base, &[&["coord", "v1"], path].concat());
     if !query.is_empty() {
         url.query_pairs_mut().extend_pairs(query);
     }
     Ok(url)
+}
+
+/// Appends `path` to `base`, without the query of `base`.
+fn url_with_path(base: &Url, path: &[&str]) -> Url {
+    let mut url = base.clone();
+    url.set_query(None);
+    if let Ok(mut segments) = url.path_segments_mut() {
+        segments.pop_if_empty().extend(path);
+    }
+    url
+}
+
+/// Loads the token that `rsc login` stored for `url`, if any.
+fn stored_credentials(url: &Url) -> CommandResult<Credentials> {
+    Ok(match session::load(&address(url))? {
+        Some(session) => Credentials::Stored(Box::new(session)),
+        None => Credentials::Anonymous,
+    })
 }
 
 /// Extracts `user:password@` credentials.
@@ -330,6 +435,7 @@ fn url_credentials(url: &Url) -> Option<Credentials> {
         .then(|| Credentials::Basic { user, password: url.password().map(decoded).unwrap_or_default() })
 }
 
+/// Returns the credentials from `--user`, or else from `--token` or `RSC_TOKEN`.
 fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Credentials>> {
     let token = arguments.coordinator.token.as_deref().filter(|token| !token.is_empty());
     if let Some(user) = &arguments.user {
@@ -347,34 +453,10 @@ fn explicit_credentials(arguments: &ServerArguments) -> CommandResult<Option<Cre
     Ok(Some(Credentials::Token(token.to_owned())))
 }
 
-fn login_hint(coordinator: &Coordinator) -> String {
-    let at = address(&coordinator.url);
-    let run = format!("run rsc login --coordinator {}", bash_quote(&at));
-    match &coordinator.credentials {
-        Credentials::Anonymous => run,
-        Credentials::Token(_) => format!("the token from --token or RSC_TOKEN was rejected: {run}"),
-        Credentials::Stored(session) => {
-            format!(
-                "the stored token for {:?} (valid until {}) was rejected: {run}",
-                session.user, session.expires_at
-            )
-        }
-        Credentials::Basic { user, .. } => format!("wrong user name or password for {user:?}"),
-    }
-}
-
 fn date(response: &Response) -> Option<Timestamp> {
     let text = response.headers().get(DATE)?.to_str().ok()?;
     let date = jiff::fmt::rfc2822::parse(text).ok()?;
     Some(Timestamp::from_millis(date.timestamp().as_millisecond()))
-}
-
-fn transport_error(coordinator: &Coordinator, error: reqwest::Error) -> String {
-    format!("{}: {}", address(&coordinator.url), TransportError::from(error))
-}
-
-pub(crate) fn not_a_coordinator(url: &Url) -> String {
-    format!("{}: the response is not from a coordinator", address(url))
 }
 
 pub(crate) fn all_unavailable(unavailable: &[String]) -> CommandError {
@@ -388,7 +470,7 @@ fn outcome_unknown(cause: &str) -> CommandError {
     CommandError::new(Exit::Unreachable, message)
 }
 
-/// `/monitoring/streams/{stream}/groups/{group}/…`
+/// Returns the segments of `/monitoring/streams/{stream}/groups/{group}`, followed by `rest`.
 pub(crate) fn monitoring_path<'a>(stream: &'a str, group: &'a str, rest: &[&'a str]) -> Vec<&'a str> {
     let mut path = vec!["monitoring", "streams", stream, "groups", group];
     path.extend(rest);

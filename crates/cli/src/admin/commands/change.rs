@@ -7,7 +7,7 @@ use rsc_protocol::controls::Position;
 use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde::de::DeserializeOwned;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::controls::TimingArguments;
 use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
@@ -140,14 +140,14 @@ async fn send<T: DeserializeOwned>(
         })?;
     }
     let response = client.mutate(method, path, &body).await?;
-    let parsed = response.parse()?;
+
     print_response_warnings(&response.text);
-    if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(parsed)) }
+    if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(response.value)) }
 }
 
 /// Prints the `warnings` of a mutation's JSON response to standard error.
 pub(crate) fn print_response_warnings(response: &str) {
-    let response: serde_json::Value = serde_json::from_str(response).unwrap_or_default();
+    let response: Value = serde_json::from_str(response).unwrap_or_default();
     for warning in response["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {
         print_line(&escaped(&format!("warning: {warning}")));
     }
@@ -184,34 +184,47 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     if !arguments.groups.is_empty() {
         body["consumerGroups"] = json!(arguments.groups);
     }
-    let mut path = vec!["streams", stream];
-    if let Some(group) = &arguments.group {
-        path.extend(["groups", group]);
-    }
-    let response = client.mutate(Method::POST, &path, &body).await.map_err(|error| match error.code {
-        Some(ErrorCode::StreamPrefixAlreadyExists) => {
-            let group = arguments.groups.first().map_or("GROUP", String::as_str);
-            error.with_hint(&format!("to add a group, run {}", shell_command("create", &[stream, group], "")))
-        }
-        _ => error,
-    })?;
-    print_response_warnings(&response.text);
-    if screen.is_json() {
-        return screen.json(&response.text);
-    }
-    let text = if arguments.group.is_some() {
-        let group: GroupResponse = response.parse()?;
-        format!(
-            "created group {stream}/{} with {}",
-            group.consumer_group,
-            pluralize(group.shard_count, "shard")
-        )
-    } else {
-        let created: CreateStreamResponse = response.parse()?;
-        let groups = created.consumer_groups.join(", ");
-        format!("created stream {stream} with {}, groups: {groups}", pluralize(created.shard_count, "shard"))
+    let created = match &arguments.group {
+        Some(group) => add_group(client, stream, group, &body).await?,
+        None => create_stream(client, arguments, &body).await?,
     };
-    screen.print(&escaped(&text))
+    print_response_warnings(&created.json);
+    if screen.is_json() {
+        return screen.json(&created.json);
+    }
+    screen.print(&escaped(&created.summary))
+}
+
+/// The result of `rsc create`, in both output formats.
+struct Created {
+    json: String,
+    summary: String,
+}
+
+async fn add_group(client: &Client, stream: &str, group: &str, body: &Value) -> CommandResult<Created> {
+    let response =
+        client.mutate::<GroupResponse>(Method::POST, &["streams", stream, "groups", group], body).await?;
+    let shards = pluralize(response.value.shard_count, "shard");
+    Ok(Created { json: response.text, summary: format!("created group {stream}/{group} with {shards}") })
+}
+
+async fn create_stream(client: &Client, arguments: &CreateArguments, body: &Value) -> CommandResult<Created> {
+    let stream = arguments.stream.as_str();
+    let response = match client.mutate::<CreateStreamResponse>(Method::POST, &["streams", stream], body).await
+    {
+        Err(error) if error.code == Some(ErrorCode::StreamPrefixAlreadyExists) => {
+            let group = arguments.groups.first().map_or("GROUP", String::as_str);
+            let command = shell_command("create", &[stream, group], "");
+            return Err(error.with_hint(&format!("to add a group, run {command}")));
+        }
+        response => response?,
+    };
+    let shards = pluralize(response.value.shard_count, "shard");
+    let groups = response.value.consumer_groups.join(", ");
+    Ok(Created {
+        json: response.text,
+        summary: format!("created stream {stream} with {shards}, groups: {groups}"),
+    })
 }
 
 pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {

@@ -124,7 +124,7 @@ impl ControlArguments {
         method: Method,
         action: &str,
         mut body: Value,
-    ) -> CommandResult<ResponseBody> {
+    ) -> CommandResult<ResponseBody<ControlsResponse>> {
         body["requestedBy"] = json!(self.change.requested_by(client.user())?);
         body["reason"] = json!(self.reason);
         body["dryRun"] = json!(self.change.dry_run || body["dryRun"] == true);
@@ -132,13 +132,17 @@ impl ControlArguments {
     }
 }
 
-fn print(screen: &Screen, body: &ResponseBody, describe: fn(&ControlsResponse) -> String) -> CommandResult {
+fn print(
+    screen: &Screen,
+    body: &ResponseBody<ControlsResponse>,
+    describe: fn(&ControlsResponse) -> String,
+) -> CommandResult {
     if screen.is_json() {
         return screen.json(&body.text);
     }
-    let response: ControlsResponse = body.parse()?;
+    let response = &body.value;
     let prefix = if response.dry_run { "dry run, nothing was changed: " } else { "" };
-    screen.print(&escaped(&format!("{prefix}{}", describe(&response))))
+    screen.print(&escaped(&format!("{prefix}{}", describe(response))))
 }
 
 pub(crate) async fn settings(
@@ -148,10 +152,9 @@ pub(crate) async fn settings(
 ) -> CommandResult {
     let SettingsArguments { timing: TimingArguments { lease, rebalance_timeout }, reset, control } =
         arguments;
-    let current = client.get(&control.path("settings"), &[]).await;
-    let lease_of = |body: &ResponseBody| Some(body.parse::<ControlsResponse>().ok()?.member_lease_ttl_ms);
+    let current = client.get::<ControlsResponse>(&control.path("settings"), &[]).await;
     // A user may be allowed to change the settings, but not to read them.
-    let old_lease = current.as_ref().ok().and_then(lease_of);
+    let old_lease = current.as_ref().ok().map(|current| current.value.member_lease_ttl_ms);
     let response = if lease.is_none() && rebalance_timeout.is_none() && !reset {
         current?
     } else {
@@ -168,7 +171,8 @@ pub(crate) async fn settings(
             format_millis(response.heartbeat_interval_ms)
         )
     })?;
-    if screen.is_json() || lease_of(&response) >= old_lease {
+    let is_shorter = old_lease.is_some_and(|old_lease| response.value.member_lease_ttl_ms < old_lease);
+    if screen.is_json() || !is_shorter {
         return Ok(());
     }
     screen.print(
@@ -208,12 +212,12 @@ pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArgum
     let SeekArguments { to, only, cancel, no_wait, control } = arguments;
     let body = |dry_run: bool| json!({"to": to, "shards": only.shards, "dryRun": dry_run});
     if !cancel && !control.change.dry_run && control.change.needs_confirmation() {
-        confirm(&describe_seek(&control.send(client, Method::POST, "seek", body(true)).await?.parse()?))?;
+        confirm(&describe_seek(&control.send(client, Method::POST, "seek", body(true)).await?.value))?;
     }
     let (method, body) = if *cancel { (Method::DELETE, json!({})) } else { (Method::POST, body(false)) };
     let response = control.send(client, method, "seek", body).await?;
     print(screen, &response, describe_seek)?;
-    let started = response.parse::<ControlsResponse>()?.controls.seek;
+    let started = response.value.controls.seek;
     let Some(started) = started.filter(|_| !no_wait && !control.change.dry_run) else { return Ok(()) };
     loop {
         let current = client.fetch::<ControlsResponse>(&control.path("settings")).await;

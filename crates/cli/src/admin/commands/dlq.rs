@@ -110,7 +110,7 @@ async fn list(client: &Client, screen: &Screen, arguments: &ListArguments) -> Co
         let mut query = vec![("limit", arguments.limit.to_string())];
         query.extend(after.map(|id| ("after", id.to_string())));
         query.extend(dead_letter_key.clone().map(|key| ("deadLetterKey", key)));
-        let page: DeadLetterList = client.get(&path, &query).await?.parse()?;
+        let page: DeadLetterList = client.get(&path, &query).await?.value;
         after = page.next;
         if after.is_none() || !page.messages.is_empty() {
             break page;

@@ -181,7 +181,7 @@ pub(crate) async fn plan_creation(client: &Client, creation: &Creation<'_>) -> C
     let list = client.groups(None).await?;
     // The list omits a stream that the user may not access, whereas this request is rejected.
     if let Some(name) = names.first()
-        && let Err(error) = client.get(&monitoring_path(stream, name, &[]), &[]).await
+        && let Err(error) = client.fetch::<GroupResponse>(&monitoring_path(stream, name, &[])).await
         && error.exit != Exit::NotFound
     {
         return Err(error);

@@ -90,8 +90,7 @@ struct GroupDetails {
     name: String,
     assignments: Assignments,
     members: Members,
-    /// `None` if the coordinator is too old to sample lag.
-    lag: Option<GroupLag>,
+    lag: GroupLag,
     /// `None` if it could not be read.
     ordering: Option<OrderStatus>,
     migration: Option<MigrationResponse>,
@@ -104,7 +103,7 @@ impl GroupDetails {
         let path = |endpoint| monitoring_path(stream, group, &[endpoint]);
         let assignments = client.fetch(&path("assignments")).await?;
         let members = client.fetch(&path("members")).await?;
-        let lag = client.fetch(&path("lag")).await.ok();
+        let lag = client.fetch(&path("lag")).await?;
         let ordering = client.fetch(&path("ordering")).await.ok();
         let list: MigrationsResponse = client.fetch(&path("migrations")).await?;
         let active = list.active_resharding_id.as_ref();
@@ -146,8 +145,8 @@ impl GroupDetails {
 
     /// Formats the group-wide message-flow problems and those that match `filter`.
     fn problems(&self, filter: impl Fn(&FlowProblem) -> bool) -> Vec<String> {
-        let problems = self.lag.iter().flat_map(|lag| &lag.problems);
-        let problems = problems.filter(|problem| problem.shards.is_empty() || filter(problem));
+        let problems =
+            self.lag.problems.iter().filter(|problem| problem.shards.is_empty() || filter(problem));
         problems.map(describe_problem).flat_map(|[message, hint]| [format!("- {message}"), hint]).collect()
     }
 
@@ -181,7 +180,7 @@ impl GroupDetails {
         }
         let mut lines = vec![if assignments.state == GroupState::Stable {
             let attention = match assignments.warnings().next() {
-                _ if self.lag.as_ref().is_some_and(|lag| lag.status.is_degraded()) => " but degraded",
+                _ if self.lag.status.is_degraded() => " but degraded",
                 Some(_) => " but needs attention",
                 None if self.ordering.as_ref().is_some_and(|it| !it.waiting_for.is_empty()) => " but waiting",
                 None => "",
@@ -194,8 +193,9 @@ impl GroupDetails {
         } else {
             format!("{name} is not stable: it is {state}")
         }];
-        let behind = self.lag.iter().filter(|lag| lag.total.is_some_and(|total| total.unacked() > 0));
-        lines.extend(behind.map(|lag| format!("- backlog: {}", describe_sample(lag))));
+        if self.lag.total.is_some_and(|total| total.unacked() > 0) {
+            lines.push(format!("- backlog: {}", describe_sample(&self.lag)));
+        }
         lines.extend(self.problems(|_| true));
         lines.extend(self.reasons(|_| true));
         lines.extend(self.waits(|_| true));
@@ -226,11 +226,10 @@ impl GroupDetails {
             name(&shard.holder_member_id),
             name(&shard.target_member_id)
         )];
-        if let Some(lag) = &self.lag
-            && let Some(row) = lag.shards.iter().find(|row| row.shard_index == index)
+        if let Some(row) = self.lag.shards.iter().find(|row| row.shard_index == index)
             && row.backlog.is_some_and(|backlog| backlog.unacked() > 0)
         {
-            lines.push(format!("- backlog: {}", describe_backlog(lag, row.backlog)));
+            lines.push(format!("- backlog: {}", describe_backlog(&self.lag, row.backlog)));
         }
         lines.extend(self.problems(|problem| problem.shards.contains(index)));
         let involved = [&shard.holder_member_id, &shard.target_member_id, &shard.held_by];
@@ -326,7 +325,7 @@ async fn recent_events(
 ) -> CommandResult<Vec<HistoryEntry>> {
     let path = monitoring_path(&arguments.group.stream, &arguments.group.group, &["history"]);
     let history: HistoryResponse =
-        client.get(&path, &[("limit", HISTORY_SEARCH_LIMIT.to_string())]).await?.parse()?;
+        client.get(&path, &[("limit", HISTORY_SEARCH_LIMIT.to_string())]).await?.value;
     let is_relevant = |HistoryEntry { entry, .. }: &HistoryEntry| {
         transitions(entry).iter().any(|transition| is_selected(transition, arguments))
             || (changes_target(entry) && entry["assignmentEpoch"] == json!(assignments.assignment_epoch))

@@ -36,7 +36,7 @@ pub(crate) async fn history(client: &Client, screen: &Screen, arguments: &Histor
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    let page: HistoryResponse = response.parse()?;
+    let page: HistoryResponse = response.value;
     if page.entries.is_empty() {
         return screen.print("no entries");
     }
@@ -62,7 +62,7 @@ pub(crate) async fn audit(client: &Client, screen: &Screen, arguments: &AuditArg
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    let page: AuditResponse = response.parse()?;
+    let page: AuditResponse = response.value;
     if page.sink == "log" {
         screen.print(
             "showing recent entries of this instance only (audit.sink is log); see the logs for the rest",

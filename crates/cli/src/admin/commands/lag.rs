@@ -71,13 +71,13 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
         let response = client.get(&monitoring_path(stream, group, &["lag"]), &[]).await?;
         return match screen.is_json() {
             true => screen.json(&response.text),
-            false => print_shards(screen, response.parse()?, arguments.sort),
+            false => print_shards(screen, response.value, arguments.sort),
         };
     }
     let mut query = vec![("limit", arguments.limit.to_string())];
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     let response = client.get(&["monitoring", "lag"], &query).await?;
-    let list: LagList = response.parse()?;
+    let list: LagList = response.value;
     if let Some(stream) = arguments.stream.as_ref().filter(|_| list.groups.is_empty()) {
         // Fails if the stream does not exist.
         client.group_names(stream).await?;

@@ -43,7 +43,8 @@ pub(crate) async fn migrations(
     };
     let mut responses = Vec::new();
     for group in &groups {
-        let response = client.get(&monitoring_path(stream, group, &["migrations"]), &[]).await?;
+        let path = monitoring_path(stream, group, &["migrations"]);
+        let response = client.get::<MigrationsResponse>(&path, &[]).await?;
         if screen.is_json() && arguments.group.is_some() {
             return screen.json(&response.text);
         }
@@ -52,7 +53,8 @@ pub(crate) async fn migrations(
     if screen.is_json() {
         let mut rows = Vec::new();
         for (group, response) in &responses {
-            let mut row: Value = response.parse()?;
+            // Start from the text, which keeps fields that this version does not know.
+            let mut row: Value = serde_json::from_str(&response.text).unwrap_or_default();
             row["consumerGroup"] = json!(group);
             rows.push(row);
         }
@@ -67,8 +69,8 @@ pub(crate) async fn migrations(
         .required_if_filled(&["DRAINING"]);
     let mut all = Vec::new();
     let mut related = Vec::new();
-    for (group, response) in &responses {
-        let list: MigrationsResponse = response.parse()?;
+    for (group, response) in responses {
+        let list = response.value;
         for row in &list.migrations {
             table.row([
                 field(group),

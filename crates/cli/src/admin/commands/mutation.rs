@@ -38,14 +38,14 @@ impl Mutation<'_> {
         self.body["requestedBy"] = change.requested_by(client.user())?.into();
         if !change.dry_run && change.needs_confirmation() {
             self.body["dryRun"] = true.into();
-            let plan = describe(client.mutate(self.method.clone(), self.path, &self.body).await?.parse()?);
+            let plan = describe(client.mutate(self.method.clone(), self.path, &self.body).await?.value);
             let rejection =
                 plan.rejection.map(|rejection| format!("- {WOULD_BE_REJECTED}: {}", rejection.message));
             confirm(&Vec::from_iter(plan.lines.into_iter().chain(rejection)).join(" "))?;
         }
         self.body["dryRun"] = change.dry_run.into();
         let response = client.mutate(self.method, self.path, &self.body).await?;
-        let Outcome { lines, rejection } = describe(response.parse()?);
+        let Outcome { lines, rejection } = describe(response.value);
         if screen.is_json() {
             screen.json(&response.text)?;
         } else {

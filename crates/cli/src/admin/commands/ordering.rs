@@ -47,7 +47,8 @@ pub(crate) async fn skip_wait(
         // A dry run finds the epoch without the permission to read.
         let body =
             json!({"reason": reason, "requestedBy": change.requested_by(client.user())?, "dryRun": true});
-        epoch = Some(client.mutate(Method::POST, &path, &body).await?.parse::<SkipWaitResponse>()?.epoch);
+        let plan: SkipWaitResponse = client.mutate(Method::POST, &path, &body).await?.value;
+        epoch = Some(plan.epoch);
     }
     let describe = |response: SkipWaitResponse| {
         let (verb, epoch) = (if response.dry_run { "would give" } else { "gave" }, response.epoch);

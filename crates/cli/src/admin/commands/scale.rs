@@ -103,7 +103,7 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
             Ok(response) => response,
             Err(error) => return dry_run::show(screen, Err(error)),
         };
-        let plan: ScalePlan = response.parse()?;
+        let plan: ScalePlan = response.value;
         if screen.is_json() {
             screen.json(&response.text)?;
         } else {
@@ -118,14 +118,14 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
         };
     }
     if arguments.change.needs_confirmation() {
-        let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.parse()?;
+        let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.value;
         // Also prompt on a conflict: it may clear, and the request could then remove shards.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
             confirm(&summary(&plan))?;
         }
     }
     let response = client.mutate(Method::POST, &path, &request(false)?).await?;
-    let accepted: ScaleResponse = response.parse()?;
+    let accepted: ScaleResponse = response.value;
     let (stream, id) = (&arguments.stream, &accepted.resharding_id);
     let count = pluralize(accepted.target_shard_count, "shard");
     let outcome = match arguments.ordered {

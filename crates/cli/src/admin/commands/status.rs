@@ -122,7 +122,7 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    let group: GroupResponse = response.parse()?;
+    let group: GroupResponse = response.value;
     let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
     let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
     let flow = group.flow.as_deref();
@@ -202,7 +202,7 @@ pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArgumen
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    let members: Members = response.parse()?;
+    let members: Members = response.value;
     member_table(screen, &members)?;
     print_warnings(screen, &members.warnings)?;
     print_blocked(screen, members.blocked.as_deref())
@@ -278,7 +278,7 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    let assignments: Assignments = response.parse()?;
+    let assignments: Assignments = response.value;
     let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
     let now = assignments.read_at;
     screen

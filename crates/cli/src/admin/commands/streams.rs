@@ -72,7 +72,7 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
     let mut list = StreamList { streams: Vec::new(), next: Some(String::new()) };
     while let Some(after) = list.next {
         let query = [("limit", "1000".to_owned()), ("after", after)];
-        let page: StreamList = client.get(&["monitoring", "streams"], &query).await?.parse()?;
+        let page: StreamList = client.get(&["monitoring", "streams"], &query).await?.value;
         list.streams.extend(page.streams);
         list.next = page.next;
     }
@@ -113,7 +113,7 @@ pub(crate) async fn retention(
     if screen.is_json() {
         return screen.json(&response.text);
     }
-    describe(response.parse()?).lines.iter().try_for_each(|line| screen.print(&escaped(line)))
+    describe(response.value).lines.iter().try_for_each(|line| screen.print(&escaped(line)))
 }
 
 fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {

@@ -275,7 +275,7 @@ impl Tail<'_> {
             let page: MessagesResponse = match self.client.get(&path, &query).await {
                 // The shard was deleted after the offsets were read.
                 Err(error) if error.code == Some(ErrorCode::NotFound) => break,
-                response => response?.parse()?,
+                response => response?.value,
             };
             let first = page.messages.first().map(|message| message.id);
             reader.store(page, (from, to), required, max_bytes);

@@ -11,7 +11,7 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::monitoring::EntryId;
 use serde_json::{Value, json};
 
-use crate::admin::api::client::{Client, EventStream, all_unavailable};
+use crate::admin::api::client::{Client, EventStream, Subscription, all_unavailable};
 use crate::admin::args::CommonArguments;
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::escaped;
@@ -65,7 +65,7 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
     let mut unavailable = Vec::new();
     loop {
         match client.subscribe(at, &query, cursor.last.as_deref()).await? {
-            Ok(connection) => {
+            Subscription::Open(connection) => {
                 let address = connection.address.clone();
                 unavailable.clear();
                 if has_connected {
@@ -78,13 +78,13 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
                 if cursor.last.is_none() {
                     cursor.last = connection.date.map(|date| format!("{}-0", date.as_millis()));
                 }
-                let reason = print_events(connection, screen, arguments.count, &mut cursor).await?;
+                let reason = print_events(*connection, screen, arguments.count, &mut cursor).await?;
                 if arguments.count.is_some_and(|count| cursor.count >= count) {
                     return Ok(());
                 }
                 print_line(&escaped(&format!("disconnected from {address}: {reason}")));
             }
-            Err(reason) => unavailable.push(reason),
+            Subscription::Unavailable(reason) => unavailable.push(reason),
         }
         at = at.wrapping_add(1);
         if unavailable.len() >= client.count() {
