@@ -11,7 +11,7 @@ help: ## List the targets
 
 dev: ## Run the demo; pass flags with ARGS='--listen 127.0.0.1:9000'
 	@$(CARGO) build --locked --bin rsc
-	@scripts/install-tools redis || true
+	@command -v valkey-server >/dev/null || scripts/install-tools redis || true
 	@exec $(CARGO) run --locked --quiet --bin rsc -- dev $(ARGS)
 
 test: redis ## Run unit tests, a short simulation and the priority scenarios

@@ -1,13 +1,17 @@
 //! `rsc dev`: a self-contained demo.
 //!
-//! Runs a coordinator, a stream and three consumers that join, leave and crash, and prints shard
-//! ownership once per second.
+//! Runs a coordinator and a private Redis. A producer and three consumers use them through the
+//! client library, as an application would. The consumers join, leave and crash on a schedule, and
+//! the demo prints who owns each shard once per second.
+//!
+//! Without a Redis server, only the coordinator and its console run, on the memory store.
 
 mod board;
-mod consumer;
+
 mod demo;
 mod pool;
 mod private_redis;
+mod schedule;
 mod screen;
 mod traffic;
 
@@ -21,7 +25,7 @@ use clap::Args;
 use reqwest::StatusCode;
 use rsc_cli::process::panic;
 use rsc_cli::process::signals::Signals;
-use rsc_client::state::Settings;
+
 use rsc_protocol::admin::CreateStreamRequest;
 use tokio::time::{Instant, sleep};
 
@@ -32,10 +36,13 @@ use crate::telemetry::{logging, metrics};
 use demo::Demo;
 use private_redis::PrivateRedis;
 use screen::Screen;
-use traffic::{GROUP, SHARDS, STREAM, Traffic};
+use traffic::{EXAMPLE_KEY, Endpoints, GROUP, INITIAL_SHARDS, STREAM};
 
 /// Time allowed for the coordinator to become ready and create the demo stream.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Aligns a line of the banner with the text of the line above.
+const INDENT: &str = "             ";
 
 /// Short timings that make rebalances quick to observe (protocol: "Timing").
 const TIMING: [(&str, &str); 4] = [
@@ -54,7 +61,7 @@ pub(crate) struct DevArguments {
     /// Exit after this many seconds
     #[arg(long, value_name = "N")]
     seconds: Option<u64>,
-    /// Filter for coordinator logs on standard error (try info 2>rsc.log)
+    /// Filter for logs on standard error (try info 2>rsc.log)
     #[arg(long, value_name = "FILTER", default_value = "error,rsc::audit=off")]
     log_filter: String,
 }
@@ -77,10 +84,10 @@ pub(crate) fn run(arguments: DevArguments) -> anyhow::Result<ExitCode> {
     actix_rt::System::new().block_on(async {
         // Install the handlers first, so that a signal during startup still cleans up.
         let mut signals = Signals::listen()?;
-        let (mut redis, store) = start_redis().await;
-        let result = run_demo(&arguments, redis.as_mut(), &store, &mut signals).await;
+        let mut store = Store::start().await;
+        let result = run_coordinator(&arguments, &mut store, &mut signals).await;
         // Stop Redis last, because the coordinator writes to it during shutdown.
-        if let Some(redis) = redis {
+        if let Store::Redis(redis) = store {
             redis.stop().await;
         }
         result.map(|()| ExitCode::SUCCESS)
@@ -97,73 +104,57 @@ fn check_address_free(listen: SocketAddr) -> anyhow::Result<()> {
     }
 }
 
-/// Starts a private Redis if possible. Also returns the store description for the banner.
-async fn start_redis() -> (Option<PrivateRedis>, String) {
-    let Some(program) = private_redis::find() else {
-        let install =
-            if cfg!(target_os = "macos") { "brew install redis" } else { "apt install redis-server" };
-        let cause = "memory, because there is no redis-server on the PATH";
-        return (None, format!("{cause}\nhint         install Redis to see messages flow, e.g. {install}"));
-    };
-    match PrivateRedis::start(&program).await {
-        Ok(redis) => {
-            let port = redis.port();
-            let line = format!("redis, a private server removed on exit: redis-cli -p {port}");
-            (Some(redis), line)
+/// Where the demo's coordinator stores its groups.
+enum Store {
+    Redis(Box<PrivateRedis>),
+    /// No Redis is available, so there can be no messages.
+    Memory {
+        reason: String,
+    },
+}
+
+impl Store {
+    /// Starts a private Redis if possible.
+    async fn start() -> Self {
+        let Some(program) = private_redis::find() else {
+            return Store::Memory {
+                reason: "there is no redis-server or valkey-server on the PATH".to_owned(),
+            };
+        };
+        match PrivateRedis::start(&program).await {
+            Ok(redis) => Store::Redis(Box::new(redis)),
+            Err(error) => Store::Memory { reason: format!("{error:#}") },
         }
-        Err(error) => (None, format!("memory, because {error:#}")),
     }
 }
 
 /// Builds the configuration, ignoring files and the environment so that the demo cannot connect to
 /// a real deployment.
-fn configuration(arguments: &DevArguments, redis_port: Option<u16>) -> anyhow::Result<Config> {
+fn configuration(arguments: &DevArguments, store: &Store) -> anyhow::Result<Config> {
     let flag = |key, value| Flag { name: "rsc dev", key, value };
     let mut flags: Vec<Flag> = TIMING.iter().map(|(key, value)| flag(key, (*value).into())).collect();
     flags.push(flag("server.listen", arguments.listen.to_string().into()));
     flags.push(flag("telemetry.log-filter", arguments.log_filter.as_str().into()));
-    flags.push(match redis_port {
-        Some(port) => flag("redis.urls", vec![format!("redis://127.0.0.1:{port}")].into()),
-        None => flag("store.type", "memory".into()),
+    flags.push(match store {
+        Store::Redis(redis) => flag("redis.urls", vec![redis.url()].into()),
+        Store::Memory { .. } => flag("store.type", "memory".into()),
     });
     let sources = Sources { flags, insecure: true, assume_no_messages: true, ..Sources::default() };
     Ok(config::load(&sources)?.config)
 }
 
-async fn run_demo(
+/// Starts the coordinator, runs the demo against it, and stops it again.
+async fn run_coordinator(
     arguments: &DevArguments,
-    redis: Option<&mut PrivateRedis>,
-    store: &str,
+    store: &mut Store,
     signals: &mut Signals,
 ) -> anyhow::Result<()> {
-    let port = redis.as_ref().map(|redis| redis.port());
-    let config = configuration(arguments, port)?;
+    let config = configuration(arguments, store)?;
     logging::init_logging(&config.telemetry)?;
     panic::install_hook();
     let running = RunningServer::start(&config, metrics::install()?).await?;
-    let api = format!("http://{}/coord/v1", running.address);
-    rsc_client::install_crypto_provider();
-    let http = reqwest::Client::builder().no_proxy().build()?;
-    let result = async {
-        create_stream(&http, &api).await?;
-        let traffic = match port {
-            Some(port) => {
-                Some(Traffic::connect(port).await.context("failed to connect to the private redis-server")?)
-            }
-            None => None,
-        };
-        let mut screen = Screen::new();
-        screen.print(&banner(&config.coordination, running.address, store));
-        let group_url = format!("{api}/streams/{STREAM}/groups/{GROUP}");
-        let settings = Settings {
-            heartbeat_interval: config.coordination.heartbeat_interval,
-            assumed_lease: config.coordination.member_lease_ttl / 10 * 9,
-            ..Settings::default()
-        };
-        Demo::new(screen, http, group_url, settings, traffic).run(arguments.seconds, redis, signals).await;
-        Ok(())
-    }
-    .await;
+    let url = format!("http://{}", running.address);
+    let result = run_demo(&url, &config.coordination, store, arguments.seconds, signals).await;
     running.coordinator.begin_termination();
     tokio::select! {
         _ = running.stop(&config.server) => {}
@@ -172,10 +163,44 @@ async fn run_demo(
     result
 }
 
+/// Creates the stream at the coordinator `url`, and runs until a signal arrives or `seconds` elapse.
+async fn run_demo(
+    url: &str,
+    timing: &CoordinationConfig,
+    store: &mut Store,
+    seconds: Option<u64>,
+    signals: &mut Signals,
+) -> anyhow::Result<()> {
+    rsc_client::install_crypto_provider();
+    let http = reqwest::Client::builder().no_proxy().build()?;
+    create_stream(&http, url).await?;
+
+    let mut screen = Screen::new();
+    screen.print(&format!(
+        "console      {url}/console\n\
+         coordinator  {url}, stream {STREAM} with {INITIAL_SHARDS} shards, group {GROUP}"
+    ));
+    match store {
+        Store::Redis(redis) => {
+            screen.print(&redis_banner(url, timing, redis));
+            let endpoints = Endpoints { coordinator: url.to_owned(), redis: redis.url() };
+            Demo::start(screen, http, endpoints).await?.run(seconds, redis, signals).await;
+        }
+        Store::Memory { reason } => {
+            screen.print(&memory_banner(reason));
+            tokio::select! {
+                () = signals.next() => {}
+                () = sleep(seconds.map_or(Duration::MAX, Duration::from_secs)) => {}
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Creates the demo stream through the API, as an operator would.
-async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> {
+async fn create_stream(http: &reqwest::Client, url: &str) -> anyhow::Result<()> {
     let request = CreateStreamRequest {
-        initial_shard_count: Some(SHARDS.into()),
+        initial_shard_count: Some(INITIAL_SHARDS.into()),
         requested_by: "rsc dev".to_owned(),
         reason: Some("demo".to_owned()),
         consumer_groups: Some(vec![GROUP.to_owned()]),
@@ -183,7 +208,7 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
     };
     let deadline = Instant::now() + SETUP_TIMEOUT;
     loop {
-        let response = http.post(format!("{api}/streams/{STREAM}")).json(&request).send().await?;
+        let response = http.post(format!("{url}/coord/v1/streams/{STREAM}")).json(&request).send().await?;
         let status = response.status();
         if status.is_success() {
             return Ok(());
@@ -196,15 +221,29 @@ async fn create_stream(http: &reqwest::Client, api: &str) -> anyhow::Result<()> 
     }
 }
 
-fn banner(timing: &CoordinationConfig, address: SocketAddr, store: &str) -> String {
-    let [heartbeat, lease] =
-        [timing.heartbeat_interval, timing.member_lease_ttl].map(humantime::format_duration);
+fn redis_banner(url: &str, timing: &CoordinationConfig, redis: &PrivateRedis) -> String {
+    let heartbeat = humantime::format_duration(timing.heartbeat_interval);
+    let lease = humantime::format_duration(timing.member_lease_ttl);
     format!(
-        "console      http://{address}/console\n\
-         coordinator  http://{address}, stream {STREAM} with {SHARDS} shards, group {GROUP}\n\
-         store        {store}\n\
+        "store        {program}, private and removed on exit: {redis_url}\n\
          timing       heartbeat {heartbeat}, lease {lease} (shortened for the demo)\n\
-         try          rsc explain {STREAM} {GROUP} --coordinator http://{address}\n\
-         shards       A = read by consumer-a, a = draining, x = crashed, . = unowned\n"
+         try          export RSC_COORDINATOR={url}\n\
+         {INDENT}rsc tail {STREAM} --key {EXAMPLE_KEY} --follow\n\
+         {INDENT}rsc explain {STREAM} {GROUP}\n\
+         {INDENT}rsc scale {STREAM} 8 --reason demo\n\
+         shards       A = read by consumer-a, a = draining, x = crashed, . = unowned\n",
+        program = redis.program_name(),
+        redis_url = redis.url(),
+    )
+}
+
+fn memory_banner(reason: &str) -> String {
+    let install = if cfg!(target_os = "macos") { "brew install redis" } else { "apt install redis-server" };
+    format!(
+        "store        memory, because {reason}\n\
+         hint         the demo's producer and consumers need Redis or Valkey:\n\
+         {INDENT}install one (such as with {install}) and start again\n\
+         \n\
+         Only the coordinator and its console are running. Press Ctrl-C to stop."
     )
 }

@@ -1,150 +1,137 @@
-//! Starts, stops and crashes the demo consumers on a repeating schedule.
+//! Runs the demo's consumers with the client library, and reports what their callbacks see.
 
-use std::time::Instant;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use rsc_client::state::Settings;
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use rsc_client::consumer::{BoxError, Consumer, Message, Shard, StopReport};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinSet};
 
-use super::board::{Board, EventKind, EventLine};
-use super::consumer::{Consumer, Report};
-use super::traffic::Traffic;
+use super::board::{Change, Report};
+use super::schedule::Member;
+use super::traffic::{self, Endpoints, GROUP, STREAM, Totals};
 
-/// Member ids of the demo consumers.
-pub(crate) const NAMES: [&str; 3] = ["consumer-a", "consumer-b", "consumer-c"];
+/// Stands for an application that saves its state, and is long enough to make a handoff visible.
+const DRAIN_TIME: Duration = Duration::from_millis(1_200);
 
-/// A scheduled action on a consumer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    Start,
-    /// Leave the group gracefully.
-    Leave,
-    /// Abort without notifying the coordinator.
-    Crash,
-}
-
-/// Entries are `(second, step, consumer index)`.
-const STARTUP_STEPS: [(u64, Step, usize); 3] =
-    [(0, Step::Start, 0), (2, Step::Start, 1), (4, Step::Start, 2)];
-const FIRST_CYCLE_SECS: u64 = 8;
-const CYCLE_SECS: u64 = 24;
-
-/// Returns the steps due at `second`. A crashed consumer restarts only after its lease expires.
-pub(crate) fn steps_at(second: u64) -> Vec<(Step, usize)> {
-    let startup =
-        STARTUP_STEPS.iter().filter(|(at, ..)| *at == second).map(|(_, step, index)| (*step, *index));
-    let Some(since) = second.checked_sub(FIRST_CYCLE_SECS) else {
-        return startup.collect();
-    };
-    let cycle = usize::try_from(since / CYCLE_SECS).unwrap_or(0);
-    let (leaver, crasher) = ((cycle + 1) % NAMES.len(), (cycle + 2) % NAMES.len());
-    let step = match since % CYCLE_SECS {
-        0 => Some((Step::Leave, leaver)),
-        5 => Some((Step::Start, leaver)),
-        9 => Some((Step::Crash, crasher)),
-        19 => Some((Step::Start, crasher)),
-        _ => None,
-    };
-    startup.chain(step).collect()
-}
-
-struct ConsumerTask {
-    leave: watch::Sender<bool>,
-    task: JoinHandle<()>,
-}
-
-/// The running consumers.
-pub(crate) struct ConsumerPool {
-    group_url: String,
-    http: reqwest::Client,
-    settings: Settings,
-    traffic: Option<Traffic>,
+/// The running consumers. Dropping the pool crashes them.
+pub(super) struct ConsumerPool {
+    endpoints: Endpoints,
+    totals: Arc<Totals>,
     reports: mpsc::UnboundedSender<Report>,
-    running: [Option<ConsumerTask>; NAMES.len()],
+    tasks: JoinSet<()>,
+    running: BTreeMap<Member, RunningConsumer>,
+}
+
+struct RunningConsumer {
+    leave: oneshot::Sender<()>,
+    task: AbortHandle,
 }
 
 impl ConsumerPool {
-    /// Creates an empty pool. `traffic` is `None` when the demo runs without Redis.
-    pub(crate) fn new(
-        group_url: String,
-        http: reqwest::Client,
-        settings: Settings,
-        traffic: Option<Traffic>,
+    pub(super) fn new(
+        endpoints: Endpoints,
+        totals: Arc<Totals>,
         reports: mpsc::UnboundedSender<Report>,
     ) -> Self {
-        ConsumerPool { group_url, http, settings, traffic, reports, running: [const { None }; NAMES.len()] }
+        ConsumerPool { endpoints, totals, reports, tasks: JoinSet::new(), running: BTreeMap::new() }
     }
 
-    /// Applies `step` to a consumer, unless the consumer is already in the resulting state.
-    pub(crate) fn perform(&mut self, step: Step, index: usize, board: &mut Board) -> Option<EventLine> {
-        match step {
-            Step::Start => {
-                self.start(index, board);
-                None
-            }
-            Step::Leave => self.leave(index),
-            Step::Crash => self.crash(index, board),
+    pub(super) fn start(&mut self, member: Member) {
+        // The set keeps a finished task until it is joined.
+        while self.tasks.try_join_next().is_some() {}
+
+        let reporter = Reporter { member, reports: self.reports.clone() };
+        let endpoints = self.endpoints.clone();
+        let totals = Arc::clone(&self.totals);
+        let (leave, leave_requested) = oneshot::channel();
+        reporter.send(Change::Started);
+        let task = self.tasks.spawn(async move {
+            reporter.send(match consume(&endpoints, totals, &reporter, leave_requested).await {
+                Ok(stopped) if stopped.unconfirmed => {
+                    Change::Failed("its leave was not confirmed".to_owned())
+                }
+                Ok(_) => Change::Left,
+                Err(error) => Change::Failed(error.to_string()),
+            });
+        });
+        self.running.insert(member, RunningConsumer { leave, task });
+    }
+
+    /// Asks a consumer to release its shards and leave the group.
+    pub(super) fn leave(&mut self, member: Member) {
+        if let Some(consumer) = self.running.remove(&member)
+            && consumer.leave.send(()).is_ok()
+        {
+            self.report(member, Change::Leaving);
         }
     }
 
-    fn is_running(&self, index: usize) -> bool {
-        self.running[index].as_ref().is_some_and(|running| !running.task.is_finished())
-    }
-
-    fn start(&mut self, index: usize, board: &mut Board) {
-        if self.is_running(index) {
-            return;
+    /// Drops a consumer without stopping it, which the coordinator cannot tell from a crash.
+    pub(super) fn crash(&mut self, member: Member) {
+        if let Some(consumer) = self.running.remove(&member) {
+            self.report(member, Change::Crashed);
+            consumer.task.abort();
         }
-        let consumer = Consumer {
-            index,
-            generation: board.started(index),
-            member_id: NAMES[index],
-            url: format!("{}/members/{}/heartbeat", self.group_url, NAMES[index]),
-            http: self.http.clone(),
-            traffic: self.traffic.clone(),
-            reports: self.reports.clone(),
-        };
-        let (leave, leave_requested) = watch::channel(false);
-        let task = tokio::spawn(consumer.run(self.settings.clone(), leave_requested));
-        self.running[index] = Some(ConsumerTask { leave, task });
     }
 
-    fn leave(&mut self, index: usize) -> Option<EventLine> {
-        let running = self.running[index].as_ref().filter(|running| !running.task.is_finished())?;
-        running.leave.send_replace(true);
-        let text = format!("{} is leaving and draining its shards", NAMES[index]);
-        Some(EventLine::new(EventKind::Left, text))
-    }
-
-    fn crash(&mut self, index: usize, board: &mut Board) -> Option<EventLine> {
-        let running = self.running[index].take().filter(|running| !running.task.is_finished())?;
-        running.task.abort();
-        Some(board.crashed(index, Instant::now()))
-    }
-
-    pub(crate) fn leave_all(&mut self) {
-        for running in self.running.iter().flatten() {
-            running.leave.send_replace(true);
-        }
+    fn report(&self, member: Member, change: Change) {
+        Reporter { member, reports: self.reports.clone() }.send(change);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Sends one consumer's changes to the board.
+#[derive(Clone)]
+struct Reporter {
+    member: Member,
+    reports: mpsc::UnboundedSender<Report>,
+}
 
-    #[test]
-    fn every_consumer_leaves_crashes_and_returns() {
-        let mut running = [false; NAMES.len()];
-        let mut seen = std::collections::BTreeSet::new();
-        for second in 0..FIRST_CYCLE_SECS + 3 * CYCLE_SECS {
-            for (step, index) in steps_at(second) {
-                assert_eq!(running[index], step != Step::Start, "second {second}: {step:?} {index}");
-                running[index] = step == Step::Start;
-                seen.insert((format!("{step:?}"), index));
-            }
-        }
-        assert_eq!(seen.len(), 9, "{seen:?}");
-        assert!(running.iter().all(|running| *running));
+impl Reporter {
+    fn send(&self, change: Change) {
+        // The receiver is gone only when the demo has ended.
+        let _ = self.reports.send(Report { member: self.member, change });
     }
+}
+
+/// Runs one consumer until it is asked to leave or the coordinator rejects it.
+async fn consume(
+    endpoints: &Endpoints,
+    totals: Arc<Totals>,
+    reporter: &Reporter,
+    leave_requested: oneshot::Receiver<()>,
+) -> Result<StopReport, BoxError> {
+    let on_assigned = reporter.clone();
+    let on_revoked = reporter.clone();
+    let on_lost = reporter.clone();
+    let consumer = Consumer::builder()
+        .coordinator(&endpoints.coordinator)
+        .redis(&endpoints.redis)
+        .stream(STREAM)
+        .group(GROUP)
+        .member_id(reporter.member.id())
+        .on_assigned(move |shard: Shard| {
+            on_assigned.send(Change::Assigned(shard.index()));
+            async {}
+        })
+        .on_revoked(move |shard: Shard| drain(on_revoked.clone(), shard.index()))
+        .on_lost(move |shard: Shard| {
+            on_lost.send(Change::Lost(shard.index()));
+            async {}
+        })
+        .start(move |message: Message| std::future::ready(traffic::handle(&message, &totals)))
+        .await?;
+    tokio::select! {
+        _ = leave_requested => {}
+        terminated = consumer.terminated() => terminated?,
+    }
+    Ok(consumer.stop().await)
+}
+
+/// Keeps a revoked shard for a moment. Its next owner cannot start until this returns.
+async fn drain(reporter: Reporter, shard: u32) {
+    reporter.send(Change::Draining(shard));
+    tokio::time::sleep(DRAIN_TIME).await;
+    reporter.send(Change::Released(shard));
 }

@@ -1,4 +1,4 @@
-//! A temporary, loopback-only `redis-server` that exits with this process.
+//! A temporary, loopback-only Redis or Valkey server that exits with this process.
 
 use std::ffi::OsStr;
 use std::net::TcpListener;
@@ -13,6 +13,8 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::{Instant, sleep, timeout};
 
+/// The supported servers, in order of preference.
+const PROGRAMS: [&str; 2] = ["redis-server", "valkey-server"];
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Another process may take the chosen port before the server binds it.
@@ -38,19 +40,23 @@ pub(crate) struct PrivateRedis {
     wrapper: Child,
     /// Stored separately because `Child::wait` closes the child's standard input.
     pipe: Option<ChildStdin>,
+    program: PathBuf,
     port: u16,
     directory: TempDir,
 }
 
-/// Searches `PATH` for `redis-server`.
+/// Searches `PATH` for one of the [`PROGRAMS`].
 pub(crate) fn find() -> Option<PathBuf> {
-    find_in(std::env::var_os("PATH").as_deref())
+    find_in(&std::env::var_os("PATH")?)
 }
 
-fn find_in(path: Option<&OsStr>) -> Option<PathBuf> {
-    std::env::split_paths(path?)
-        .filter(|directory| directory.is_absolute())
-        .map(|directory| directory.join("redis-server"))
+fn find_in(path: &OsStr) -> Option<PathBuf> {
+    // A relative entry would run a program from whichever directory the user is in.
+    let directories: Vec<PathBuf> =
+        std::env::split_paths(path).filter(|directory| directory.is_absolute()).collect();
+    PROGRAMS
+        .iter()
+        .flat_map(|name| directories.iter().map(move |directory| directory.join(name)))
         .find(|program| is_executable(program))
 }
 
@@ -92,7 +98,7 @@ impl PrivateRedis {
             .spawn()
             .context("failed to spawn /bin/sh")?;
         let pipe = wrapper.stdin.take();
-        let mut server = PrivateRedis { wrapper, pipe, port, directory };
+        let mut server = PrivateRedis { wrapper, pipe, program: program.to_owned(), port, directory };
         if server.wait_until_ready(deadline).await {
             return Ok(server);
         }
@@ -105,7 +111,7 @@ impl PrivateRedis {
     /// Returns `false` if the server exits or the deadline passes first.
     async fn wait_until_ready(&mut self, deadline: Instant) -> bool {
         while Instant::now() < deadline {
-            if self.wrapper.try_wait().ok().flatten().is_some() {
+            if matches!(self.wrapper.try_wait(), Ok(Some(_exit_status))) {
                 return false;
             }
             if timeout(Duration::from_secs(1), ping(self.port)).await.is_ok_and(|pong| pong.is_ok()) {
@@ -116,8 +122,13 @@ impl PrivateRedis {
         false
     }
 
-    pub(crate) fn port(&self) -> u16 {
-        self.port
+    pub(crate) fn url(&self) -> String {
+        format!("redis://127.0.0.1:{}", self.port)
+    }
+
+    /// Returns `redis-server` or `valkey-server`.
+    pub(crate) fn program_name(&self) -> impl std::fmt::Display {
+        self.program.file_name().unwrap_or_default().display()
     }
 
     /// Waits for the server to exit and describes its exit status.
@@ -161,14 +172,14 @@ mod tests {
     fn finds_only_executables_in_absolute_directories() {
         use std::os::unix::fs::PermissionsExt;
         let (empty, full) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let program = full.path().join("redis-server");
+        let program = full.path().join("valkey-server");
         std::fs::write(&program, "").unwrap();
         let path = std::env::join_paths([Path::new(""), empty.path(), full.path()]).unwrap();
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o644)).unwrap();
-        assert_eq!(find_in(Some(&path)), None);
+        assert_eq!(find_in(&path), None);
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(find_in(Some(&path)), Some(program));
-        assert_eq!(find_in(None), None);
-        assert_eq!(find_in(Some(OsStr::new(""))), None);
+        assert_eq!(find_in(&path), Some(program));
+
+        assert_eq!(find_in(OsStr::new("")), None);
     }
 }

@@ -1,132 +1,91 @@
-//! Publishes and consumes the demo's messages when Redis is available.
+//! The demo's messages: orders in JSON, keyed by customer.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use redis::aio::MultiplexedConnection;
-use redis::streams::{StreamAutoClaimReply, StreamReadReply};
-use redis::{RedisResult, cmd};
-use rsc_protocol::hash::shard_of;
-use rsc_protocol::keys::shard_key;
-use rsc_protocol::routing::ProducerRouting;
+use rsc_client::consumer::{BoxError, Message};
+use rsc_client::producer::{Producer, Trim};
+use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
-
-/// A set of shard indexes.
-pub(crate) type Shards = BTreeSet<u32>;
 
 pub(super) const STREAM: &str = "demo";
 pub(super) const GROUP: &str = "workers";
-pub(super) const SHARDS: u32 = 12;
+pub(super) const INITIAL_SHARDS: u32 = 12;
+/// A key that the banner suggests for `rsc tail`.
+pub(super) const EXAMPLE_KEY: &str = "customer-7";
+
+/// The message field that holds the JSON.
+const ORDER_FIELD: &str = "order";
+const CUSTOMERS: u64 = 50;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of messages read or claimed per shard and command.
-const BATCH_SIZE: usize = 1_000;
+/// Bounds the memory of a demo that is left running.
+const MAX_MESSAGES_PER_SHARD: u64 = 100_000;
 
-/// A Redis connection with shared message counters.
-#[derive(Clone)]
-pub(crate) struct Traffic {
-    connection: MultiplexedConnection,
-    sent: Arc<AtomicU64>,
-    read: Arc<AtomicU64>,
+/// The URLs that the producer and the consumers connect to.
+#[derive(Clone, Debug)]
+pub(super) struct Endpoints {
+    pub(super) coordinator: String,
+    pub(super) redis: String,
 }
 
-/// Cached routing (protocol: "Producer routing").
-struct Route {
-    shard_count: u32,
-    expires_at: Instant,
-    refresh_at: Instant,
+/// Message totals for the status row.
+#[derive(Debug, Default)]
+pub(super) struct Totals {
+    pub(super) published: AtomicU64,
+    pub(super) handled: AtomicU64,
 }
 
-impl Traffic {
-    /// Connects to the private server.
-    pub(crate) async fn connect(port: u16) -> RedisResult<Self> {
-        let client = redis::Client::open(format!("redis://127.0.0.1:{port}"))?;
-        let connection = client.get_multiplexed_async_connection().await?;
-        Ok(Traffic { connection, sent: Arc::default(), read: Arc::default() })
-    }
+#[derive(Debug, Serialize, Deserialize)]
+struct Order {
+    number: u64,
+    customer: String,
+    cents: u32,
+}
 
-    /// Returns the number of messages acknowledged and sent.
-    pub(crate) fn counts(&self) -> (u64, u64) {
-        (self.read.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
-    }
+/// Connects the producer.
+pub(super) async fn start_producer(endpoints: &Endpoints) -> Result<Producer, rsc_client::StartError> {
+    Producer::builder()
+        .coordinator(&endpoints.coordinator)
+        .redis(&endpoints.redis)
+        .stream(STREAM)
+        .trim(Trim::max_len(MAX_MESSAGES_PER_SHARD))
+        .start()
+        .await
+}
 
-    /// Publishes until cancelled, pausing whenever the cached routing has expired.
-    pub(crate) async fn publish(mut self, http: reqwest::Client, group_url: String) {
-        let url = format!("{group_url}/producer-routing");
-        let mut route: Option<Route> = None;
-        let mut ticker = interval(PUBLISH_INTERVAL);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        for number in 0_u64.. {
-            ticker.tick().await;
-            if route.as_ref().is_none_or(|route| route.refresh_at <= Instant::now()) {
-                route = fetch_route(&http, &url).await.or(route);
+/// Publishes orders until it is cancelled. An order that fails is skipped.
+pub(super) async fn publish_orders(producer: Producer, totals: Arc<Totals>) {
+    let mut ticker = interval(PUBLISH_INTERVAL);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    for number in 0_u64.. {
+        ticker.tick().await;
+        let customer = format!("customer-{}", number % CUSTOMERS);
+        let order = Order { number, customer, cents: rand::random_range(100..10_000) };
+        match publish(&producer, &order).await {
+            Ok(()) => {
+                totals.published.fetch_add(1, Ordering::Relaxed);
             }
-            let valid = route.as_ref().filter(|route| route.expires_at > Instant::now());
-            let key = format!("order-{number}");
-            let Some(shard) = valid.and_then(|route| shard_of(key.as_bytes(), route.shard_count)) else {
-                continue;
-            };
-            // NOMKSTREAM prevents a stale producer from recreating a removed shard.
-            let mut add = cmd("XADD");
-            add.arg(shard_key(STREAM, shard)).arg("NOMKSTREAM").arg("*").arg("key").arg(key);
-            let added: RedisResult<Option<String>> = add.query_async(&mut self.connection).await;
-            if let Ok(Some(_)) = added {
-                self.sent.fetch_add(1, Ordering::Relaxed);
-            }
+            Err(error) => tracing::debug!(number, %error, "failed to publish an order"),
         }
-    }
-
-    /// Reads and acknowledges new messages. After an error they stay pending for the next owner.
-    pub(crate) async fn read(&mut self, consumer: &str, shards: &Shards) -> RedisResult<()> {
-        if shards.is_empty() {
-            return Ok(());
-        }
-        let keys: Vec<String> = shards.iter().map(|shard| shard_key(STREAM, *shard)).collect();
-        let mut read = cmd("XREADGROUP");
-        read.arg("GROUP").arg(GROUP).arg(consumer).arg("COUNT").arg(BATCH_SIZE).arg("STREAMS").arg(&keys);
-        read.arg(vec![">"; keys.len()]);
-        let found: Option<StreamReadReply> = read.query_async(&mut self.connection).await?;
-        for stream in found.into_iter().flat_map(|found| found.keys) {
-            self.acknowledge(&stream.key, stream.ids.into_iter().map(|message| message.id).collect()).await?;
-        }
-        Ok(())
-    }
-
-    /// Claims and acknowledges messages left pending by previous owners.
-    ///
-    /// The caller must own `shards`; this makes a minimum idle time of zero safe.
-    pub(crate) async fn claim_pending(&mut self, consumer: &str, shards: &Shards) -> RedisResult<()> {
-        for shard in shards {
-            let key = shard_key(STREAM, *shard);
-            let mut claim = cmd("XAUTOCLAIM");
-            claim.arg(&key).arg(GROUP).arg(consumer).arg(0).arg("0").arg("COUNT").arg(BATCH_SIZE);
-            let claimed: StreamAutoClaimReply = claim.query_async(&mut self.connection).await?;
-            self.acknowledge(&key, claimed.claimed.into_iter().map(|message| message.id).collect()).await?;
-        }
-        Ok(())
-    }
-
-    async fn acknowledge(&mut self, key: &str, ids: Vec<String>) -> RedisResult<()> {
-        if !ids.is_empty() {
-            let mut acknowledge = cmd("XACK");
-            acknowledge.arg(key).arg(GROUP).arg(ids);
-            let acknowledged: u64 = acknowledge.query_async(&mut self.connection).await?;
-            self.read.fetch_add(acknowledged, Ordering::Relaxed);
-        }
-        Ok(())
     }
 }
 
-/// Fetches the routing. Its TTL counts from the time of the request.
-async fn fetch_route(http: &reqwest::Client, url: &str) -> Option<Route> {
-    let requested_at = Instant::now();
-    let response = http.get(url).timeout(Duration::from_secs(1)).send().await.ok()?;
-    let routing: ProducerRouting = response.error_for_status().ok()?.json().await.ok()?;
-    let lease = Duration::from_millis(routing.routing_cache_ttl_ms);
-    Some(Route {
-        shard_count: routing.shard_count,
-        expires_at: requested_at + lease,
-        refresh_at: requested_at + lease / 3,
-    })
+/// The customer is the partition key, so each customer's orders are handled in order.
+async fn publish(producer: &Producer, order: &Order) -> Result<(), BoxError> {
+    let json = serde_json::to_string(order)?;
+    producer.publish(&order.customer, [(ORDER_FIELD, json)]).await?;
+    Ok(())
+}
+
+/// Handles one message. The library acknowledges it on success, and retries it on failure.
+///
+/// A message without an order, such as one from `rsc produce demo`, is only counted.
+pub(super) fn handle(message: &Message, totals: &Totals) -> Result<(), BoxError> {
+    if let Some(json) = message.field(ORDER_FIELD) {
+        let order: Order = serde_json::from_slice(json)?;
+        tracing::debug!(?order, shard = message.shard(), "handled an order");
+    }
+    totals.handled.fetch_add(1, Ordering::Relaxed);
+    Ok(())
 }
