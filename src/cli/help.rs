@@ -42,7 +42,8 @@ const SECTIONS: [(&str, &[&str]); 7] = [
 
 /// Replaces the flat command list, because clap has no headings for subcommands.
 pub(super) fn group_by_task(root: Command) -> Command {
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let mut lines = vec!["{about}\n\n{usage-heading} {usage}".to_owned()];
     for (title, names) in SECTIONS {
         lines.push(format!("\n{header}{title}:{header:#}"));

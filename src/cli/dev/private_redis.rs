@@ -171,7 +171,8 @@ mod tests {
     #[test]
     fn finds_only_executables_in_absolute_directories() {
         use std::os::unix::fs::PermissionsExt;
-        let (empty, full) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let empty = tempfile::tempdir().unwrap();
+        let full = tempfile::tempdir().unwrap();
         let program = full.path().join("valkey-server");
         std::fs::write(&program, "").unwrap();
         let path = std::env::join_paths([Path::new(""), empty.path(), full.path()]).unwrap();

@@ -122,8 +122,7 @@ impl<W: Write> Writer<W> {
 
     /// Writes the trailer, flushes and returns the underlying writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
-        let (groups, tombstones) = (self.groups, self.tombstones);
-        self.line(&Line::End { groups, tombstones })?;
+        self.line(&Line::End { groups: self.groups, tombstones: self.tombstones })?;
         self.out.flush()?;
         Ok(self.out)
     }
@@ -185,7 +184,8 @@ impl<'t> BackupFile<'t> {
             return Err(FileError::Incomplete("its last line is missing".to_owned()));
         };
         let file = BackupFile { header, lines };
-        let (mut groups_found, mut tombstones_found) = (0_u64, 0_u64);
+        let mut groups_found = 0_u64;
+        let mut tombstones_found = 0_u64;
         let mut first_lines: BTreeMap<(String, String), usize> = BTreeMap::new();
         for ((line, _), entry) in file.lines.iter().zip(file.entries()) {
             let names = match entry? {

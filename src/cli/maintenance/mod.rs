@@ -66,7 +66,8 @@ impl RedisContext {
         }
         let keys = Keys::new(config.store.key_prefix.as_str()).context("store.key-prefix")?;
         let settings = bootstrap::redis_settings(&config, keys.clone(), INSTANCE);
-        let (store, admin) = (RedisStore::new(&settings)?, RedisAdmin::new(&settings)?);
+        let store = RedisStore::new(&settings)?;
+        let admin = RedisAdmin::new(&settings)?;
         // These commands have no log, so the client's own warning is not shown.
         if settings.connection.skips_verification() {
             print_line(

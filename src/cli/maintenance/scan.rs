@@ -60,7 +60,8 @@ pub(super) async fn scan_group_keys_partial(
     };
     let has_master = nodes.iter().any(|node| node.role == NodeRole::Master);
     let end = Instant::now() + options.time_limit;
-    let (mut found, mut failure) = (BTreeSet::new(), None);
+    let mut found = BTreeSet::new();
+    let mut failure = None;
     for node in nodes.iter().filter(|node| node.role == NodeRole::Master || !has_master) {
         if let Err(error) = scan(redis, node, &pattern, options, end, &mut found).await {
             failure.get_or_insert(error);

@@ -78,13 +78,14 @@ impl ChangeArguments {
         !self.yes && io::stdin().is_terminal() && io::stderr().is_terminal()
     }
 
+    /// Returns the name for the audit log: the flag, or else the API `user`, or else the OS user.
     pub(super) fn requested_by(&self, user: Option<&str>) -> CommandResult<String> {
-        let named = self.requested_by.clone().or_else(|| user.map(str::to_owned));
-        match named {
-            Some(name) => Ok(name),
-            None => whoami::username().ok().filter(|name| !name.trim().is_empty()).ok_or_else(|| {
-                CommandError::usage("cannot determine the current user: pass --requested-by NAME")
-            }),
+        if let Some(name) = self.requested_by.as_deref().or(user) {
+            return Ok(name.to_owned());
+        }
+        match whoami::username() {
+            Ok(name) if !name.trim().is_empty() => Ok(name),
+            _ => Err(CommandError::usage("cannot determine the current user: pass --requested-by NAME")),
         }
     }
 }

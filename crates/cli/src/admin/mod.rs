@@ -81,54 +81,59 @@ pub fn with_exit_codes(command: clap::Command) -> clap::Command {
 
 /// Runs `command`, printing any error to standard error.
 pub fn run(command: &AdminCommand) -> ExitCode {
-    let done = tokio::runtime::Builder::new_current_thread()
+    let Err(error) = block_on(command) else { return ExitCode::SUCCESS };
+    if error.exit != Exit::BrokenPipe {
+        let lines: Vec<String> = error.message.lines().map(escaped).collect();
+        stdio::print_error(&lines.join("\n"));
+    }
+    error.exit_code()
+}
+
+fn block_on(command: &AdminCommand) -> CommandResult {
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| CommandError::failed(format!("failed to start the async runtime: {error}")))
-        .and_then(|runtime| runtime.block_on(execute(command)));
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            if error.exit != Exit::BrokenPipe {
-                let lines: Vec<String> = error.message.lines().map(escaped).collect();
-                stdio::print_error(&lines.join("\n"));
-            }
-            error.exit_code()
-        }
-    }
+        .map_err(|error| CommandError::failed(format!("failed to start the async runtime: {error}")))?;
+    runtime.block_on(execute(command))
 }
 
 async fn execute(command: &AdminCommand) -> CommandResult {
     match command {
-        AdminCommand::Groups(it) => call(&it.common, it, status::groups).await,
-        AdminCommand::Group(it) => call(&it.common, &it.group, status::group).await,
-        AdminCommand::Members(it) => call(&it.common, &it.group, status::members).await,
-        AdminCommand::Assignments(it) => call(&it.common, &it.group, status::assignments).await,
-        AdminCommand::Migrations(it) => call(&it.common, it, migrations::migrations).await,
-        AdminCommand::History(it) => call(&it.common, it, history::history).await,
-        AdminCommand::Audit(it) => call(&it.common, it, history::audit).await,
-        AdminCommand::Watch(it) => call(&it.common, it, watch::watch).await,
-        AdminCommand::Explain(it) => call(&it.common, it, explain::explain).await,
-        AdminCommand::Lag(it) => call(&it.common, it, lag::lag).await,
-        AdminCommand::RepairShards(it) => call(&it.common, it, lag::repair).await,
-        AdminCommand::Create(it) => call(&it.common, it, change::create).await,
-        AdminCommand::Settings(it) => call(&it.control.common, it, controls::settings).await,
-        AdminCommand::Pause(it) => call(&it.control.common, it, controls::pause).await,
-        AdminCommand::Resume(it) => call(&it.control.common, it, controls::resume).await,
-        AdminCommand::Seek(it) => call(&it.control.common, it, controls::seek).await,
-        AdminCommand::Delete(it) => call(&it.common, it, change::delete).await,
-        AdminCommand::Scale(it) => call(&it.common, it, scale::scale).await,
-        AdminCommand::Rollback(it) => call(&it.common, it, change::roll_back).await,
-        AdminCommand::SkipWait(it) => call(&it.common, it, ordering::skip_wait).await,
-        AdminCommand::Evict(it) => call(&it.common, it, change::evict).await,
-        AdminCommand::Health(it) => call(&it.common, it, health::health).await,
-        AdminCommand::Streams(it) => call(&it.common, it, streams::streams).await,
-        AdminCommand::Retention(it) => call(&it.common, it, streams::retention).await,
-        AdminCommand::DeleteStream(it) => call(&it.common, it, streams::delete).await,
-        AdminCommand::Tail(it) => call(&it.common, it, tail::tail).await,
-        AdminCommand::Dlq(it) => call(it.common(), it, dlq::dlq).await,
-        AdminCommand::Login(it) => login::log_in(it).await,
-        AdminCommand::Logout(it) => login::log_out(it),
+        AdminCommand::Groups(arguments) => call(&arguments.common, arguments, status::groups).await,
+        AdminCommand::Group(arguments) => call(&arguments.common, &arguments.group, status::group).await,
+        AdminCommand::Members(arguments) => call(&arguments.common, &arguments.group, status::members).await,
+        AdminCommand::Assignments(arguments) => {
+            call(&arguments.common, &arguments.group, status::assignments).await
+        }
+        AdminCommand::Migrations(arguments) => {
+            call(&arguments.common, arguments, migrations::migrations).await
+        }
+        AdminCommand::History(arguments) => call(&arguments.common, arguments, history::history).await,
+        AdminCommand::Audit(arguments) => call(&arguments.common, arguments, history::audit).await,
+        AdminCommand::Watch(arguments) => call(&arguments.common, arguments, watch::watch).await,
+        AdminCommand::Explain(arguments) => call(&arguments.common, arguments, explain::explain).await,
+        AdminCommand::Lag(arguments) => call(&arguments.common, arguments, lag::lag).await,
+        AdminCommand::RepairShards(arguments) => call(&arguments.common, arguments, lag::repair).await,
+        AdminCommand::Create(arguments) => call(&arguments.common, arguments, change::create).await,
+        AdminCommand::Settings(arguments) => {
+            call(&arguments.control.common, arguments, controls::settings).await
+        }
+        AdminCommand::Pause(arguments) => call(&arguments.control.common, arguments, controls::pause).await,
+        AdminCommand::Resume(arguments) => call(&arguments.control.common, arguments, controls::resume).await,
+        AdminCommand::Seek(arguments) => call(&arguments.control.common, arguments, controls::seek).await,
+        AdminCommand::Delete(arguments) => call(&arguments.common, arguments, change::delete).await,
+        AdminCommand::Scale(arguments) => call(&arguments.common, arguments, scale::scale).await,
+        AdminCommand::Rollback(arguments) => call(&arguments.common, arguments, change::roll_back).await,
+        AdminCommand::SkipWait(arguments) => call(&arguments.common, arguments, ordering::skip_wait).await,
+        AdminCommand::Evict(arguments) => call(&arguments.common, arguments, change::evict).await,
+        AdminCommand::Health(arguments) => call(&arguments.common, arguments, health::health).await,
+        AdminCommand::Streams(arguments) => call(&arguments.common, arguments, streams::streams).await,
+        AdminCommand::Retention(arguments) => call(&arguments.common, arguments, streams::retention).await,
+        AdminCommand::DeleteStream(arguments) => call(&arguments.common, arguments, streams::delete).await,
+        AdminCommand::Tail(arguments) => call(&arguments.common, arguments, tail::tail).await,
+        AdminCommand::Dlq(arguments) => call(arguments.common(), arguments, dlq::dlq).await,
+        AdminCommand::Login(arguments) => login::log_in(arguments).await,
+        AdminCommand::Logout(arguments) => login::log_out(arguments),
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
+use rsc_protocol::auth::LoginRequest;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
 
 use super::error::{CommandError, CommandResult};
@@ -64,39 +65,46 @@ impl Drop for NoEchoGuard {
     }
 }
 
-pub(crate) fn read_credentials(user: Option<&str>) -> CommandResult<(String, String)> {
-    let from_env = password_from_env();
-    let io_error = |error: io::Error| CommandError::failed(format!("failed to read standard input: {error}"));
-    let (name, password) = if io::stdin().is_terminal() {
-        let name = match user {
-            Some(user) => user.to_owned(),
-            None => {
-                write!(io::stderr(), "user: ").map_err(io_error)?;
-                let mut name = String::new();
-                io::stdin().lock().read_line(&mut name).map_err(io_error)?;
-                name.trim().to_owned()
-            }
-        };
-        let password = match from_env {
-            Some(password) => password,
-            None => prompt_password(&name)?,
-        };
-        (name, password)
-    } else {
-        let mut text = String::new();
-        if user.is_none() || from_env.is_none() {
-            io::stdin().lock().take(MAX_INPUT_BYTES).read_to_string(&mut text).map_err(io_error)?;
-        }
-        let mut lines = text.lines();
-        let name = user.map_or_else(|| lines.next().unwrap_or_default().trim().to_owned(), str::to_owned);
-        let password = from_env.unwrap_or_else(|| lines.next().unwrap_or_default().to_owned());
-        (name, password)
-    };
-    if name.is_empty() || password.is_empty() {
+/// Reads the user name, unless `user` gives it, and the password, unless the environment has it.
+pub(crate) fn read_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
+    let credentials =
+        if io::stdin().is_terminal() { prompt_credentials(user)? } else { piped_credentials(user)? };
+    if credentials.username.is_empty() || credentials.password.is_empty() {
         return Err(CommandError::usage(format!(
             "user name or password is missing: pass --user and set {PASSWORD_ENV}, or write two \
              lines to standard input"
         )));
     }
-    Ok((name, password))
+    Ok(credentials)
+}
+
+fn prompt_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
+    let username = match user {
+        Some(user) => user.to_owned(),
+        None => {
+            write!(io::stderr(), "user: ").map_err(input_error)?;
+            let mut line = String::new();
+            io::stdin().lock().read_line(&mut line).map_err(input_error)?;
+            line.trim().to_owned()
+        }
+    };
+    let password = read_password(&username)?;
+    Ok(LoginRequest { username, password })
+}
+
+/// Takes each missing value from the next line of standard input.
+fn piped_credentials(user: Option<&str>) -> CommandResult<LoginRequest> {
+    let password = password_from_env();
+    let mut input = String::new();
+    if user.is_none() || password.is_none() {
+        io::stdin().lock().take(MAX_INPUT_BYTES).read_to_string(&mut input).map_err(input_error)?;
+    }
+    let mut lines = input.lines();
+    let username = user.unwrap_or_else(|| lines.next().unwrap_or_default().trim()).to_owned();
+    let password = password.unwrap_or_else(|| lines.next().unwrap_or_default().to_owned());
+    Ok(LoginRequest { username, password })
+}
+
+fn input_error(error: io::Error) -> CommandError {
+    CommandError::failed(format!("failed to read standard input: {error}"))
 }

@@ -242,11 +242,11 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         stopped = consumer.stop() => stopped,
         () = signals.next() => anyhow::bail!("aborted by a second signal; shards are reassigned when the lease expires"),
     };
-    let handled = handler.handled.load(Ordering::Relaxed);
-    let (drained, abandoned) = (stopped.drained.len() as u64, stopped.abandoned.len());
     report_lost_lines(0);
-    let (handled, drained) = (pluralize(handled, "message"), pluralize(drained, "shard"));
-    let mut summary = format!("handled {handled}; released {drained}, abandoned {abandoned}");
+    let handled = pluralize(handler.handled.load(Ordering::Relaxed), "message");
+    let released = pluralize(stopped.drained.len() as u64, "shard");
+    let abandoned = stopped.abandoned.len();
+    let mut summary = format!("handled {handled}; released {released}, abandoned {abandoned}");
     if stopped.unconfirmed {
         summary.push_str(
             "; release not confirmed by the coordinator, so shards are reassigned when the lease expires",
@@ -290,6 +290,7 @@ impl Handler {
             return Err(Declined.into());
         }
         self.process(message).await?;
+        // A handled message keeps its slot.
         std::mem::forget(slot);
         Ok(())
     }
@@ -364,6 +365,7 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     }
 }
 
+/// Logs each assignment, revocation and loss of a shard.
 fn callbacks(builder: ConsumerBuilder, log: &Arc<DeliveryLog>) -> ConsumerBuilder {
     let log_event = |event: &'static str| {
         let log = Arc::clone(log);

@@ -86,14 +86,15 @@ impl DeliveryLog {
         let Some(path) = path else { return Ok(DeliveryLog { writes: None, state }) };
         let (writes, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let (sender, opened) = oneshot::channel();
-        let (path, writing) = (path.to_owned(), Arc::clone(&state));
+        let path = path.to_owned();
+        let writer_state = Arc::clone(&state);
         // The thread is detached, so it cannot delay process exit.
         std::thread::Builder::new()
             .name("rsc-log".to_owned())
             .spawn(move || match open(&path) {
                 Ok(file) => {
                     let _ = sender.send(Ok(()));
-                    writing.run_writer(file, jobs);
+                    writer_state.run_writer(file, jobs);
                 }
                 Err(reason) => {
                     let _ = sender.send(Err(UsageError::new(format!("--log {}: {reason}", path.display()))));
@@ -164,9 +165,9 @@ fn open(path: &Path) -> io::Result<File> {
 /// Detects a standard output that was closed at startup. The Rust runtime replaces it with
 /// `/dev/null` opened read-write, whereas a shell's `>/dev/null` is write-only.
 fn was_closed_at_startup(file: &File) -> bool {
-    let device = |of: io::Result<std::fs::Metadata>| of.ok().map(|of| of.rdev()).filter(|rdev| *rdev != 0);
-    let null = device(std::fs::metadata("/dev/null"));
-    let is_null = null.is_some() && device(file.metadata()) == null;
+    let (Ok(null), Ok(output)) = (std::fs::metadata("/dev/null"), file.metadata()) else { return false };
+    // Files that are not devices have the device number 0.
+    let is_null = null.rdev() != 0 && output.rdev() == null.rdev();
     is_null && rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags.contains(rustix::fs::OFlags::RDWR))
 }
 
@@ -219,15 +220,13 @@ impl State {
         reason.unwrap_or(LogError::Stalled)
     }
 
+    /// Waits until a write fails, or until no chunk is written for [`STALL_TIMEOUT`] during shutdown.
     async fn failed_or_stalled(&self) -> LogError {
         let stalls = async {
             let mut ending = self.is_shutting_down.subscribe();
             let _ = ending.wait_for(|is_shutting_down| *is_shutting_down).await;
             let mut chunks_written = self.chunks_written.subscribe();
-            while tokio::time::timeout(STALL_TIMEOUT, chunks_written.changed())
-                .await
-                .is_ok_and(|changed| changed.is_ok())
-            {}
+            while let Ok(Ok(())) = tokio::time::timeout(STALL_TIMEOUT, chunks_written.changed()).await {}
         };
         tokio::select! {
             reason = self.failed() => reason,

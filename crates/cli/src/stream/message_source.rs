@@ -125,7 +125,8 @@ impl MessageSource {
                 if let Some(reason) = error.take() {
                     return Next::Failed(reason);
                 }
-                let (mut batch, mut bytes) = (Vec::new(), 0);
+                let mut batch = Vec::new();
+                let mut bytes = 0;
                 let Some(first) = lines.recv().await else { return Next::End };
                 let mut next = Some(first);
                 while let Some(line) = next {
@@ -139,7 +140,7 @@ impl MessageSource {
                         Err(reason) => *error = Some(reason),
                     }
                     let has_capacity = batch.len() < max && bytes < BATCH_BYTES;
-                    next = has_capacity.then(|| lines.try_recv().ok()).flatten();
+                    next = if has_capacity { lines.try_recv().ok() } else { None };
                 }
                 Next::Lines(batch)
             }

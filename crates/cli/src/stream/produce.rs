@@ -154,10 +154,12 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         None => MessageSource::standard_input()?,
     };
     let mut counts = Counts::default();
-    let (started, mut sequence) = (Instant::now(), arguments.first_sequence);
+    let started = Instant::now();
+    let mut sequence = arguments.first_sequence;
     let mut limiter = RateLimiter { started, rate: arguments.rate, done: 0 };
     let mut shutdown = Shutdown { signals, log: Arc::clone(&log), is_requested: false };
-    let (mut reached_end, mut fatal_error) = (false, None);
+    let mut reached_end = false;
+    let mut fatal_error = None;
     while !shutdown.is_requested {
         let next = tokio::select! {
             next = async { source.next(limiter.due(arguments.batch).await).await } => next,
@@ -249,9 +251,10 @@ struct Shutdown {
 impl Shutdown {
     async fn requested(&mut self) {
         self.signals.next().await;
-        if !std::mem::replace(&mut self.is_requested, true) {
+        if !self.is_requested {
             tracing::info!("shutting down after the current batch");
         }
+        self.is_requested = true;
         self.log.begin_shutdown();
     }
 
@@ -322,6 +325,7 @@ const FAR_FUTURE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 struct RateLimiter {
     started: Instant,
     rate: Option<f64>,
+    /// The number of messages taken so far.
     done: u64,
 }
 

@@ -182,7 +182,7 @@ async fn write_to<W: Write>(
         let is_indexed = indexed.contains(key);
         if let Some(mut group) = read_group(redis, arguments, key, is_indexed, &mut warnings).await? {
             group.retention_window_ms =
-                settings.get(&group.stream_prefix).and_then(|it| it.retention_window_ms);
+                settings.get(&group.stream_prefix).and_then(|stream| stream.retention_window_ms);
             writer.group(group)?;
         }
     }

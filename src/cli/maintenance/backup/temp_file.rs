@@ -42,10 +42,10 @@ fn remove_abandoned(directory: &Path, prefix: &OsStr) {
     let Ok(entries) = fs::read_dir(directory) else { return };
     for entry in entries.flatten() {
         let name = entry.file_name();
-        let (name, prefix) = (name.as_encoded_bytes(), prefix.as_encoded_bytes());
-        let is_ours = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(SUFFIX.as_bytes()));
+        let without_prefix = name.as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes());
+        let random_part = without_prefix.and_then(|rest| rest.strip_suffix(SUFFIX.as_bytes()));
         // The random part is alphanumeric. Anything else belongs to a backup with a longer name.
-        if !is_ours.is_some_and(|random| random.iter().all(u8::is_ascii_alphanumeric))
+        if !random_part.is_some_and(|random| random.iter().all(u8::is_ascii_alphanumeric))
             || !entry.file_type().is_ok_and(|kind| kind.is_file())
         {
             continue;
@@ -71,7 +71,8 @@ mod tests {
     #[test]
     fn removes_only_abandoned_files() {
         let directory = tempfile::tempdir().unwrap();
-        let (here, path) = (directory.path(), directory.path().join("groups.jsonl"));
+        let here = directory.path();
+        let path = directory.path().join("groups.jsonl");
         let others = ["groups.jsonl", ".groups.jsonl.old.Ab1.rsc-unfinished", ".other.Ab1.rsc-unfinished"];
         for name in others {
             fs::write(here.join(name), "x").unwrap();

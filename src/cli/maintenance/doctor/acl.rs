@@ -25,7 +25,8 @@ pub(super) async fn check(
     let user = redis.config.redis.user().unwrap_or("default");
     let has_master = servers.iter().any(|server| server.node.role == NodeRole::Master);
     let mark = report.mark();
-    let (mut optional, mut full_servers) = (BTreeSet::new(), Vec::new());
+    let mut optional = BTreeSet::new();
+    let mut full_servers = Vec::new();
     for server in servers.iter().filter(|server| server.node.role == NodeRole::Master || !has_master) {
         let Some(key) = find_probe_key(redis, &server.node).await? else {
             report.unknown("acl", server.address(), "no probe key maps to this master");
@@ -35,7 +36,9 @@ pub(super) async fn check(
             .await?
             .into_iter()
             .partition(|(_, error)| error.is_out_of_memory());
-        full_servers.extend(full.into_iter().next().map(|(_, error)| (server.address(), error)));
+        if let Some((_, error)) = full.into_iter().next() {
+            full_servers.push((server.address(), error));
+        }
         report_failures(redis, server.address(), &key, user, &failures, report);
         for (name, argument) in [("CLIENT|SETNAME", "rsc:doctor"), ("SCRIPT|LOAD", "return 0")] {
             let mut command = Cmd::new();

@@ -74,7 +74,8 @@ async fn measure_skew(redis: &RedisContext, server: &ServerInfo) -> Result<Queri
     // Use the fastest of three samples, because the first may include connecting.
     let mut best: Option<(i64, Skew)> = None;
     for _ in 0..3 {
-        let (before, sent_at) = (local_time().as_millis(), Instant::now());
+        let before = local_time().as_millis();
+        let sent_at = Instant::now();
         let reply = match redis.admin.send_to_node(&server.node, &redis::cmd("TIME")).await {
             Ok(reply) => reply,
             Err(error) => return Ok(Err(rejection_reason(error)?)),
@@ -143,7 +144,8 @@ mod tests {
         assert_eq!(Skew::measure(1_000, 50, 1_050).lower_bound(), 0);
         assert_eq!(Skew::measure(1_000, 50, 1_060).lower_bound(), 10);
         assert_eq!(Skew::measure(1_000, 50, 990).lower_bound(), -10);
-        let (one, other) = (Skew::measure(0, 10, 100), Skew::measure(5_000, 10, 5_000));
+        let one = Skew::measure(0, 10, 100);
+        let other = Skew::measure(5_000, 10, 5_000);
         assert_eq!((one.between(other), other.between(one)), (90, 90));
         assert_eq!(one.between(Skew::measure(7, 10, 112)), 0);
     }

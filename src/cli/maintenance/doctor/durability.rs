@@ -27,7 +27,8 @@ pub(super) fn eviction(servers: &[ServerInfo], report: &mut Report) {
 }
 
 fn check_memory(address: &str, info: &Info, policy: &str, report: &mut Report) {
-    let (limit, used) = (info.number("maxmemory").unwrap_or(0), info.number("used_memory").unwrap_or(0));
+    let limit = info.number("maxmemory").unwrap_or(0);
+    let used = info.number("used_memory").unwrap_or(0);
     let hint = "CONFIG SET maxmemory-policy noeviction, and update redis.conf; use another server for caches";
     // The volatile-* policies evict only keys with a TTL, which neither metadata nor shards have.
     if policy != "noeviction" && !policy.starts_with("volatile-") {

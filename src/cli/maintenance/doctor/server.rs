@@ -197,7 +197,9 @@ mod tests {
             .split('`')
             .skip(1)
             .step_by(2)
-            .filter(|word| word.chars().all(|it| it.is_ascii_uppercase() || "|\\".contains(it)))
+            .filter(|word| {
+                word.chars().all(|character| character.is_ascii_uppercase() || "|\\".contains(character))
+            })
             .map(|word| word.split(['|', '\\']).next().unwrap())
             .filter(|word| {
                 // Optional, or required only in some configurations.

@@ -137,7 +137,8 @@ async fn denied_commands(
 /// Suggests an ACL selector that grants the commands on these shards only.
 fn report_denied_commands(redis: &RedisContext, prefix: &str, commands: &[String], report: &mut Report) {
     let grants: Vec<String> = commands.iter().map(|command| format!("+{}", command.to_lowercase())).collect();
-    let (keys, grants) = (format!("~{prefix}:*"), grants.join(" "));
+    let keys = format!("~{prefix}:*");
+    let grants = grants.join(" ");
     report.error(
         "shard.rights",
         prefix,

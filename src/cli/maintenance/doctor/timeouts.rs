@@ -76,7 +76,9 @@ pub(super) fn check_config(redis: &RedisContext, report: &mut Report) {
 }
 
 fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
-    let (redis, coordination, producer) = (&config.redis, &config.coordination, &config.producer);
+    let redis = &config.redis;
+    let coordination = &config.coordination;
+    let producer = &config.producer;
     let mut found = Vec::new();
     let display = |duration: Duration| format_duration(duration).to_string();
     let ninth = coordination.member_lease_ttl / 9;

@@ -134,8 +134,10 @@ fn decide_overwrite(
     force: bool,
     restore: impl Fn(MetadataVersion, &str) -> Decision,
 ) -> Decision {
-    let (revision, version) = (stored.store_version.revision, stored.group.metadata_version);
-    let (created, saved) = (stored.group.created_at, backup.group.created_at);
+    let revision = stored.store_version.revision;
+    let version = stored.group.metadata_version;
+    let created = stored.group.created_at;
+    let saved = backup.group.created_at;
     if created > saved && !force {
         return Decision::Reject(format!(
             "the group was recreated at {created}, and the backup is of the one created at \

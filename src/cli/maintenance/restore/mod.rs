@@ -59,7 +59,8 @@ pub(crate) fn run(loaded: LoadedConfig, arguments: &RestoreArguments) -> anyhow:
     super::run(loaded, async |redis| {
         let text = read_text(&arguments.file).with_context(|| format!("cannot read {display}"))?;
         let file = BackupFile::read(&text).with_context(|| display.clone())?;
-        let (configured, backed_up) = (redis.keys.prefix(), file.header.key_prefix.as_str());
+        let configured = redis.keys.prefix();
+        let backed_up = file.header.key_prefix.as_str();
         if configured != backed_up {
             let problem = format!(
                 "{display} has key prefix {backed_up:?}, but store.key-prefix is {configured:?}: \
@@ -180,7 +181,7 @@ async fn dry_run(
     let (now, current) = match redis.store.read(group).await? {
         ReadResult::Metadata { now, fields, .. } => (now, classify_current(redis, backup, &fields)),
         ReadResult::Missing { now, tombstone } => {
-            (now, Current::Missing(tombstone.filter(|it| it.belongs_to(group))))
+            (now, Current::Missing(tombstone.filter(|tombstone| tombstone.belongs_to(group))))
         }
         ReadResult::WrongType { now, found } => (now, Current::WrongType(found)),
     };
@@ -196,8 +197,10 @@ async fn restore_tombstone(
     arguments: &RestoreArguments,
     tombstone: &Tombstone,
 ) -> Option<GroupResult> {
-    let names = (tombstone.stream_prefix.as_str(), tombstone.consumer_group.as_str());
-    let group = GroupKey::new(names.0, names.1).ok().filter(|group| arguments.filter.matches(group))?;
+    let group = GroupKey::new(&tombstone.stream_prefix, &tombstone.consumer_group).ok()?;
+    if !arguments.filter.matches(&group) {
+        return None;
+    }
     let result = match write_tombstone(redis, arguments, &group, tombstone).await {
         Ok((outcome, message)) => GroupResult::new(&group, outcome, format!("tombstone: {message}")),
         Err(error) => GroupResult::new(&group, Outcome::Failed, format!("tombstone: {error}")),
@@ -211,8 +214,9 @@ async fn write_tombstone(
     group: &GroupKey,
     tombstone: &Tombstone,
 ) -> Result<(Outcome, &'static str), StoreError> {
-    let (day, now) = (i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX), redis.store.ping().await?);
-    if now.since(tombstone.deleted_at) >= day {
+    let tombstone_ttl_ms = i64::try_from(Tombstone::TTL_MS).unwrap_or(i64::MAX);
+    let now = redis.store.ping().await?;
+    if now.since(tombstone.deleted_at) >= tombstone_ttl_ms {
         return Ok((Outcome::Skipped, "the group was deleted more than a day ago"));
     }
     if arguments.dry_run {

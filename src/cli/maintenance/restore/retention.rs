@@ -13,9 +13,11 @@ pub(super) async fn restore(
     group: &GroupKey,
     window_ms: u64,
 ) -> Option<GroupResult> {
-    let result = try_restore(redis, arguments, group.stream_prefix(), window_ms).await.transpose()?;
-    let (outcome, message) =
-        result.map_or_else(|error| (Outcome::Failed, error.to_string()), |(it, text)| (it, text.into()));
+    let (outcome, message) = match try_restore(redis, arguments, group.stream_prefix(), window_ms).await {
+        Ok(None) => return None,
+        Ok(Some((outcome, message))) => (outcome, message.to_owned()),
+        Err(error) => (Outcome::Failed, error.to_string()),
+    };
     Some(GroupResult::new(group, outcome, format!("retention of the stream ({window_ms} ms): {message}")))
 }
 

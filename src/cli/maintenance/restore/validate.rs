@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn detects_invalid_metadata() {
-        let (now, limit) = (Timestamp::from_millis(2_000), 10);
+        let now = Timestamp::from_millis(2_000);
+        let limit = 10;
         assert_eq!((find_future_timestamp(&group(4), now), find_violation(&group(4), limit)), (None, None));
         assert!(find_violation(&group(11), limit).unwrap().contains("streams.max-shard-count is 10"));
         let mut absent = group(4);

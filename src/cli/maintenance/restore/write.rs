@@ -198,32 +198,32 @@ async fn lock_and_load(
     // A crashed coordinator's mutex lasts for a full TTL.
     let deadline = Instant::now() + coordination.mutex_ttl + coordination.mutex_acquire_timeout;
     loop {
-        let (now, kind, fields, current) =
-            match redis.store.lock_and_load(group, token, takeover, None).await? {
-                LockResult::Busy { holder } if Instant::now() < deadline => {
-                    tracing::debug!(%group, holder, "the mutex is busy");
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    continue;
-                }
-                LockResult::Busy { holder } => return Ok(Err(holder)),
-                LockResult::Loaded { now, fields, .. } => {
-                    let current = classify_current(redis, backup, &fields);
-                    (now, "hash".to_owned(), fields, current)
-                }
-                LockResult::Missing { now, tombstone } => {
-                    let current = Current::Missing(tombstone.filter(|tombstone| tombstone.belongs_to(group)));
-                    (now, "none".to_owned(), RawFields::new(), current)
-                }
-                LockResult::WrongType { now, found } => {
-                    (now, found.clone(), RawFields::new(), Current::WrongType(found))
-                }
-                LockResult::Unchanged { .. } | LockResult::Changed { .. } => {
-                    return Err(StoreError::Unexpected(
-                        "incremental load without a cached version".to_owned(),
-                    ));
-                }
-            };
-        return Ok(Ok(LockedState { now, kind, fields, current }));
+        let locked = match redis.store.lock_and_load(group, token, takeover, None).await? {
+            LockResult::Busy { holder } if Instant::now() < deadline => {
+                tracing::debug!(%group, holder, "the mutex is busy");
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+            LockResult::Busy { holder } => return Ok(Err(holder)),
+            LockResult::Loaded { now, fields, .. } => {
+                let current = classify_current(redis, backup, &fields);
+                LockedState { now, kind: "hash".to_owned(), fields, current }
+            }
+            LockResult::Missing { now, tombstone } => {
+                let current = Current::Missing(tombstone.filter(|tombstone| tombstone.belongs_to(group)));
+                LockedState { now, kind: "none".to_owned(), fields: RawFields::new(), current }
+            }
+            LockResult::WrongType { now, found } => LockedState {
+                now,
+                kind: found.clone(),
+                fields: RawFields::new(),
+                current: Current::WrongType(found),
+            },
+            LockResult::Unchanged { .. } | LockResult::Changed { .. } => {
+                return Err(StoreError::Unexpected("incremental load without a cached version".to_owned()));
+            }
+        };
+        return Ok(Ok(locked));
     }
 }
 

@@ -30,7 +30,9 @@ pub(crate) struct Session {
 /// Normalises a URL for display and token lookup, removing credentials and any trailing slash.
 pub(crate) fn address(url: &Url) -> String {
     let mut url = url.clone();
-    let _ = (url.set_username(""), url.set_password(None));
+    // These calls fail only for a URL without a host, which has no credentials.
+    let _ = url.set_username("");
+    let _ = url.set_password(None);
     url.set_query(None);
     url.set_fragment(None);
     url.as_str().trim_end_matches('/').to_owned()

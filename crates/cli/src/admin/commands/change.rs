@@ -142,13 +142,18 @@ async fn send<T: DeserializeOwned>(
     let response = client.mutate(method, path, &body).await?;
 
     print_response_warnings(&response.text);
-    if screen.is_json() { screen.json(&response.text).map(|()| None) } else { Ok(Some(response.value)) }
+    if screen.is_json() {
+        screen.json(&response.text)?;
+        return Ok(None);
+    }
+    Ok(Some(response.value))
 }
 
 /// Prints the `warnings` of a mutation's JSON response to standard error.
 pub(crate) fn print_response_warnings(response: &str) {
     let response: Value = serde_json::from_str(response).unwrap_or_default();
-    for warning in response["warnings"].as_array().into_iter().flatten().filter_map(|it| it.as_str()) {
+    let Some(warnings) = response["warnings"].as_array() else { return };
+    for warning in warnings.iter().filter_map(Value::as_str) {
         print_line(&escaped(&format!("warning: {warning}")));
     }
 }
@@ -157,7 +162,8 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
     let stream = arguments.stream.as_str();
     let requested_by = arguments.change.requested_by(client.user())?;
     if arguments.change.dry_run {
-        let (group, groups) = (arguments.group.as_deref(), arguments.groups.as_slice());
+        let group = arguments.group.as_deref();
+        let groups = arguments.groups.as_slice();
         let creation =
             Creation { stream, group, groups, shards: arguments.shards, ordered: arguments.ordered };
         let requester =
@@ -292,16 +298,15 @@ pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArg
     let Some(evicted): Option<EvictResponse> = sent.await? else { return Ok(()) };
     let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
     let text = if evicted.previous_state.is_live() {
-        let held = match held.is_empty() {
-            true => "it owned no shards".to_owned(),
-            false => format!(
-                "{} on hold until its lease expires{}",
-                held.describe_with_verb(),
-                match evicted.remaining_members {
-                    Some(0) => ", then unowned until a consumer joins",
-                    _ => "",
-                }
-            ),
+        let held = if held.is_empty() {
+            "it owned no shards".to_owned()
+        } else {
+            let afterwards = if evicted.remaining_members == Some(0) {
+                ", then unowned until a consumer joins"
+            } else {
+                ""
+            };
+            format!("{} on hold until its lease expires{afterwards}", held.describe_with_verb())
         };
         format!("member {id:?} is {}: {held}; {REJOIN_NOTE}", wire_name(evicted.state))
     } else {

@@ -117,7 +117,7 @@ impl ControlArguments {
         ["streams", &self.group.stream, "groups", &self.group.group, action]
     }
 
-    /// Sends `body` with the audit fields. It is a dry run if it or the flag says so.
+    /// Sends `body` with the audit fields. `--dry-run` overrides the `dryRun` of the body.
     async fn send(
         &self,
         client: &Client,
@@ -162,15 +162,7 @@ pub(crate) async fn settings(
             json!({"memberLeaseTtlMs": lease, "rebalanceTimeoutMs": rebalance_timeout, "reset": reset});
         control.send(client, Method::POST, "settings", body).await?
     };
-    print(screen, &response, |response| {
-        let show = |millis, own: Option<u64>| format_millis(millis) + own.map_or(" (default)", |_| "");
-        format!(
-            "lease {}, rebalance timeout {}, heartbeat interval {}",
-            show(response.member_lease_ttl_ms, response.controls.member_lease_ttl_ms),
-            show(response.rebalance_timeout_ms, response.controls.rebalance_timeout_ms),
-            format_millis(response.heartbeat_interval_ms)
-        )
-    })?;
+    print(screen, &response, describe_settings)?;
     let is_shorter = old_lease.is_some_and(|old_lease| response.value.member_lease_ttl_ms < old_lease);
     if screen.is_json() || !is_shorter {
         return Ok(());
@@ -178,6 +170,19 @@ pub(crate) async fn settings(
     screen.print(
         "the shorter lease takes full effect later: running leases keep their length, and so do expiry \
          grace periods for up to coordination.stale-member-retention",
+    )
+}
+
+fn describe_settings(response: &ControlsResponse) -> String {
+    let describe = |effective_ms: u64, group_setting: Option<u64>| match group_setting {
+        Some(_) => format_millis(effective_ms),
+        None => format!("{} (default)", format_millis(effective_ms)),
+    };
+    format!(
+        "lease {}, rebalance timeout {}, heartbeat interval {}",
+        describe(response.member_lease_ttl_ms, response.controls.member_lease_ttl_ms),
+        describe(response.rebalance_timeout_ms, response.controls.rebalance_timeout_ms),
+        format_millis(response.heartbeat_interval_ms)
     )
 }
 
@@ -200,7 +205,8 @@ fn describe_seek(response: &ControlsResponse) -> String {
     match (&response.controls.seek, response.impact) {
         (Some(seek), Some(SeekImpact { skipped, replayed, is_at_least })) => {
             let bound = at_least(is_at_least);
-            let (shards, skipped) = (seek.shards().describe(), pluralize(skipped, "message"));
+            let shards = seek.shards().describe();
+            let skipped = pluralize(skipped, "message");
             format!("seeking {shards} to {} skips {bound}{skipped} and replays {bound}{replayed}", seek.to)
         }
         (Some(Seek { cancelled: false, .. }), _) => "too late to cancel: all cursors are moved".to_owned(),
@@ -214,21 +220,36 @@ pub(crate) async fn seek(client: &Client, screen: &Screen, arguments: &SeekArgum
     if !cancel && !control.change.dry_run && control.change.needs_confirmation() {
         confirm(&describe_seek(&control.send(client, Method::POST, "seek", body(true)).await?.value))?;
     }
-    let (method, body) = if *cancel { (Method::DELETE, json!({})) } else { (Method::POST, body(false)) };
-    let response = control.send(client, method, "seek", body).await?;
+    let response = if *cancel {
+        control.send(client, Method::DELETE, "seek", json!({})).await?
+    } else {
+        control.send(client, Method::POST, "seek", body(false)).await?
+    };
     print(screen, &response, describe_seek)?;
-    let started = response.value.controls.seek;
-    let Some(started) = started.filter(|_| !no_wait && !control.change.dry_run) else { return Ok(()) };
+    if *no_wait || control.change.dry_run {
+        return Ok(());
+    }
+    let Some(started) = &response.value.controls.seek else { return Ok(()) };
+    wait_for_seek(client, arguments, started).await?;
+    if screen.is_json() {
+        return Ok(());
+    }
+    screen.print("the seek has ended")
+}
+
+/// Waits until the group no longer has the seek `started`. Fails if another caller cancels it.
+async fn wait_for_seek(client: &Client, arguments: &SeekArguments, started: &Seek) -> CommandResult {
     loop {
-        let current = client.fetch::<ControlsResponse>(&control.path("settings")).await;
-        let current = current.map_err(|error| error.with_hint("the seek continues in the background"))?;
-        match current.controls.seek.filter(|seek| seek.seek_id == started.seek_id) {
-            Some(seek) if seek.cancelled && !cancel => {
-                return Err(CommandError::failed("the seek was cancelled; some cursors may have moved"));
-            }
-            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
-            None if screen.is_json() => return Ok(()),
-            None => return screen.print("the seek has ended"),
+        let current: ControlsResponse = client
+            .fetch(&arguments.control.path("settings"))
+            .await
+            .map_err(|error| error.with_hint("the seek continues in the background"))?;
+        let Some(seek) = current.controls.seek.filter(|seek| seek.seek_id == started.seek_id) else {
+            return Ok(());
+        };
+        if seek.cancelled && !arguments.cancel {
+            return Err(CommandError::failed("the seek was cancelled; some cursors may have moved"));
         }
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

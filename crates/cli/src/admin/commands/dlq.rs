@@ -88,8 +88,9 @@ pub(crate) async fn dlq(client: &Client, screen: &Screen, command: &DlqCommand) 
     let path = ["streams", &queue.group.stream, "groups", &queue.group.group, "dead-letters", action];
     let body = json!({"ids": ids, "all": all, "deadLetterKey": queue.dead_letter_key, "reason": reason});
     let describe = |DeadLetterResponse { dead_letter_key, dry_run, count, skipped }| {
-        let (count, verb) = (pluralize(count, "dead letter"), if dry_run { "would be " } else { "" });
-        let mut lines = vec![format!("{count} {verb}{done} from {dead_letter_key}")];
+        let count = pluralize(count, "dead letter");
+        let would_be = if dry_run { "would be " } else { "" };
+        let mut lines = vec![format!("{count} {would_be}{done} from {dead_letter_key}")];
         if skipped > 0 {
             let skipped = pluralize(skipped, "dead letter");
             lines.push(format!(

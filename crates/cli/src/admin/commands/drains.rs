@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use rsc_protocol::ShardSet;
-use rsc_protocol::Timestamp;
 use rsc_protocol::resharding::{DrainRow, DrainWait};
+use rsc_protocol::{ShardSet, Timestamp};
 
 use crate::admin::output::format::at_least;
 use crate::process::time::ago;
@@ -28,17 +27,18 @@ impl<'r> ShardKeys<'r> {
         if self.0.len() == 1 { one } else { many }
     }
 
-    /// `shard 2 (orders:2)`, `shards 2-9 (orders:2 to orders:9)`.
+    /// Formats the shards as `shard 2 (orders:2)` or `shards 2-9 (orders:2 to orders:9)`.
     pub(crate) fn named(&self) -> String {
         let shards: ShardSet = self.0.keys().copied().collect();
         let first = self.0.values().next().copied().unwrap_or_default();
-        let last = self.0.values().next_back().filter(|_| self.0.len() > 1);
-        let last = last.map(|last| format!(" to {last}")).unwrap_or_default();
-        format!("{} ({first}{last})", shards.describe())
+        match self.0.values().next_back() {
+            Some(last) if self.0.len() > 1 => format!("{} ({first} to {last})", shards.describe()),
+            _ => format!("{} ({first})", shards.describe()),
+        }
     }
 }
 
-/// `orders:2`, `shards 2-9 (orders:2 to orders:9)`.
+/// Formats the shards as `orders:2` or `shards 2-9 (orders:2 to orders:9)`.
 impl fmt::Display for ShardKeys<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.values().next() {
@@ -65,23 +65,30 @@ struct DrainLine<'r> {
     wait: DrainWait,
 }
 
-/// Shards share a line if reader, drain start, consumer group, reason, stall and pause all match.
-type LineKey<'r> = (String, Option<Timestamp>, &'r str, &'r str, Option<Timestamp>, bool);
+/// Shards share a line if all of these match.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LineKey<'r> {
+    reader: String,
+    draining_since: Option<Timestamp>,
+    consumer_group: &'r str,
+    reason: &'r str,
+    stalled_since: Option<Timestamp>,
+    paused: bool,
+}
 
 impl<'r> DrainSummary<'r> {
     /// Adds one consumer group's backlog on `shard`. `reader` is printed after the shard names.
     pub(crate) fn add(&mut self, shard: &'r DrainRow, wait: &'r DrainWait, reader: String) {
-        let key = (
-            reader.clone(),
-            shard.since,
-            wait.consumer_group.as_str(),
-            wait.reason.as_str(),
-            wait.stalled_since,
-            wait.paused,
-        );
-        let next = self.lines.len();
-        let at = *self.positions.entry(key).or_insert(next);
-        match self.lines.get_mut(at) {
+        let key = LineKey {
+            reader: reader.clone(),
+            draining_since: shard.since,
+            consumer_group: &wait.consumer_group,
+            reason: &wait.reason,
+            stalled_since: wait.stalled_since,
+            paused: wait.paused,
+        };
+        let position = *self.positions.entry(key).or_insert(self.lines.len());
+        match self.lines.get_mut(position) {
             Some(DrainLine { keys, wait: sum, .. }) => {
                 keys.insert(shard);
                 sum.undelivered = sum.undelivered.saturating_add(wait.undelivered);
@@ -102,7 +109,7 @@ impl<'r> DrainSummary<'r> {
     }
 }
 
-/// `2026-12-01T12:00:00.000Z (5s ago)`.
+/// Formats a time as `2026-12-01T12:00:00.000Z (5s ago)`.
 pub(crate) fn past_time(at: Timestamp, now: Timestamp) -> String {
     format!("{at} ({})", ago(at, now))
 }

@@ -86,12 +86,12 @@ pub(crate) async fn explain(client: &Client, screen: &Screen, arguments: &Explai
 }
 
 struct GroupDetails {
-    /// `stream/group`.
+    /// The group as `stream/group`.
     name: String,
     assignments: Assignments,
     members: Members,
     lag: GroupLag,
-    /// `None` if it could not be read.
+    /// The wait for key order, or `None` if it could not be read.
     ordering: Option<OrderStatus>,
     migration: Option<MigrationResponse>,
     /// The running migration's status in the other groups that it is waiting for.
@@ -178,29 +178,23 @@ impl GroupDetails {
                 format!("- last persisted state: {state}"),
             ];
         }
-        let mut lines = vec![if assignments.state == GroupState::Stable {
-            let attention = match assignments.warnings().next() {
-                _ if self.lag.status.is_degraded() => " but degraded",
-                Some(_) => " but needs attention",
-                None if self.ordering.as_ref().is_some_and(|it| !it.waiting_for.is_empty()) => " but waiting",
-                None => "",
-            };
-            let read = if live == 1 { "reads" } else { "read" };
-            let paused = assignments.shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
-            let shards = pluralize((assignments.shards.len() - paused) as u64, "shard");
-            let paused = if paused > 0 { format!(", with {paused} paused") } else { String::new() };
-            format!("{name} is stable{attention}: {} {read} {shards}{paused}", pluralize(live, "member"))
+        let headline = if assignments.state == GroupState::Stable {
+            self.describe_stable_group(live)
         } else {
             format!("{name} is not stable: it is {state}")
-        }];
+        };
+        let mut lines = vec![headline];
         if self.lag.total.is_some_and(|total| total.unacked() > 0) {
             lines.push(format!("- backlog: {}", describe_sample(&self.lag)));
         }
         lines.extend(self.problems(|_| true));
         lines.extend(self.reasons(|_| true));
         lines.extend(self.waits(|_| true));
-        let replaying = self.ordering.iter().map(|it| &it.replaying).filter(|shards| !shards.is_empty());
-        lines.extend(replaying.map(|shards| format!("- replaying removed {}", shards.describe())));
+        if let Some(ordering) = &self.ordering
+            && !ordering.replaying.is_empty()
+        {
+            lines.push(format!("- replaying removed {}", ordering.replaying.describe()));
+        }
         if let Some(migration) = &self.migration {
             lines.push(format!(
                 "migration {} ({}) is {}",
@@ -214,6 +208,34 @@ impl GroupDetails {
             lines.push(format!("invariant violated: {}: {} (run rsc doctor)", row.invariant, row.detail));
         }
         lines
+    }
+
+    /// Returns a line such as `orders/billing is stable but degraded: 2 members read 8 shards`.
+    fn describe_stable_group(&self, live_members: u64) -> String {
+        let caveat = if self.lag.status.is_degraded() {
+            " but degraded"
+        } else if self.assignments.warnings().next().is_some() {
+            " but needs attention"
+        } else if !self.blocking_shards().is_empty() {
+            " but waiting"
+        } else {
+            ""
+        };
+        let all_shards = &self.assignments.shards;
+        let paused = all_shards.iter().filter(|shard| shard.state == ShardState::Paused).count();
+        let members = pluralize(live_members, "member");
+        let verb = if live_members == 1 { "reads" } else { "read" };
+        let shards = pluralize((all_shards.len() - paused) as u64, "shard");
+        let mut line = format!("{} is stable{caveat}: {members} {verb} {shards}", self.name);
+        if paused > 0 {
+            line.push_str(&format!(", with {paused} paused"));
+        }
+        line
+    }
+
+    /// Returns the shards whose older messages the group must finish after a resize.
+    fn blocking_shards(&self) -> &[BlockingShard] {
+        self.ordering.as_ref().map_or(&[], |ordering| &ordering.waiting_for)
     }
 
     fn explain_shard(&self, shard: &ShardRow) -> Vec<String> {
@@ -238,10 +260,9 @@ impl GroupDetails {
                 || (row.reason.is_warning() && involved.contains(&&row.member_id))
         }));
         // A shard that does not block the group waits for those that do.
-        let is_blocking =
-            self.ordering.iter().flat_map(|it| &it.waiting_for).any(|row| row.shard_index == index);
+        let is_blocking = self.blocking_shards().iter().any(|row| row.shard_index == index);
         lines.extend(self.waits(|row| !is_blocking || row.shard_index == index));
-        if self.ordering.as_ref().is_some_and(|it| it.replaying.contains(index)) {
+        if self.ordering.as_ref().is_some_and(|ordering| ordering.replaying.contains(index)) {
             lines.push("- the shard was removed and is replayed until the group has finished it".to_owned());
         } else if index >= self.assignments.shard_count {
             lines.push("- the shard is being removed and is read until it is drained".to_owned());
@@ -261,10 +282,13 @@ impl GroupDetails {
     }
 
     fn explain_member(&self, member: &MemberRow) -> Vec<String> {
-        let (id, target, now) = (&member.member_id, &member.target_shards, self.members.read_at);
+        let id = &member.member_id;
+        let target = &member.target_shards;
+        let now = self.members.read_at;
         let mut lines = vec![format!("member {id:?} of {} is {}", self.name, wire_name(member.state))];
         if member.state.is_live() {
-            let (shards, live) = (self.assignments.shards.len() as u64, self.members.live().count() as u64);
+            let shards = self.assignments.shards.len() as u64;
+            let live = self.members.live().count() as u64;
             let list =
                 |shards: &ShardSet| if shards.is_empty() { "none".to_owned() } else { shards.describe() };
             lines.push(format!(
@@ -284,9 +308,9 @@ impl GroupDetails {
                 lines.push("- there are more members than shards, so some get none".to_owned());
             }
             if self.members.blocked.is_none() {
-                let (last, end) =
-                    (ago(member.last_heartbeat_at, now), due(member.member_lease_expires_at, now));
-                lines.push(format!("- last heartbeat {last}; the lease ends {end}"));
+                let last_heartbeat = ago(member.last_heartbeat_at, now);
+                let lease_end = due(member.member_lease_expires_at, now);
+                lines.push(format!("- last heartbeat {last_heartbeat}; the lease ends {lease_end}"));
             }
         } else {
             let age = member.terminated_at.map(|at| format!(" ({})", ago(at, now))).unwrap_or_default();
@@ -302,7 +326,8 @@ impl GroupDetails {
 }
 
 fn describe_ownership(shard: &ShardRow, member: &MemberRow) -> String {
-    let (id, index) = (&member.member_id, shard.shard_index);
+    let id = &member.member_id;
+    let index = shard.shard_index;
     let is_target = shard.target_member_id.as_ref() == Some(id);
     if is_target && shard.state == ShardState::Owned {
         format!("member {id:?} owns shard {index}")

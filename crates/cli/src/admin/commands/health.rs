@@ -23,7 +23,8 @@ pub struct HealthArguments {
 }
 
 pub(crate) async fn health(client: &Client, screen: &Screen, arguments: &HealthArguments) -> CommandResult {
-    let (probe, status) = if arguments.live { ("livez", "alive") } else { ("readyz", "ready") };
+    let probe = if arguments.live { "livez" } else { "readyz" };
+    let status = if arguments.live { "alive" } else { "ready" };
     let results = client.probe(probe).await;
     if screen.is_json() {
         let rows = results.iter().map(|(coordinator, result)| {

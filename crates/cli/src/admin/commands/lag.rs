@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use clap::{Args, ValueEnum};
 use reqwest::Method;
-use rsc_protocol::lag::{Backlog, FlowProblem, FlowStatus, GroupLag, LagList, RepairResponse};
+use rsc_protocol::lag::{Backlog, FlowProblem, FlowStatus, GroupLag, LagList, RepairResponse, ShardLag};
 use rsc_protocol::pluralize;
 use serde_json::json;
 
@@ -13,7 +13,7 @@ use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::CommandResult;
 use crate::admin::output::format::{
-    Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, wire_name,
+    Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, unknown, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
@@ -69,16 +69,18 @@ pub struct RepairShardsArguments {
 pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArguments) -> CommandResult {
     if let (Some(stream), Some(group)) = (&arguments.stream, &arguments.group) {
         let response = client.get(&monitoring_path(stream, group, &["lag"]), &[]).await?;
-        return match screen.is_json() {
-            true => screen.json(&response.text),
-            false => print_shards(screen, response.value, arguments.sort),
-        };
+        if screen.is_json() {
+            return screen.json(&response.text);
+        }
+        return print_shards(screen, response.value, arguments.sort);
     }
     let mut query = vec![("limit", arguments.limit.to_string())];
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     let response = client.get(&["monitoring", "lag"], &query).await?;
     let list: LagList = response.value;
-    if let Some(stream) = arguments.stream.as_ref().filter(|_| list.groups.is_empty()) {
+    if let Some(stream) = &arguments.stream
+        && list.groups.is_empty()
+    {
         // Fails if the stream does not exist.
         client.group_names(stream).await?;
     }
@@ -118,15 +120,8 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
             .abbreviated(&["OWNER"])
             .optional(&["LENGTH", "PENDING"]);
     for shard in &group.shards {
-        let note = shard
-            .paused
-            .then_some("paused")
-            .or(shard.waiting.then_some("waiting"))
-            .or(shard.hot.then_some("hot"));
-        let note = shard.problem.map(wire_name).or(note.map(str::to_owned));
         let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
-        let note = note.map_or_else(|| plain(NONE), |note| state(&note));
-        table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note]));
+        table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note(shard)]));
     }
     if !table.is_empty() {
         table.print()?;
@@ -134,19 +129,31 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
     print_problems(screen, &group, false)
 }
 
+/// Returns the most important remark about a shard.
+fn note(shard: &ShardLag) -> Field {
+    match shard.problem {
+        Some(problem) => state(&wire_name(problem)),
+        None if shard.paused => state("paused"),
+        None if shard.waiting => state("waiting"),
+        None if shard.hot => state("hot"),
+        None => plain(NONE),
+    }
+}
+
 /// Returns the lag, pending count, length and age of the oldest unacknowledged message.
+///
+/// All are unknown if there is no `backlog`, because it has not been sampled.
 pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 4] {
-    let age = |it: Backlog| match (it.unacked(), it.oldest_unacked_age_ms) {
-        (0, _) => Some(NONE.to_owned()),
-        (_, 0) => None,
-        (_, age) => Some(millis(age)),
+    let Some(backlog) = backlog else { return [unknown(), unknown(), unknown(), unknown()] };
+    let about = if backlog.lag_is_estimate { "~" } else { "" };
+    let oldest = if backlog.unacked() == 0 {
+        plain(NONE)
+    } else if backlog.oldest_unacked_age_ms == 0 {
+        unknown()
+    } else {
+        plain(millis(backlog.oldest_unacked_age_ms))
     };
-    [
-        or_unknown(backlog.map(|it| format!("{}{}", if it.lag_is_estimate { "~" } else { "" }, it.lag))),
-        or_unknown(backlog.map(|it| it.pending)),
-        or_unknown(backlog.map(|it| it.length)),
-        or_unknown(backlog.and_then(age)),
-    ]
+    [plain(format!("{about}{}", backlog.lag)), plain(backlog.pending), plain(backlog.length), oldest]
 }
 
 pub(crate) fn sample_age(group: &GroupLag) -> Field {
@@ -168,11 +175,12 @@ pub(crate) fn describe_backlog(group: &GroupLag, backlog: Option<Backlog>) -> St
     if group.total.is_none() {
         return "lag has not been sampled".to_owned();
     }
-    let [lag, pending, _, age] = backlog_fields(backlog).map(|field| field.0);
+    let [lag, pending, _, age] = backlog_fields(backlog).map(|field| field.text);
     let oldest = if age == NONE { String::new() } else { format!(", the oldest {age} old") };
-    format!("{lag} undelivered and {pending} pending messages{oldest} (sampled {})", sample_age(group).0)
+    format!("{lag} undelivered and {pending} pending messages{oldest} (sampled {})", sample_age(group).text)
 }
 
+/// Returns the message of a problem and a line with its hint.
 pub(crate) fn describe_problem(problem: &FlowProblem) -> [String; 2] {
     [problem.message.clone(), format!("  hint: {}", problem.hint)]
 }
@@ -205,14 +213,17 @@ fn describe_repair(repair: &RepairResponse) -> Vec<String> {
         return vec![format!("stream {} has no missing key or Redis consumer group", repair.stream_prefix)];
     }
     let verb = if repair.dry_run { "would recreate" } else { "recreated" };
-    let keys = (!repair.created_shards.is_empty())
-        .then(|| format!("{verb} {}, empty", repair.created_shards.describe()));
-    let groups = repair.groups.iter().map(|group| {
-        let (name, shards, count) = (&group.consumer_group, group.shards.describe(), group.messages);
-        format!(
-            "{verb} consumer group {name:?} at the start of {shards}, with {} to read",
-            pluralize(count, "message")
-        )
-    });
-    keys.into_iter().chain(groups).collect()
+    let mut lines = Vec::new();
+    if !repair.created_shards.is_empty() {
+        lines.push(format!("{verb} {}, empty", repair.created_shards.describe()));
+    }
+    for group in &repair.groups {
+        lines.push(format!(
+            "{verb} consumer group {:?} at the start of {}, with {} to read",
+            group.consumer_group,
+            group.shards.describe(),
+            pluralize(group.messages, "message")
+        ));
+    }
+    lines
 }

@@ -1,7 +1,6 @@
 //! `rsc login` and `rsc logout`.
 
 use clap::Args;
-use rsc_protocol::auth::LoginRequest;
 
 use crate::admin::api::client::{Client, parse_urls};
 use crate::admin::api::session::{self, Session, address};
@@ -41,8 +40,7 @@ pub struct LogoutArguments {
 pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
     arguments.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
     let client = Client::anonymous(&arguments.coordinator)?;
-    let (username, password) = read_credentials(arguments.user.as_deref())?;
-    let request = LoginRequest { username, password };
+    let request = read_credentials(arguments.user.as_deref())?;
     let response = client.log_in(&request).await?;
     let screen = Screen::new(Output::Text);
     if arguments.print {

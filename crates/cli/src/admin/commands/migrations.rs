@@ -100,7 +100,8 @@ pub(crate) async fn migrations(
 
 /// Returns `4 -> 6` for a resize, and otherwise the purpose of the migration.
 pub(crate) fn describe_change(row: &MigrationResponse) -> String {
-    let (from, to) = (row.from_shard_count, row.to_shard_count);
+    let from = row.from_shard_count;
+    let to = row.to_shard_count;
     row.kind.label(to).unwrap_or_else(|| format!("{from} -> {to}"))
 }
 
@@ -119,9 +120,12 @@ pub(crate) async fn fetch_warnings(
 ) -> Vec<String> {
     let mut lines = Vec::new();
     for row in rows.into_iter().filter(|row| !row.state.is_terminal() && !row.drain.is_empty()) {
-        let (stream, name) = (&row.stream_prefix, &row.consumer_group);
+        let stream = &row.stream_prefix;
+        let name = &row.consumer_group;
         if let Ok(group) = client.fetch::<GroupResponse>(&monitoring_path(stream, name, &[])).await {
-            lines.extend(group.warnings.iter().map(|it| escaped(&format!("warning: {stream}/{name}: {it}"))));
+            for warning in &group.warnings {
+                lines.push(escaped(&format!("warning: {stream}/{name}: {warning}")));
+            }
         }
     }
     lines
@@ -138,9 +142,9 @@ pub(crate) async fn fetch_related(client: &Client, rows: &[MigrationResponse]) -
         let others: BTreeSet<&str> = others.map(|(_, wait)| wait.consumer_group.as_str()).collect();
         for group in others {
             let path = monitoring_path(&row.stream_prefix, group, &["migrations"]);
-            let list: Option<MigrationsResponse> = client.fetch(&path).await.ok();
-            let same = list.into_iter().flat_map(|list| list.migrations);
-            found.extend(same.filter(|other| other.resharding_id == row.resharding_id));
+            let Ok(list) = client.fetch::<MigrationsResponse>(&path).await else { continue };
+            found
+                .extend(list.migrations.into_iter().filter(|other| other.resharding_id == row.resharding_id));
         }
     }
     found
@@ -155,36 +159,53 @@ pub(crate) fn describe_blockers(
     related: &[MigrationResponse],
     now: Timestamp,
 ) -> Vec<String> {
-    let running = || rows.iter().filter(|row| !row.state.is_terminal());
+    let running: Vec<&MigrationResponse> = rows.iter().filter(|row| !row.state.is_terminal()).collect();
     let mut lines = Vec::new();
-    for row in running().filter(|row| !row.waits_for.is_empty()) {
-        let (id, group) = (&row.resharding_id, &row.consumer_group);
-        lines.push(format!("{id} of group {group} is waiting: {}", describe_migration_wait(row, now)));
+    for row in running.iter().filter(|row| !row.waits_for.is_empty()) {
+        let reason = describe_migration_wait(row, now);
+        lines.push(format!("{} of group {} is waiting: {reason}", row.resharding_id, row.consumer_group));
     }
     lines.extend(Blockers::of(rows.iter().chain(related)).lines(now));
-    let (mut reported, mut unreleased) = (BTreeSet::new(), BTreeMap::<&str, ShardKeys<'_>>::new());
-    let mut drains = DrainSummary::default();
-    for row in running() {
+    lines.extend(describe_unreleased_shards(&running));
+    lines.extend(summarise_backlogs(&running).lines(now));
+    lines.iter().map(|line| escaped(line)).collect()
+}
+
+/// Returns a line for each member that still owns shards that are fully drained.
+fn describe_unreleased_shards(running: &[&MigrationResponse]) -> Vec<String> {
+    let mut by_owner = BTreeMap::<&str, ShardKeys<'_>>::new();
+    for row in running {
         for shard in row.drain.iter().filter(|shard| awaits_release(row, shard)) {
-            unreleased.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
+            by_owner.entry(shard.owner.as_deref().unwrap_or_default()).or_default().insert(shard);
         }
+    }
+    let mut lines = Vec::new();
+    for (owner, keys) in by_owner {
+        let are = keys.verb("is", "are");
+        let them = keys.verb("it", "them");
+        lines.push(format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named()));
+    }
+    lines
+}
+
+/// Collects each consumer group's backlog on each removed shard once.
+fn summarise_backlogs<'r>(running: &[&'r MigrationResponse]) -> DrainSummary<'r> {
+    let mut summary = DrainSummary::default();
+    let mut reported = BTreeSet::new();
+    // A group's own row goes first, because only that row names the member that reads the shard.
+    for row in running {
         for (shard, wait) in waits(row).filter(|(_, wait)| wait.consumer_group == row.consumer_group) {
             if reported.insert((shard.shard_index, &wait.consumer_group)) {
-                drains.add(shard, wait, format!(", {},", describe_reader(shard)));
+                summary.add(shard, wait, format!(", {},", describe_reader(shard)));
             }
         }
     }
-    for (shard, wait) in running().flat_map(waits) {
+    for (shard, wait) in running.iter().flat_map(|row| waits(row)) {
         if reported.insert((shard.shard_index, &wait.consumer_group)) {
-            drains.add(shard, wait, String::new());
+            summary.add(shard, wait, String::new());
         }
     }
-    lines.extend(unreleased.iter().map(|(owner, keys)| {
-        let (are, them) = (keys.verb("is", "are"), keys.verb("it", "them"));
-        format!("  {} {are} empty, but {owner:?} has not released {them}", keys.named())
-    }));
-    lines.extend(drains.lines(now));
-    lines.iter().map(|line| escaped(line)).collect()
+    summary
 }
 
 /// Obstacles to a migration that the coordinator cannot resolve itself.
@@ -227,12 +248,9 @@ impl<'r> Blockers<'r> {
                     // A paused shard has no owner even if its group has members.
                     blockers.paused.entry((row.stream_prefix.as_str(), group)).or_default().insert(shard);
                 } else if has_no_consumer && group == row.consumer_group {
-                    blockers
-                        .without_consumers
-                        .entry(group)
-                        .or_insert((row, ShardKeys::default()))
-                        .1
-                        .insert(shard);
+                    let (_, keys) =
+                        blockers.without_consumers.entry(group).or_insert((row, ShardKeys::default()));
+                    keys.insert(shard);
                 } else if let Some((owner, since)) = stalled_reader(row, shard, wait) {
                     let stream = row.stream_prefix.as_str();
                     let stalled = blockers.stalled.entry((group, owner)).or_insert_with(|| Stalled {
@@ -308,7 +326,8 @@ impl<'r> Blockers<'r> {
             ));
         }
         if !self.wrong_type.is_empty() {
-            let (keys, have) = (&self.wrong_type, self.wrong_type.verb("has", "have"));
+            let keys = &self.wrong_type;
+            let have = self.wrong_type.verb("has", "have");
             lines.push(format!("  {keys} {have} the wrong type: move the data to another key"));
         }
         lines
@@ -317,23 +336,25 @@ impl<'r> Blockers<'r> {
 
 /// Describes each consumer group that would block a planned migration.
 pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
-    let message = |row: &UnreadGroup| {
-        let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
-        let at_least = at_least(row.records_is_at_least);
-        let (group, count) = (&row.consumer_group, pluralize(row.records, "message"));
-        let backlog = format!("{at_least}{count} left in {}", shards.describe());
-        match row.coordinated {
-            true => format!(
-                "the migration would stall: consumer group {group:?} has no consumers and {backlog}; \
-                 start a consumer, or delete the group and run XGROUP DESTROY on these shards"
-            ),
-            false => format!(
-                "the migration would wait for unmanaged consumer group {group:?} to read the \
-                 {backlog}; if it has no consumers, run XGROUP DESTROY on these shards"
-            ),
-        }
-    };
-    rows.iter().map(message).collect()
+    rows.iter().map(describe_predicted_blocker).collect()
+}
+
+fn describe_predicted_blocker(row: &UnreadGroup) -> String {
+    let group = &row.consumer_group;
+    let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
+    let messages = pluralize(row.records, "message");
+    let backlog = format!("{}{messages} left in {}", at_least(row.records_is_at_least), shards.describe());
+    if row.coordinated {
+        format!(
+            "the migration would stall: consumer group {group:?} has no consumers and {backlog}; \
+             start a consumer, or delete the group and run XGROUP DESTROY on these shards"
+        )
+    } else {
+        format!(
+            "the migration would wait for unmanaged consumer group {group:?} to read the \
+             {backlog}; if it has no consumers, run XGROUP DESTROY on these shards"
+        )
+    }
 }
 
 /// Returns whether a shard is fully drained but not yet released by its owner.
@@ -348,10 +369,13 @@ fn stalled_reader<'r>(
     wait: &DrainWait,
 ) -> Option<(&'r str, Timestamp)> {
     // A handoff is not a stall, and `owner` only applies to the row's own group.
-    let reader = shard.owner.as_deref().filter(|_| shard.next_owner.is_none())?;
-    wait.stalled_since.filter(|_| wait.consumer_group == row.consumer_group).map(|since| (reader, since))
+    if shard.next_owner.is_some() || wait.consumer_group != row.consumer_group {
+        return None;
+    }
+    shard.owner.as_deref().zip(wait.stalled_since)
 }
 
+/// Returns each removed shard that is not empty, once for every consumer group that it waits for.
 fn waits(row: &MigrationResponse) -> impl Iterator<Item = (&DrainRow, &DrainWait)> {
     let backlog = row.drain.iter().filter(|shard| !shard.empty);
     backlog.flat_map(|shard| shard.waits_for.iter().map(move |wait| (shard, wait)))

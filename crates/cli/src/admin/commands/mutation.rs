@@ -39,9 +39,11 @@ impl Mutation<'_> {
         if !change.dry_run && change.needs_confirmation() {
             self.body["dryRun"] = true.into();
             let plan = describe(client.mutate(self.method.clone(), self.path, &self.body).await?.value);
-            let rejection =
-                plan.rejection.map(|rejection| format!("- {WOULD_BE_REJECTED}: {}", rejection.message));
-            confirm(&Vec::from_iter(plan.lines.into_iter().chain(rejection)).join(" "))?;
+            let mut summary = plan.lines.join(" ");
+            if let Some(rejection) = plan.rejection {
+                summary.push_str(&format!(" - {WOULD_BE_REJECTED}: {}", rejection.message));
+            }
+            confirm(&summary)?;
         }
         self.body["dryRun"] = change.dry_run.into();
         let response = client.mutate(self.method, self.path, &self.body).await?;

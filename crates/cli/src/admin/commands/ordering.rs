@@ -44,24 +44,30 @@ pub(crate) async fn skip_wait(
     let path = ["streams", stream, "groups", group, "skip-wait"];
     let mut epoch = *epoch;
     if epoch.is_none() && !change.dry_run {
-        // A dry run finds the epoch without the permission to read.
+        // Name the epoch in the request, so that it cannot skip a later resize than the one that the
+        // user confirms. A dry run finds the epoch without the permission to read.
         let body =
             json!({"reason": reason, "requestedBy": change.requested_by(client.user())?, "dryRun": true});
         let plan: SkipWaitResponse = client.mutate(Method::POST, &path, &body).await?.value;
         epoch = Some(plan.epoch);
     }
-    let describe = |response: SkipWaitResponse| {
-        let (verb, epoch) = (if response.dry_run { "would give" } else { "gave" }, response.epoch);
-        let mut lines =
-            vec![format!("group {stream}/{group} {verb} up key order for the resize with epoch {epoch}")];
-        let skipped = describe_shards(&response.skipped).into_iter();
-        lines.extend(skipped.map(|shards| format!("- newer messages can overtake {shards}")));
-        lines.extend(response.has_later_resize.then(|| "- it may still wait for a later resize".to_owned()));
-        Outcome { lines, rejection: None }
-    };
     let mutation =
         Mutation { method: Method::POST, path: &path, body: json!({"reason": reason, "epoch": epoch}) };
-    mutation.run(client, screen, change, describe).await
+    mutation.run(client, screen, change, |response| describe_skip(&arguments.group, &response)).await
+}
+
+fn describe_skip(GroupArguments { stream, group }: &GroupArguments, response: &SkipWaitResponse) -> Outcome {
+    let verb = if response.dry_run { "would give" } else { "gave" };
+    let epoch = response.epoch;
+    let mut lines =
+        vec![format!("group {stream}/{group} {verb} up key order for the resize with epoch {epoch}")];
+    for shards in describe_shards(&response.skipped) {
+        lines.push(format!("- newer messages can overtake {shards}"));
+    }
+    if response.has_later_resize {
+        lines.push("- it may still wait for a later resize".to_owned());
+    }
+    Outcome { lines, rejection: None }
 }
 
 /// Describes the shards that a group must finish after a resize to keep key order.
@@ -75,23 +81,46 @@ pub(super) fn describe_key_order_wait(
     shards.iter().map(|shards| format!("to keep key order, newer messages wait for {shards}")).collect()
 }
 
+/// The older messages that are left in some shards.
+#[derive(Default)]
+struct Remaining {
+    shards: ShardSet,
+    messages: u64,
+    is_estimate: bool,
+}
+
+/// Who is expected to finish a shard's older messages.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Reader<'a> {
+    NoOwner,
+    Member(&'a str),
+    Paused,
+}
+
 /// Returns a phrase per owner, such as `shards 0-1 of member "m1" (20 messages left)`.
 fn describe_shards<'s>(shards: impl IntoIterator<Item = &'s BlockingShard>) -> Vec<String> {
-    let mut by_owner: BTreeMap<_, (ShardSet, u64, bool)> = BTreeMap::new();
-    for row in shards {
-        let (shards, remaining, is_estimate) = by_owner.entry((row.paused, row.owner.as_ref())).or_default();
-        shards.insert(row.shard_index);
-        *remaining = remaining.saturating_add(row.remaining);
-        *is_estimate |= row.remaining_is_estimate;
-    }
-    let phrases = by_owner.into_iter().map(|((paused, owner), (shards, remaining, is_estimate))| {
-        let (owner, note) = match owner {
-            _ if paused => (String::new(), "paused, "),
-            Some(id) => (format!(" of member {id:?}"), ""),
-            None => (String::new(), "no owner, "),
+    let mut by_reader: BTreeMap<Reader<'_>, Remaining> = BTreeMap::new();
+    for shard in shards {
+        let reader = match &shard.owner {
+            _ if shard.paused => Reader::Paused,
+            Some(member_id) => Reader::Member(member_id),
+            None => Reader::NoOwner,
         };
-        let about = if is_estimate { "about " } else { "" };
-        format!("{}{owner} ({note}{about}{} left)", shards.describe(), pluralize(remaining, "message"))
-    });
-    phrases.collect()
+        let remaining = by_reader.entry(reader).or_default();
+        remaining.shards.insert(shard.shard_index);
+        remaining.messages = remaining.messages.saturating_add(shard.remaining);
+        remaining.is_estimate |= shard.remaining_is_estimate;
+    }
+    by_reader.iter().map(|(reader, remaining)| describe_remaining(reader, remaining)).collect()
+}
+
+fn describe_remaining(reader: &Reader<'_>, remaining: &Remaining) -> String {
+    let shards = remaining.shards.describe();
+    let about = if remaining.is_estimate { "about " } else { "" };
+    let left = format!("{about}{} left", pluralize(remaining.messages, "message"));
+    match reader {
+        Reader::NoOwner => format!("{shards} (no owner, {left})"),
+        Reader::Member(member_id) => format!("{shards} of member {member_id:?} ({left})"),
+        Reader::Paused => format!("{shards} (paused, {left})"),
+    }
 }

@@ -4,11 +4,9 @@ use std::fmt;
 
 use clap::Args;
 use rsc_protocol::admin::{GroupResponse, GroupState};
-use rsc_protocol::diagnostics::{
-    Assignments, MemberRow, Members, Reason, ReasonRow, ShardRow, ShardState, Termination,
-};
+use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ShardRow, ShardState, Termination};
 use rsc_protocol::lag::FlowStatus;
-use rsc_protocol::resharding::MigrationsResponse;
+use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ErrorCode, MetadataVersion, ShardSet, Timestamp};
 
 use super::controls::format_millis;
@@ -46,18 +44,21 @@ pub(crate) fn has_metadata(group: &GroupResponse) -> bool {
 }
 
 /// Names the group's state, and says whether it is paused or seeking.
-fn describe_state(GroupResponse { controls, .. }: &GroupResponse, state: GroupState) -> String {
-    let note = match controls.pauses.as_slice() {
-        _ if controls.seek.is_some() => " (seeking)",
-        [] => "",
-        pauses if pauses.iter().any(|pause| pause.shards.is_none() && pause.resumed.is_empty()) => {
-            " (paused)"
-        }
-        _ => " (partly paused)",
+fn describe_state(group: &GroupResponse, state: GroupState) -> String {
+    let pauses = &group.controls.pauses;
+    let note = if group.controls.seek.is_some() {
+        " (seeking)"
+    } else if pauses.iter().any(|pause| pause.shards.is_none() && pause.resumed.is_empty()) {
+        " (paused)"
+    } else if !pauses.is_empty() {
+        " (partly paused)"
+    } else {
+        ""
     };
     wire_name(state) + note
 }
 
+/// Returns the value of the HEALTHY column.
 fn health(group: &GroupResponse) -> &'static str {
     match group.flow.as_ref().map(|flow| flow.status) {
         _ if !group.healthy => "no",
@@ -91,7 +92,7 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
             lag,
-            group.active_migration.as_ref().map_or_else(|| plain(NONE), |_| state("running")),
+            if group.active_migration.is_some() { state("running") } else { plain(NONE) },
             state(health(group)),
         ]);
     }
@@ -108,7 +109,10 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
         print_problems(screen, flow, true)?;
     }
     for GroupResponse { stream_prefix, consumer_group, warnings, .. } in &list.groups {
-        print_warnings(screen, warnings.iter().map(|it| format!("{stream_prefix}/{consumer_group}: {it}")))?;
+        print_warnings(
+            screen,
+            warnings.iter().map(|warning| format!("{stream_prefix}/{consumer_group}: {warning}")),
+        )?;
     }
     for key in &list.missing {
         screen.print(&escaped(&format!("{key} is indexed but its metadata is missing: run rsc doctor")))?;
@@ -117,7 +121,8 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
 }
 
 pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
-    let (stream, name) = (key.stream.as_str(), key.group.as_str());
+    let stream = key.stream.as_str();
+    let name = key.group.as_str();
     let response = client.get(&monitoring_path(stream, name, &[]), &[]).await?;
     if screen.is_json() {
         return screen.json(&response.text);
@@ -125,76 +130,107 @@ pub(crate) async fn group(client: &Client, screen: &Screen, key: &GroupArguments
     let group: GroupResponse = response.value;
     let assignments: Assignments = client.fetch(&monitoring_path(stream, name, &["assignments"])).await?;
     let members: Members = client.fetch(&monitoring_path(stream, name, &["members"])).await?;
-    let flow = group.flow.as_deref();
-    let [undelivered, pending, length, oldest] = backlog_fields(flow.and_then(|flow| flow.total));
     let migrations: MigrationsResponse =
         client.fetch(&monitoring_path(stream, name, &["migrations"])).await?;
-    let live = members.live().count();
-    let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
-    let title = escaped(&format!("{stream}/{name}"));
+    let active_id = migrations.active_resharding_id.as_ref();
+    let running = migrations.migrations.iter().find(|row| Some(&row.resharding_id) == active_id);
+
+    print_group_table(screen, &group, &assignments, &members, running)?;
+    print_group_notes(screen, &group, &assignments, running)?;
+    screen.print("")?;
+    member_table(screen, &members)
+}
+
+/// Prints one row for each fact about a group. `running` is the migration of an unfinished resize.
+fn print_group_table(
+    screen: &Screen,
+    group: &GroupResponse,
+    assignments: &Assignments,
+    members: &Members,
+    running: Option<&MigrationResponse>,
+) -> CommandResult {
+    let title = escaped(&format!("{}/{}", group.stream_prefix, group.consumer_group));
     let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
-    table.row([plain("state"), state(&describe_state(&group, assignments.state))]);
-    table.row([plain("healthy"), state(health(&group))]);
-    let total = assignments.shards.len();
-    let shards = match total == assignments.shard_count as usize {
-        true => format!("{total}, {owned} of them owned"),
-        false => {
-            format!("{} for producers, {total} for consumers, {owned} of them owned", assignments.shard_count)
-        }
-    };
-    table.row([plain("shards"), plain(shards)]);
+    table.row([plain("state"), state(&describe_state(group, assignments.state))]);
+    table.row([plain("healthy"), state(health(group))]);
+    table.row([plain("shards"), plain(describe_shard_counts(assignments))]);
     table.row([plain("mode"), plain(mode(group.ordered))]);
+
+    let live = members.live().count();
     table.row([plain("members"), plain(format!("{live} live, {} terminated", members.members.len() - live))]);
-    let own = &group.controls;
-    for (name, millis) in
-        [("lease", own.member_lease_ttl_ms), ("rebalance timeout", own.rebalance_timeout_ms)]
-    {
-        if let Some(millis) = millis {
-            table.row([plain(name), plain(format_millis(millis))]);
-        }
+    if let Some(millis) = group.controls.member_lease_ttl_ms {
+        table.row([plain("lease"), plain(format_millis(millis))]);
+    }
+    if let Some(millis) = group.controls.rebalance_timeout_ms {
+        table.row([plain("rebalance timeout"), plain(format_millis(millis))]);
     }
     table.row([plain("group epoch"), plain(group.group_epoch)]);
     table.row([plain("assignment epoch"), plain(group.assignment_epoch)]);
     table.row([plain("metadata version"), plain(group.metadata_version)]);
+
+    let flow = group.flow.as_deref();
+    let [undelivered, pending, length, oldest] = backlog_fields(flow.and_then(|flow| flow.total));
     table.row([plain("undelivered"), undelivered]);
     table.row([plain("pending"), pending]);
     table.row([plain("length"), length]);
     table.row([plain("oldest unacked"), oldest]);
     table.row([plain("sampled"), flow.map_or_else(|| plain(UNKNOWN), sample_age)]);
-    let running = migrations
-        .migrations
-        .iter()
-        .find(|row| Some(&row.resharding_id) == migrations.active_resharding_id.as_ref());
+
     let migration = running.map(|row| {
-        let state = migration_state(row.state);
-        format!("{}: {}, {state}", row.resharding_id, describe_change(row))
+        format!("{}: {}, {}", row.resharding_id, describe_change(row), migration_state(row.state))
     });
     table.row([plain("migration"), or_none(migration)]);
     table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
-    table.print()?;
-    flow.map_or(Ok(()), |flow| print_problems(screen, flow, false))?;
-    // A BLOCKED reason repeats `group.message`, which is printed below.
-    let is_distinct = |row: &&ReasonRow| row.reason != Reason::Blocked || group.message.is_none();
-    for row in assignments.reasons.iter().filter(is_distinct) {
+    table.print()
+}
+
+/// During a resize to fewer shards, consumers still read shards that producers no longer use.
+fn describe_shard_counts(assignments: &Assignments) -> String {
+    let for_producers = assignments.shard_count as usize;
+    let for_consumers = assignments.shards.len();
+    let owned = assignments.shards.iter().filter(|shard| shard.state == ShardState::Owned).count();
+    if for_producers == for_consumers {
+        format!("{for_consumers}, {owned} of them owned")
+    } else {
+        format!("{for_producers} for producers, {for_consumers} for consumers, {owned} of them owned")
+    }
+}
+
+/// Prints a group's problems and what it is waiting for.
+fn print_group_notes(
+    screen: &Screen,
+    group: &GroupResponse,
+    assignments: &Assignments,
+    running: Option<&MigrationResponse>,
+) -> CommandResult {
+    if let Some(flow) = &group.flow {
+        print_problems(screen, flow, false)?;
+    }
+    for row in &assignments.reasons {
+        // This reason repeats `group.message`, which is printed below.
+        if row.reason == Reason::Blocked && group.message.is_some() {
+            continue;
+        }
         let kind = if row.reason.is_warning() { "warning" } else { "waiting" };
         let hint = row.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default();
         screen.print(&escaped(&format!("{kind}: {}{hint}", row.message)))?;
     }
-    if let Some(flow) = flow.filter(|flow| !flow.waiting_for.is_empty()) {
+    if let Some(flow) = &group.flow
+        && !flow.waiting_for.is_empty()
+    {
         let shards = flow.waiting_for.describe();
         screen.print(&format!(
             "waiting: to keep key order, newer messages wait for {shards}; see rsc explain"
         ))?;
     }
-    if let Some(message) = &group.message {
-        screen.print(&escaped(&format!("unhealthy: {message}")))?;
-    }
-    if let Some(running) = running.filter(|row| !row.waits_for.is_empty()) {
+    print_blocked(screen, group.message.as_deref())?;
+    if let Some(running) = running
+        && !running.waits_for.is_empty()
+    {
         let reason = describe_migration_wait(running, assignments.read_at);
         screen.print(&escaped(&format!("migration is waiting: {reason}")))?;
     }
-    screen.print("")?;
-    member_table(screen, &members)
+    Ok(())
 }
 
 pub(crate) async fn members(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {
@@ -260,7 +296,8 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
     }
     table.print()?;
     for member in members.live().filter(|member| member.idle) {
-        let (id, shards) = (&member.member_id, member.unread_shards.describe());
+        let id = &member.member_id;
+        let shards = member.unread_shards.describe();
         print_warnings(screen, [format!("member {id:?} has not started reading {shards}: see rsc explain")])?;
     }
     let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);
@@ -279,10 +316,13 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
         return screen.json(&response.text);
     }
     let assignments: Assignments = response.value;
-    let (group, epoch) = (assignments.group_epoch, assignments.assignment_epoch);
     let now = assignments.read_at;
-    screen
-        .print(&format!("{}, group epoch {group}, assignment epoch {epoch}", wire_name(assignments.state)))?;
+    screen.print(&format!(
+        "{}, group epoch {}, assignment epoch {}",
+        wire_name(assignments.state),
+        assignments.group_epoch,
+        assignments.assignment_epoch
+    ))?;
     let names = ["SHARD", "TARGET", "OWNER", "STATE", "WAITS FOR", "IN FLIGHT", "TIME LEFT"];
     let mut table = TableBuilder::new(screen, &names)
         .abbreviated(&["TARGET", "OWNER"])
@@ -313,6 +353,7 @@ pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArg
     Ok(())
 }
 
+/// Returns the value of the WAITS FOR column, or `None` if the shard is not waiting.
 fn waits_for(shard: &ShardRow) -> Option<String> {
     Some(match shard.reason? {
         Reason::NoMember => "a member".to_owned(),
@@ -333,9 +374,10 @@ pub(crate) fn find_member<'a>(
     id: &str,
 ) -> CommandResult<&'a MemberRow> {
     members.members.iter().find(|member| member.member_id == id).ok_or_else(|| {
-        let (stream, group) = (&members.stream_prefix, &members.consumer_group);
-        let (see, warnings) =
-            (shell_command("members", &[stream, group], ""), warning_suffix(assignments, id));
+        let stream = &members.stream_prefix;
+        let group = &members.consumer_group;
+        let see = shell_command("members", &[stream, group], "");
+        let warnings = warning_suffix(assignments, id);
         let message = format!("group {stream}/{group} has no member {id:?}: see {see}{warnings}");
         api_error(ErrorCode::NotFound, &escaped(&message))
     })

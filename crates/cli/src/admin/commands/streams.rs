@@ -69,13 +69,7 @@ pub struct DeleteStreamArguments {
 }
 
 pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArguments) -> CommandResult {
-    let mut list = StreamList { streams: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = list.next {
-        let query = [("limit", "1000".to_owned()), ("after", after)];
-        let page: StreamList = client.get(&["monitoring", "streams"], &query).await?.value;
-        list.streams.extend(page.streams);
-        list.next = page.next;
-    }
+    let list = fetch_all_streams(client).await?;
     if screen.is_json() {
         return screen.json(&json!(list).to_string());
     }
@@ -95,6 +89,20 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
         ]);
     }
     table.print()
+}
+
+async fn fetch_all_streams(client: &Client) -> CommandResult<StreamList> {
+    let mut streams = Vec::new();
+    let mut after = String::new();
+    loop {
+        let query = [("limit", "1000".to_owned()), ("after", after)];
+        let page: StreamList = client.get(&["monitoring", "streams"], &query).await?.value;
+        streams.extend(page.streams);
+        match page.next {
+            Some(next) => after = next,
+            None => return Ok(StreamList { streams, next: None }),
+        }
+    }
 }
 
 pub(crate) async fn retention(
@@ -127,19 +135,19 @@ fn describe_retention(stream: &str, response: &RetentionResponse) -> Outcome {
             pluralize(response.trimmable, "message")
         ),
     }];
-    lines.extend(response.held_by.iter().map(|holder| {
+    for holder in &response.held_by {
         let shards: ShardSet = holder.shards.iter().map(|shard| shard.shard_index).collect();
-        let cause = match holder.reason.as_str() {
-            "PENDING" => "it has not acknowledged",
-            "GROUP_MISSING" => "its Redis consumer group is missing and would start at",
-            _ => "it has not read",
+        let id = holder.oldest_id;
+        let cause = match (holder.seek_to, holder.reason.as_str()) {
+            (Some(position), _) => format!("it is seeking to {position}"),
+            (None, "PENDING") => format!("it has not acknowledged message {id}"),
+            (None, "GROUP_MISSING") => {
+                format!("its Redis consumer group is missing and would start at message {id}")
+            }
+            (None, _) => format!("it has not read message {id}"),
         };
-        let (group, id) = (&holder.consumer_group, holder.oldest_id);
-        let cause = holder
-            .seek_to
-            .map_or_else(|| format!("{cause} message {id}"), |to| format!("it is seeking to {to}"));
-        format!("- group {group:?} holds back {}: {cause}", shards.describe())
-    }));
+        lines.push(format!("- group {:?} holds back {}: {cause}", holder.consumer_group, shards.describe()));
+    }
     Outcome { lines, rejection: None }
 }
 
@@ -164,10 +172,12 @@ pub(crate) async fn delete(
 fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
     let messages =
         format!("{} in {}", pluralize(response.messages, "message"), pluralize(response.shard_keys, "shard"));
-    let data = match response.delete_data {
-        true => format!("including {messages} and {}", pluralize(response.dead_letters, "dead letter")),
-        false if response.shard_keys == 0 => "keeping any messages and read positions".to_owned(),
-        false => format!("keeping {messages} and the read positions"),
+    let data = if response.delete_data {
+        format!("including {messages} and {}", pluralize(response.dead_letters, "dead letter"))
+    } else if response.shard_keys == 0 {
+        "keeping any messages and read positions".to_owned()
+    } else {
+        format!("keeping {messages} and the read positions")
     };
     let mut lines = vec![format!(
         "stream {stream} {} deleted with {} and {}, {data}",
@@ -175,12 +185,12 @@ fn describe_deletion(stream: &str, response: DeleteStreamResponse) -> Outcome {
         pluralize(response.consumer_groups.len() as u64, "group"),
         pluralize(response.live_members, "live member"),
     )];
-    lines.extend(response.unread.iter().map(|it| {
-        let bound = at_least(it.undelivered_is_at_least);
-        format!(
+    for group in &response.unread {
+        let bound = at_least(group.undelivered_is_at_least);
+        lines.push(format!(
             "- group {:?}: {bound}{} undelivered, {} pending",
-            it.consumer_group, it.undelivered, it.pending
-        )
-    }));
+            group.consumer_group, group.undelivered, group.pending
+        ));
+    }
     Outcome { lines, rejection: response.rejection }
 }

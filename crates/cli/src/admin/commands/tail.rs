@@ -59,17 +59,19 @@ pub struct TailArguments {
     pub(crate) common: CommonArguments,
 }
 
+/// Converts `--since` to the first ID to print.
 fn parse_start(text: &str) -> Result<EntryId, &'static str> {
-    let milliseconds = match (text.parse(), parse_millis(text)) {
+    let milliseconds = match text.parse() {
+        // As an age, 0 would mean now. In Redis it is the first ID.
         _ if text == "0" => 0,
-        (Ok(Position::Earliest), _) => 0,
-        (Ok(Position::Id(id)), _) => return Ok(id),
-        (Ok(Position::Time(time)), _) => u64::try_from(time.as_millis()).unwrap_or(0),
-        (_, Ok(age)) => local_time().as_millis().unsigned_abs().saturating_sub(age),
+        Ok(Position::Earliest) => 0,
+        Ok(Position::Id(id)) => return Ok(id),
+        Ok(Position::Time(time)) => u64::try_from(time.as_millis()).unwrap_or(0),
         _ => {
-            return Err(
-                "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",
-            );
+            let age_ms = parse_millis(text).map_err(
+                |_| "expected an age such as 10m, a time such as 2026-01-31T12:00:00Z, an ID or earliest",
+            )?;
+            local_time().as_millis().unsigned_abs().saturating_sub(age_ms)
         }
     };
     Ok(EntryId { milliseconds, sequence: 0 })
@@ -93,9 +95,10 @@ pub(crate) async fn tail(client: &Client, screen: &Screen, arguments: &TailArgum
             return Err(error);
         }
         tail.group = None;
-        if !std::mem::replace(&mut is_failing, true) {
+        if !is_failing {
             log_writer::print_line(&escaped(&format!("warning: {error}; retrying")));
         }
+        is_failing = true;
     }
 }
 
@@ -109,35 +112,42 @@ struct Tail<'a> {
     cursors: BTreeMap<u32, EntryId>,
 }
 
-/// The `from` and `to` to read, by shard.
-type Ranges = BTreeMap<u32, (String, String)>;
+/// Bounds in the syntax of `XRANGE`, where a leading `(` excludes the ID.
+#[derive(Clone)]
+struct IdRange {
+    from: String,
+    to: String,
+}
+
+/// The range to read, by shard.
+type Ranges = BTreeMap<u32, IdRange>;
 
 /// The unprinted part of a shard.
 struct Reader {
     shard: u32,
     order: RecordOrder,
     buffer: VecDeque<Message>,
-    /// The `from` and `to` of the next page.
-    rest: Option<(String, String)>,
+    /// The range that has not been fetched yet, if any.
+    rest: Option<IdRange>,
     /// The `limit` of the next page.
     limit: usize,
 }
 
 impl Reader {
-    fn new(shard: u32, order: RecordOrder, range: (String, String), wanted: usize) -> Self {
+    fn new(shard: u32, order: RecordOrder, range: IdRange, wanted: usize) -> Self {
         Reader { shard, order, buffer: VecDeque::new(), rest: Some(range), limit: wanted.min(PAGE_SIZE) }
     }
 
     /// Continues `range` at the bound `next`.
-    fn resume_at(&mut self, next: String, (from, to): (String, String)) {
+    fn resume_at(&mut self, next: String, range: IdRange) {
         self.rest = Some(match self.order {
-            RecordOrder::Asc => (next, to),
-            RecordOrder::Desc => (from, next),
+            RecordOrder::Asc => IdRange { from: next, ..range },
+            RecordOrder::Desc => IdRange { to: next, ..range },
         });
     }
 
     /// Buffers the first `required` messages of `page`, and further ones up to `max_bytes`.
-    fn store(&mut self, page: MessagesResponse, range: (String, String), required: usize, max_bytes: usize) {
+    fn store(&mut self, page: MessagesResponse, range: IdRange, required: usize, max_bytes: usize) {
         let mut bytes = 0;
         for (index, message) in page.messages.into_iter().enumerate() {
             let sizes = message.fields.iter().map(|(name, value)| name.0.len() + value.0.len());
@@ -186,7 +196,7 @@ impl Tail<'_> {
                 Some(cursor) => format!("({cursor}"),
                 None => self.arguments.since.unwrap_or_default().to_string(),
             };
-            ranges.insert(shard, (from, end.to_string()));
+            ranges.insert(shard, IdRange { from, to: end.to_string() });
         }
         if let Some(count) = last {
             ranges = self.newest_ranges(ranges, count).await?;
@@ -197,7 +207,8 @@ impl Tail<'_> {
             self.push(&mut merge, reader).await?;
         }
         for (shard, end) in ends {
-            self.cursors.entry(shard).and_modify(|cursor| *cursor = end.max(*cursor)).or_insert(end);
+            let cursor = self.cursors.entry(shard).or_insert(end);
+            *cursor = end.max(*cursor);
         }
         Ok(())
     }
@@ -212,8 +223,10 @@ impl Tail<'_> {
         for remaining in (0..count).rev() {
             let Some((message, reader)) = self.pop(&mut merge).await? else { break };
             let id = message.id.to_string();
-            let (from, _) = newest.entry(reader.shard).or_insert_with(|| (String::new(), id.clone()));
-            *from = id;
+            // Messages arrive newest first, so a shard's first one ends its range and each one extends it.
+            let range =
+                newest.entry(reader.shard).or_insert_with(|| IdRange { from: id.clone(), to: id.clone() });
+            range.from = id;
             if remaining > 0 {
                 self.push(&mut merge, reader).await?;
             }
@@ -237,7 +250,9 @@ impl Tail<'_> {
             Some(message) => Some(message.id),
             None => self.refill(&mut reader, 0, merge.bytes_per_shard).await?,
         };
-        merge.heads.extend(next.map(|id| ((id, reader.shard), reader)));
+        if let Some(id) = next {
+            merge.heads.insert((id, reader.shard), reader);
+        }
         Ok(())
     }
 
@@ -265,10 +280,11 @@ impl Tail<'_> {
         required: usize,
         max_bytes: usize,
     ) -> CommandResult<Option<EntryId>> {
-        let (shard, group) = (reader.shard.to_string(), self.group.as_deref().unwrap_or_default());
+        let shard = reader.shard.to_string();
+        let group = self.group.as_deref().unwrap_or_default();
         let path = monitoring_path(&self.arguments.stream, group, &["shards", &shard, "messages"]);
-        while let Some((from, to)) = reader.rest.take() {
-            let mut query = vec![("from", from.clone()), ("to", to.clone())];
+        while let Some(range) = reader.rest.take() {
+            let mut query = vec![("from", range.from.clone()), ("to", range.to.clone())];
             query.push(("order", wire_name(reader.order)));
             query.push(("limit", reader.limit.to_string()));
             query.extend(self.arguments.key.clone().map(|key| ("key", key)));
@@ -278,7 +294,7 @@ impl Tail<'_> {
                 response => response?.value,
             };
             let first = page.messages.first().map(|message| message.id);
-            reader.store(page, (from, to), required, max_bytes);
+            reader.store(page, range, required, max_bytes);
             if first.is_some() {
                 return Ok(first);
             }
@@ -288,7 +304,8 @@ impl Tail<'_> {
 
     fn print(&mut self, shard: u32, message: &Message) -> CommandResult {
         self.cursors.insert(shard, message.id);
-        let (id, key) = (message.id, shard_key(&self.arguments.stream, shard));
+        let id = message.id;
+        let key = shard_key(&self.arguments.stream, shard);
         let time = Timestamp::from_millis(i64::try_from(id.milliseconds).unwrap_or(i64::MAX));
         if self.screen.is_json() {
             let mut line = json!({"time": time, "streamKey": key, "shardIndex": shard, "id": id, "fields": message.fields});

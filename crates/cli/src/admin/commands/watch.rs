@@ -50,8 +50,9 @@ pub struct WatchArguments {
 struct Cursor {
     /// Sent as `Last-Event-ID` when reconnecting.
     last: Option<String>,
-    /// Used to skip events that are replayed after a reconnect.
+    /// The last ID by stream and group, for skipping events that are replayed after a reconnect.
     last_per_group: HashMap<(String, String), EntryId>,
+    /// The number of events printed.
     count: u64,
 }
 
@@ -60,11 +61,11 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
     query.extend(arguments.stream.clone().map(|stream| ("stream", stream)));
     query.extend(arguments.group.clone().map(|group| ("group", group)));
     let mut cursor = Cursor { last: arguments.after.clone(), last_per_group: HashMap::new(), count: 0 };
-    let mut at = 0;
+    let mut attempt = 0_usize;
     let mut has_connected = false;
     let mut unavailable = Vec::new();
     loop {
-        match client.subscribe(at, &query, cursor.last.as_deref()).await? {
+        match client.subscribe(attempt, &query, cursor.last.as_deref()).await? {
             Subscription::Open(connection) => {
                 let address = connection.address.clone();
                 unavailable.clear();
@@ -86,7 +87,7 @@ pub(crate) async fn watch(client: &Client, screen: &Screen, arguments: &WatchArg
             }
             Subscription::Unavailable(reason) => unavailable.push(reason),
         }
-        at = at.wrapping_add(1);
+        attempt = attempt.wrapping_add(1);
         if unavailable.len() >= client.count() {
             if !has_connected {
                 return Err(all_unavailable(&unavailable));
@@ -161,9 +162,10 @@ fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandRe
     let mut data: Value =
         serde_json::from_str(&event.data).unwrap_or_else(|_| json!({"unreadable": event.data}));
     let text = |name: &str| data[name].as_str().unwrap_or_default().to_owned();
-    let group = (text("streamPrefix"), text("consumerGroup"));
+    let stream = text("streamPrefix");
+    let group = text("consumerGroup");
     if let Ok(id) = event.id.parse::<EntryId>() {
-        let last = cursor.last_per_group.entry(group.clone()).or_insert(EntryId::MIN);
+        let last = cursor.last_per_group.entry((stream.clone(), group.clone())).or_insert(EntryId::MIN);
         if id <= *last {
             return Ok(());
         }
@@ -178,7 +180,7 @@ fn print_event(event: &Event, screen: &Screen, cursor: &mut Cursor) -> CommandRe
         return screen.json(&data.to_string());
     }
     let state = data["state"].as_str().map(|state| format!(" {state}")).unwrap_or_default();
-    let head = escaped(&format!("{} {}/{}{state}", time(&data, &event.id), group.0, group.1));
+    let head = escaped(&format!("{} {stream}/{group}{state}", time(&data, &event.id)));
     screen.print(&format!("{head}: {}", describe_entry(&data).join("; ")))
 }
 

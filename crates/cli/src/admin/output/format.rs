@@ -25,20 +25,23 @@ pub(crate) enum Tone {
 
 /// One field of a table.
 #[derive(Clone, Debug)]
-pub(crate) struct Field(pub(crate) String, pub(crate) Tone);
+pub(crate) struct Field {
+    pub(crate) text: String,
+    pub(crate) tone: Tone,
+}
 
 /// Creates a field from untrusted text.
 pub(crate) fn field(text: impl AsRef<str>) -> Field {
-    Field(escaped(text.as_ref()), Tone::Plain)
+    Field { text: escaped(text.as_ref()), tone: Tone::Plain }
 }
 
 /// Creates a field from a trusted value, without escaping.
 pub(crate) fn plain(value: impl ToString) -> Field {
-    Field(value.to_string(), Tone::Plain)
+    Field { text: value.to_string(), tone: Tone::Plain }
 }
 
 pub(crate) fn unknown() -> Field {
-    Field(UNKNOWN.to_owned(), Tone::Dim)
+    Field { text: UNKNOWN.to_owned(), tone: Tone::Dim }
 }
 
 pub(crate) fn or_unknown(value: Option<impl ToString>) -> Field {
@@ -46,7 +49,7 @@ pub(crate) fn or_unknown(value: Option<impl ToString>) -> Field {
 }
 
 pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
-    value.map_or(Field(NONE.to_owned(), Tone::Dim), field)
+    value.map_or(Field { text: NONE.to_owned(), tone: Tone::Dim }, field)
 }
 
 /// Creates a field for a state name, coloured by severity.
@@ -58,7 +61,7 @@ pub(crate) fn state(text: &str) -> Field {
         "DEGRADED" | "degraded" | "STALE" | "stale" => Tone::Bad,
         _ => Tone::Waiting,
     };
-    Field(escaped(text), tone)
+    Field { text: escaped(text), tone }
 }
 
 /// Returns the name of an enum variant as it appears in JSON.
@@ -74,7 +77,7 @@ pub(crate) fn migration_state(state: MigrationState) -> &'static str {
     if state == MigrationState::Deprecated { "COMPLETED" } else { state.as_str() }
 }
 
-/// `0-3,7`; `-` for none.
+/// Formats shards as `0-3,7`, or as `-` if there are none.
 pub(crate) fn ranges(shards: &ShardSet) -> String {
     if shards.is_empty() { NONE.to_owned() } else { shards.to_string() }
 }
@@ -98,7 +101,8 @@ pub(super) fn pieces(text: &str) -> impl Iterator<Item = &str> {
 /// Wraps `text` at word boundaries, prefixing continuation lines with `indent`.
 pub(crate) fn wrapped(text: &str, width: usize, indent: &str) -> String {
     let mut lines = String::with_capacity(text.len());
-    let (mut used, mut has_word) = (0, false);
+    let mut used = 0;
+    let mut has_word = false;
     for piece in pieces(text) {
         if has_word && used + piece.trim_end().width() > width {
             lines.truncate(lines.trim_end_matches(' ').len());
@@ -145,8 +149,8 @@ mod tests {
 
     #[test]
     fn distinguishes_unknown_from_zero() {
-        assert_eq!(or_unknown(None::<u64>).0, "unknown");
-        assert_eq!(or_unknown(Some(0)).0, "0");
+        assert_eq!(or_unknown(None::<u64>).text, "unknown");
+        assert_eq!(or_unknown(Some(0)).text, "0");
     }
 
     #[test]

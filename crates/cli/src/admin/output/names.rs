@@ -14,33 +14,23 @@ pub(crate) struct ShortNames {
 }
 
 impl ShortNames {
+    /// Abbreviates those of `names` that are wider than `width`, all in the same way.
     pub(crate) fn new(names: &BTreeSet<&str>, width: usize) -> Self {
-        let long: BTreeSet<&str> = names.iter().copied().filter(|name| name.width() > width).collect();
+        let long: Vec<&str> = names.iter().copied().filter(|name| name.width() > width).collect();
         if long.is_empty() {
             return ShortNames::default();
         }
-        let elisions =
-            [width / 3, width / 2, 0, width.saturating_sub(1)].map(|head| Elision { head, skipped: 0 });
-        // If prefixes and suffixes are ambiguous, try the part that follows a common prefix.
-        let shared: BTreeSet<usize> =
-            long.iter().zip(long.iter().skip(1)).map(|(one, next)| common_prefix_len(one, next)).collect();
-        let inner = shared.into_iter().map(|shared| Elision { head: width / 4, skipped: shared });
-        let short = |elision: Elision| long.iter().map(move |name| (*name, elision.shortened(name, width)));
-        let keeps_distinct = |elision: &Elision| {
-            let fitting = names.iter().filter(|name| !long.contains(*name)).map(|name| (*name).to_owned());
-            fitting.chain(short(*elision).map(|(_, short)| short)).collect::<BTreeSet<_>>().len()
-                == names.len()
-        };
-        let elision = elisions.into_iter().chain(inner).find(keeps_distinct);
-        let numbered = |(name, number): (&&str, usize)| {
-            let number = format!("…{number}");
-            let head = take_width(name.chars(), width.saturating_sub(number.width()));
-            ((*name).to_owned(), String::from_iter(head) + &number)
-        };
-        let mut short: Vec<(String, String)> = match elision {
-            Some(elision) => short(elision).map(|(name, short)| (name.to_owned(), short)).collect(),
-            None => long.iter().zip(1..).map(numbered).collect(),
-        };
+        let elision = Elision::candidates(&long, width)
+            .into_iter()
+            .find(|elision| elision.keeps_distinct(names, width));
+        let mut short = Vec::new();
+        for (index, name) in long.into_iter().enumerate() {
+            let abbreviation = match elision {
+                Some(elision) => elision.shortened(name, width),
+                None => numbered(name, index + 1, width),
+            };
+            short.push((name.to_owned(), abbreviation));
+        }
         short.sort_by_key(|(name, _)| std::cmp::Reverse(name.len()));
         ShortNames { short, are_numbered: elision.is_none() }
     }
@@ -49,7 +39,7 @@ impl ShortNames {
         self.short.is_empty()
     }
 
-    /// Each name with its short form.
+    /// Returns each name with its abbreviation.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &(String, String)> {
         self.short.iter()
     }
@@ -73,6 +63,25 @@ struct Elision {
 }
 
 impl Elision {
+    /// Returns the ways to shorten the sorted names in `long`, most readable first.
+    fn candidates(long: &[&str], width: usize) -> Vec<Elision> {
+        let heads = [width / 3, width / 2, 0, width.saturating_sub(1)];
+        let mut candidates = Vec::from(heads.map(|head| Elision { head, skipped: 0 }));
+        // If prefixes and suffixes are ambiguous, try the part that follows a common prefix.
+        let prefix_lengths: BTreeSet<usize> =
+            long.windows(2).map(|pair| common_prefix_len(pair[0], pair[1])).collect();
+        candidates.extend(prefix_lengths.into_iter().map(|skipped| Elision { head: width / 4, skipped }));
+        candidates
+    }
+
+    /// Returns whether all `names` still differ after the long ones are shortened.
+    fn keeps_distinct(self, names: &BTreeSet<&str>, width: usize) -> bool {
+        let shown =
+            |name: &str| if name.width() > width { self.shortened(name, width) } else { name.to_owned() };
+        let distinct: BTreeSet<String> = names.iter().copied().map(shown).collect();
+        distinct.len() == names.len()
+    }
+
     fn shortened(self, name: &str, width: usize) -> String {
         let first = String::from_iter(take_width(name.chars(), self.head));
         if self.skipped <= first.chars().count() {
@@ -83,6 +92,13 @@ impl Elision {
         let middle = take_width(name.chars().skip(self.skipped), width.saturating_sub(self.head + 2));
         format!("{first}…{}…", String::from_iter(middle))
     }
+}
+
+/// Shortens a name to its start and a number, as in `applic…3`.
+fn numbered(name: &str, number: usize, width: usize) -> String {
+    let suffix = format!("…{number}");
+    let head = take_width(name.chars(), width.saturating_sub(suffix.width()));
+    String::from_iter(head) + &suffix
 }
 
 fn common_prefix_len(one: &str, other: &str) -> usize {

@@ -44,12 +44,13 @@ impl Screen {
     /// Prints `text` without wrapping.
     pub(crate) fn write(text: &str) -> CommandResult {
         let mut out = io::stdout().lock();
-        out.write_all(text.as_bytes()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush()).map_err(
-            |error| match error.kind() {
-                io::ErrorKind::BrokenPipe => CommandError::new(Exit::BrokenPipe, ""),
-                _ => CommandError::failed(format!("failed to write to standard output: {error}")),
-            },
-        )
+        match writeln!(out, "{text}").and_then(|()| out.flush()) {
+            Ok(()) => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
+                Err(CommandError::new(Exit::BrokenPipe, ""))
+            }
+            Err(error) => Err(CommandError::failed(format!("failed to write to standard output: {error}"))),
+        }
     }
 
     /// Prints a JSON document without reformatting it.
@@ -58,6 +59,7 @@ impl Screen {
     }
 }
 
+/// Wraps `text`, but keeps suggested commands on one line so that they can be copied.
 fn wrap_except_commands(text: &str, width: usize) -> String {
     let is_command = |line: &str| line.trim_start().starts_with("rsc ");
     let shown = |line| if is_command(line) { line.to_owned() } else { wrapped(line, width, "  ") };

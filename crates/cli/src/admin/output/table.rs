@@ -76,101 +76,147 @@ impl TableBuilder {
         self.rows.is_empty()
     }
 
+    /// Prints the table, followed by a note on anything that had to be left out.
     pub(crate) fn print(mut self) -> CommandResult {
-        let mut short = ShortNames::default();
-        let widths = match self.screen.width.map(usize::from) {
-            None => self.columns().iter().map(|column| Some(column.full)).collect(),
-            Some(available) => {
-                short = self.shorten(available);
-                arrange(&self.columns(), available)
-            }
+        let Some(available) = self.screen.width.map(usize::from) else {
+            let widths: Vec<_> = self.columns().iter().map(|column| Some(column.full)).collect();
+            return Screen::write(&self.render(&widths));
         };
+        let short_names = self.shorten(available);
+        let widths = arrange(&self.columns(), available);
+        // Bypass wrapping, which would count colour codes as text.
+        Screen::write(&self.render(&widths))?;
+        if short_names.are_numbered {
+            for (name, abbreviation) in short_names.iter() {
+                self.screen.print(&format!("{abbreviation}: {name}"))?;
+            }
+        }
+        let mut omitted = self.omitted_headers(&widths);
+        if !short_names.is_empty() {
+            omitted.push("full names");
+        }
+        if omitted.is_empty() {
+            return Ok(());
+        }
+        self.screen.print(&format!("(too narrow for {})", omitted.join(", ")))
+    }
+
+    /// Lays out the table. `widths` has an entry per column, which is `None` to omit it.
+    fn render(&self, widths: &[Option<usize>]) -> String {
         let mut table = Table::new();
         table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
         table.force_no_tty();
         if self.screen.has_color {
             table.enforce_styling();
         }
-        let shown = |at: usize, text: &str, tone| {
-            let width = widths.get(at).copied().flatten()?;
-            Some(self.colored(Cell::new(hard_wrapped(text, width)), tone))
-        };
-        table.set_header(self.headers.iter().enumerate().filter_map(|(at, name)| shown(at, name, Tone::Dim)));
+        let headers: Vec<Field> =
+            self.headers.iter().map(|name| Field { text: name.clone(), tone: Tone::Dim }).collect();
+        table.set_header(self.cells(&headers, widths));
         for row in &self.rows {
-            let cells = row.iter().enumerate();
-            table.add_row(cells.filter_map(|(at, Field(text, tone))| shown(at, text, *tone)));
+            table.add_row(self.cells(row, widths));
         }
         for column in table.column_iter_mut() {
             column.set_padding((0, u16::try_from(GAP).unwrap_or(0)));
         }
-        // Bypass wrapping, which would count colour codes as text.
         let lines: Vec<String> = table.trim_fmt().lines().map(unpadded).collect();
-        Screen::write(&lines.join("\n"))?;
-        if short.are_numbered {
-            short.iter().try_for_each(|(name, short)| self.screen.print(&format!("{short}: {name}")))?;
+        lines.join("\n")
+    }
+
+    /// Converts the fields of the columns that are shown.
+    fn cells(&self, row: &[Field], widths: &[Option<usize>]) -> Vec<Cell> {
+        let mut cells = Vec::new();
+        for (field, width) in row.iter().zip(widths) {
+            if let Some(width) = width {
+                cells.push(self.colored(Cell::new(hard_wrapped(&field.text, *width)), field.tone));
+            }
         }
-        let is_omitted = |at: &usize| {
-            widths[*at].is_none() && self.rows.iter().any(|row| row.get(*at).is_some_and(|it| it.0 != NONE))
-        };
-        let omitted = (0..self.headers.len()).filter(is_omitted).map(|at| self.headers[at].as_str());
-        let omitted: Vec<&str> = omitted.chain((!short.is_empty()).then_some("full names")).collect();
-        match omitted.as_slice() {
-            [] => Ok(()),
-            omitted => self.screen.print(&format!("(too narrow for {})", omitted.join(", "))),
-        }
+        cells
+    }
+
+    /// Returns the headers of the columns that are omitted although they have content.
+    fn omitted_headers(&self, widths: &[Option<usize>]) -> Vec<&str> {
+        (0..self.headers.len())
+            .filter(|&index| widths[index].is_none() && !self.is_blank(index))
+            .map(|index| self.headers[index].as_str())
+            .collect()
     }
 
     /// Abbreviates names just enough for the required columns to fit.
     fn shorten(&mut self, available: usize) -> ShortNames {
-        let with_names: Vec<usize> = (0..self.headers.len()).filter(|at| self.has_names(*at)).collect();
-        let fields = with_names.iter().flat_map(|at| self.rows.iter().filter_map(|row| row.get(*at)));
-        let names: BTreeSet<String> = fields.map(|field| field.0.clone()).collect();
+        let name_columns = (0..self.headers.len()).filter(|&index| self.has_names(index));
+        let names: BTreeSet<String> =
+            name_columns.flat_map(|index| self.texts(index)).map(str::to_owned).collect();
         let names: BTreeSet<&str> = names.iter().map(String::as_str).collect();
-        let rows = self.rows.clone();
-        let mut short = ShortNames::default();
+        let full_rows = self.rows.clone();
+        let mut short_names = ShortNames::default();
         for width in NAME_WIDTHS {
-            short = ShortNames::new(&names, width);
-            if !short.is_empty() {
-                let is_text = |at: usize| self.wrappable.iter().any(|(text, _)| *text == self.headers[at]);
-                let shortened = |(at, Field(text, tone)): (usize, &Field)| {
-                    let has_names = with_names.contains(&at) || is_text(at);
-                    Field(if has_names { short.apply(text) } else { text.clone() }, *tone)
-                };
-                self.rows = rows.iter().map(|row| row.iter().enumerate().map(shortened).collect()).collect();
+            short_names = ShortNames::new(&names, width);
+            if !short_names.is_empty() {
+                self.rows = full_rows.iter().map(|row| self.abbreviate(row, &short_names)).collect();
             }
             if min_table_width(&self.columns()) <= available {
                 break;
             }
         }
-        short
+        short_names
+    }
+
+    /// Abbreviates the names in a row, including those that its text columns mention.
+    fn abbreviate(&self, row: &[Field], short_names: &ShortNames) -> Vec<Field> {
+        let mut row = row.to_vec();
+        for (index, field) in row.iter_mut().enumerate() {
+            if self.has_names(index) || self.preferred_width(index).is_some() {
+                field.text = short_names.apply(&field.text);
+            }
+        }
+        row
     }
 
     fn columns(&self) -> Vec<Column> {
-        (0..self.headers.len()).map(|at| self.measure(at)).collect()
+        (0..self.headers.len()).map(|index| self.measure(index)).collect()
     }
 
-    fn measure(&self, at: usize) -> Column {
-        let name = &self.headers[at];
-        let texts = || self.rows.iter().filter_map(|row| row.get(at)).map(|field| field.0.as_str());
-        let full = texts().chain([name.as_str()]).map(UnicodeWidthStr::width).max().unwrap_or(0);
-        let rank = self.optional.iter().position(|extra| extra == name);
-        // Blank columns have the lowest priority.
-        let is_blank = texts().all(|text| text == NONE);
-        let rank =
-            rank.filter(|_| is_blank || !self.required_if_filled.contains(name)).map(|rank| (is_blank, rank));
-        let Some((_, preferred)) = self.wrappable.iter().find(|(text, _)| text == name) else {
+    fn measure(&self, index: usize) -> Column {
+        let header_width = self.headers[index].width();
+        let full = self.texts(index).map(UnicodeWidthStr::width).fold(header_width, usize::max);
+        let rank = self.rank(index);
+        let Some(preferred) = self.preferred_width(index) else {
             return Column { full, preferred: full, min: full, rank };
         };
         // Long words in the last column are split instead of widening it.
-        let is_last = at + 1 == self.headers.len();
-        let words = texts().flat_map(pieces).map(|piece| piece.trim_end().width());
-        let word = if is_last { 0 } else { words.max().unwrap_or(0) };
-        let min = word.max(name.width()).max(MIN_TEXT_WIDTH).min(full);
-        Column { full, preferred: full.min(*preferred).max(min), min, rank }
+        let is_last = index + 1 == self.headers.len();
+        let word_widths = self.texts(index).flat_map(pieces).map(|piece| piece.trim_end().width());
+        let longest_word = if is_last { 0 } else { word_widths.max().unwrap_or(0) };
+        let min = longest_word.max(header_width).max(MIN_TEXT_WIDTH).min(full);
+        Column { full, preferred: preferred.clamp(min, full), min, rank }
     }
 
-    fn has_names(&self, at: usize) -> bool {
-        self.abbreviated.contains(&self.headers[at])
+    /// Returns the rank of an optional column, or `None` if the column is required.
+    fn rank(&self, index: usize) -> Option<Rank> {
+        let header = &self.headers[index];
+        let position = self.optional.iter().position(|optional| optional == header)?;
+        let is_blank = self.is_blank(index);
+        if !is_blank && self.required_if_filled.contains(header) {
+            return None;
+        }
+        Some(Rank { is_blank, position })
+    }
+
+    /// Returns the preferred width of a text column, or `None` if the column must not wrap.
+    fn preferred_width(&self, index: usize) -> Option<usize> {
+        self.wrappable.iter().find(|(header, _)| *header == self.headers[index]).map(|(_, width)| *width)
+    }
+
+    fn texts(&self, index: usize) -> impl Iterator<Item = &str> {
+        self.rows.iter().filter_map(move |row| row.get(index)).map(|field| field.text.as_str())
+    }
+
+    fn is_blank(&self, index: usize) -> bool {
+        self.texts(index).all(|text| text == NONE)
+    }
+
+    fn has_names(&self, index: usize) -> bool {
+        self.abbreviated.contains(&self.headers[index])
     }
 
     fn colored(&self, cell: Cell, tone: Tone) -> Cell {
@@ -194,10 +240,18 @@ struct Column {
     /// Width to reserve before adding optional columns.
     preferred: usize,
     min: usize,
-    /// `(is_blank, priority)` of an optional column; lower ranks are added first.
-    rank: Option<(bool, usize)>,
+    /// The rank of an optional column, or `None` for a required one.
+    rank: Option<Rank>,
 }
 
+/// The order in which optional columns are added: blank ones last, and otherwise as they are listed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_blank: bool,
+    position: usize,
+}
+
+/// Returns the width that the required columns need.
 fn min_table_width(columns: &[Column]) -> usize {
     let shown = columns.iter().filter(|column| column.rank.is_none());
     shown.map(|column| column.min + GAP).sum::<usize>().saturating_sub(GAP)
@@ -208,44 +262,63 @@ fn min_table_width(columns: &[Column]) -> usize {
 /// If the required columns do not fit, the widest ones are narrowed.
 fn arrange(columns: &[Column], available: usize) -> Vec<Option<usize>> {
     let mut columns = columns.to_vec();
-    while min_table_width(&columns) > available {
+    narrow_required_columns(&mut columns, available);
+    let shown = select_columns(&columns, available);
+    share_width(&columns, shown, available)
+}
+
+/// Narrows the widest required column until all of them fit, or none can be narrowed further.
+fn narrow_required_columns(columns: &mut [Column], available: usize) {
+    while min_table_width(columns) > available {
         let widest =
             columns.iter_mut().filter(|column| column.rank.is_none()).max_by_key(|column| column.min);
         let Some(widest) = widest.filter(|column| column.min > MIN_COLUMN_WIDTH) else { break };
         widest.min -= 1;
-        (widest.full, widest.preferred) = (widest.min, widest.min);
+        widest.preferred = widest.min;
+        widest.full = widest.min;
     }
-    let is_optional = |at: &usize| columns[*at].rank.is_some();
-    let mut shown: Vec<usize> = (0..columns.len()).filter(|at| !is_optional(at)).collect();
-    let mut optional: Vec<usize> = (0..columns.len()).filter(is_optional).collect();
-    optional.sort_by_key(|&at| columns[at].rank);
-    let mut left =
-        (available + GAP).saturating_sub(shown.iter().map(|&at| columns[at].preferred + GAP).sum());
-    for at in optional {
-        let needed = columns[at].preferred + GAP;
-        if needed <= left {
-            left -= needed;
-            shown.push(at);
+}
+
+/// Returns the indexes of the required columns, and of the optional ones that fit next to them.
+fn select_columns(columns: &[Column], available: usize) -> Vec<usize> {
+    let (mut shown, mut optional): (Vec<usize>, Vec<usize>) =
+        (0..columns.len()).partition(|&index| columns[index].rank.is_none());
+    optional.sort_by_key(|&index| columns[index].rank);
+    let reserved: usize = shown.iter().map(|&index| columns[index].preferred + GAP).sum();
+    // The last column needs no gap.
+    let mut spare = (available + GAP).saturating_sub(reserved);
+    for index in optional {
+        let needed = columns[index].preferred + GAP;
+        if needed <= spare {
+            spare -= needed;
+            shown.push(index);
         }
     }
-    // Share the remaining width, smallest demand first.
+    shown
+}
+
+/// Gives each shown column its minimum width, and an equal share of the rest if it can use it.
+fn share_width(columns: &[Column], mut shown: Vec<usize>, available: usize) -> Vec<Option<usize>> {
+    let reserved: usize = shown.iter().map(|&index| columns[index].min + GAP).sum();
+    let mut spare = (available + GAP).saturating_sub(reserved);
+    let wanted = |index: usize| columns[index].full - columns[index].min;
+    // The smallest demand goes first, so that the others can share what it does not need.
+    shown.sort_by_key(|&index| wanted(index));
     let mut widths = vec![None; columns.len()];
-    let mut left = (available + GAP).saturating_sub(shown.iter().map(|&at| columns[at].min + GAP).sum());
-    let extra_width = |at: usize| columns[at].full - columns[at].min;
-    shown.sort_by_key(|&at| extra_width(at));
-    for (served, &at) in shown.iter().enumerate() {
-        let more = extra_width(at).min(left / (shown.len() - served));
-        left -= more;
-        widths[at] = Some(columns[at].min + more);
+    for (served, &index) in shown.iter().enumerate() {
+        let extra = wanted(index).min(spare / (shown.len() - served));
+        spare -= extra;
+        widths[index] = Some(columns[index].min + extra);
     }
     widths
 }
 
 /// Trims trailing spaces, including those inside colour codes, which could make the line wrap.
 fn unpadded(line: &str) -> String {
-    let (mut text, mut colors) = (line.trim_end(), String::new());
+    let mut text = line.trim_end();
+    let mut colors = String::new();
     while let Some(at) = text.rfind('\u{1b}') {
-        let is_color = |code: &str| code.chars().all(|it| it.is_ascii_digit() || ['[', ';'].contains(&it));
+        let is_color = |code: &str| code.chars().all(|character| matches!(character, '0'..='9' | '[' | ';'));
         if !text[at + 1..].strip_suffix('m').is_some_and(is_color) {
             break;
         }
@@ -259,7 +332,8 @@ fn unpadded(line: &str) -> String {
 fn hard_wrapped(text: &str, width: usize) -> String {
     let mut lines = Vec::new();
     for line in wrapped(text, width, "").split('\n') {
-        let (mut part, mut used) = (String::new(), 0);
+        let mut part = String::new();
+        let mut used = 0;
         for character in line.chars() {
             let wide = character.width().unwrap_or(0);
             if used + wide > width && !part.is_empty() {
@@ -306,7 +380,8 @@ mod tests {
     fn omits_optional_columns_and_shares_remaining_width() {
         let solid = |width| Column { full: width, preferred: width, min: width, rank: None };
         let text = |full| Column { full, preferred: 24, min: 12, rank: None };
-        let extra = |width, rank| Column { rank: Some((false, rank)), ..solid(width) };
+        let extra =
+            |width, position| Column { rank: Some(Rank { is_blank: false, position }), ..solid(width) };
         let columns = [solid(10), extra(8, 1), text(100), extra(30, 0), text(30)];
         for (available, widths) in [
             // 10, 12, 12 and two gaps are 38.

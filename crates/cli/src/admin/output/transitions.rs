@@ -25,7 +25,8 @@ pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
 
 fn describe_transition(transition: &Value) -> String {
     let text = |name: &str| transition[name].as_str().unwrap_or_default();
-    let number = |name: &str| transition[name].as_u64().map_or_else(|| "?".to_owned(), |it| it.to_string());
+    let number =
+        |name: &str| transition[name].as_u64().map_or_else(|| "?".to_owned(), |number| number.to_string());
     let count_of = |name: &str, noun: &str| match transition[name].as_u64() {
         Some(number) => pluralize(number, noun),
         None => format!("? {noun}s"),
@@ -101,8 +102,8 @@ fn shards_named(ranges: &str) -> String {
 
 /// Returns whether the transition explicitly lists `shard`.
 pub(crate) fn is_about_shard(transition: &Value, shard: u32) -> bool {
-    let names = |name: &str| transition[name].as_str().is_some_and(|ranges| contains(ranges, shard));
-    names("shards") || names("held")
+    let lists_shard = |name: &str| transition[name].as_str().is_some_and(|ranges| contains(ranges, shard));
+    lists_shard("shards") || lists_shard("held")
 }
 
 fn contains(ranges: &str, shard: u32) -> bool {
