@@ -161,10 +161,9 @@ export function warnings(result) {
 
 /** Shows the warnings of a completed change. */
 function showWarnings(texts) {
-  if (texts?.length)
-    new Dialog("The change was made", warnings({ warnings: texts }), []).element.querySelector(
-      ".cancel",
-    ).textContent = "Close";
+  if (!texts?.length) return;
+  const dialog = new Dialog("The change was made", warnings({ warnings: texts }), []);
+  dialog.element.querySelector(".cancel").textContent = "Close";
 }
 
 /** Renders the consumer groups that would block a migration. */

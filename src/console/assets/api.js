@@ -129,13 +129,15 @@ export function get(endpoint, options) {
 /** Fetches all pages of a list and concatenates their arrays. */
 export async function getAll(endpoint, options) {
   const all = {};
-  for (let after = ""; after !== null;) {
+  let after = "";
+  for (;;) {
     const { next, ...page } = await get(`${endpoint}?limit=${PAGE_SIZE}${after}`, options);
-    for (const [name, value] of Object.entries(page))
+    for (const [name, value] of Object.entries(page)) {
       all[name] = Array.isArray(value) ? (all[name] ?? []).concat(value) : value;
-    after = typeof next === "string" ? `&after=${encodeURIComponent(next)}` : null;
+    }
+    if (typeof next !== "string") return all;
+    after = `&after=${encodeURIComponent(next)}`;
   }
-  return all;
 }
 
 export function post(endpoint, body, options) {

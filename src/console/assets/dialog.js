@@ -74,12 +74,11 @@ export class Dialog {
     this.element.addEventListener("close", () => {
       this.element.remove();
       if (this.opener?.isConnected) this.opener.focus();
-      else
-        document
-          .querySelector(
-            this.opener?.dataset.key ? `[data-key="${CSS.escape(this.opener.dataset.key)}"]` : "#main",
-          )
-          ?.focus();
+      else {
+        // A refresh has replaced the button that opened the dialog, so look for its successor.
+        const key = this.opener?.dataset.key;
+        document.querySelector(key ? `[data-key="${CSS.escape(key)}"]` : "#main")?.focus();
+      }
     });
     document.body.append(this.element);
     this.element.showModal();

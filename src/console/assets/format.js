@@ -39,7 +39,7 @@ export function plural(number, item, many) {
   return `${count(number)} ${number === 1 ? item : many || `${item}s`}`;
 }
 
-/** `4 s`, `2 min 5 s`, `3 h 10 min`, `2 d 4 h`. */
+/** Formats milliseconds as `4 s`, `2 min 5 s`, `3 h 10 min` or `2 d 4 h`. */
 export function duration(ms) {
   if (!isKnown(ms)) return UNKNOWN;
   const seconds = Math.max(0, Math.round(ms / 1000));
@@ -122,20 +122,21 @@ export function tick(root) {
 export function ranges(numbers, limit = 8) {
   const found = [];
   for (const number of numbers) {
-    const last = found[found.length - 1];
-    if (last && last[1] + 1 === number) last[1] = number;
-    else found.push([number, number]);
+    const previous = found.at(-1);
+    if (previous && previous.last + 1 === number) previous.last = number;
+    else found.push({ first: number, last: number });
   }
-  const shown = found
-    .slice(0, limit)
-    .map(([first, last]) =>
-      first === last ? `${first}` : last === first + 1 ? `${first}, ${last}` : `${first}–${last}`,
-    );
-  const rest = found.slice(limit).reduce((sum, [first, last]) => sum + last - first + 1, 0);
-  return shown.join(", ") + (rest ? ` and ${count(rest)} more` : "");
+  const shown = found.slice(0, limit).map(rangeText).join(", ");
+  const omitted = found.slice(limit).reduce((sum, { first, last }) => sum + last - first + 1, 0);
+  return omitted ? `${shown} and ${count(omitted)} more` : shown;
 }
 
-/** `shard 4`, `shards 0–3`. */
+function rangeText({ first, last }) {
+  if (first === last) return `${first}`;
+  return last === first + 1 ? `${first}, ${last}` : `${first}–${last}`;
+}
+
+/** Formats ascending shard indexes as `shard 4` or `shards 0–3`. */
 export function shards(numbers) {
   return `${numbers.length === 1 ? "shard" : "shards"} ${ranges(numbers)}`;
 }

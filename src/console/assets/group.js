@@ -173,6 +173,7 @@ export class GroupPage {
     this.wake?.();
   }
 
+  /** Refreshes until the page is closed: soon after an event, and otherwise at the polling interval. */
   async watch() {
     const { signal } = this.abort;
     while (!signal.aborted) {
@@ -186,6 +187,7 @@ export class GroupPage {
     }
   }
 
+  /** Waits for `ms`. If `interruptible`, calling `this.wake` ends the wait early. */
   sleep(ms, interruptible) {
     return new Promise((resolve) => {
       const timer = setTimeout(resolve, ms);
@@ -306,69 +308,14 @@ export class GroupPage {
     const renderKey = JSON.stringify([summary, actor]);
     if (renderKey === this.headKey) return;
     this.headKey = renderKey;
-    const assigned = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
-    replace(
-      this.head,
-      summary.healthy
-        ? badge(summary.state, `big ${stateKind(summary.state)}`)
-        : badge(summary.errorCode || "UNHEALTHY", "big bad"),
-      summary.healthy ? flowBadge(summary.flow, "big") : null,
-      controls.controlBadges(summary, "big"),
-      summary.metadataSyncInProgress ? badge("metadata correction", "big bad") : null,
-      summary.warnings?.length ? badge("needs attention", "big bad") : null,
-      summary.activeMigration ? badge("migration running", "big busy") : null,
-      summary.healthy || assignments
-        ? h(
-            "dl",
-            { class: "facts" },
-            fact("Lag", lagOf(summary.flow?.total)),
-            fact("Oldest", oldestOf(summary.flow?.total)),
-            fact("Sampled", sampleAge(summary.flow, storeNow())),
-            fact("Shards", amount(summary.shardCount)),
-            fact("Mode", summary.ordered ? "ordered" : "unordered"),
-            fact("Assigned", amount(assigned)),
-            fact("Members", amount(summary.liveMembers)),
-            fact(
-              "Version",
-              h(
-                "span",
-                { class: "number", title: `token ${summary.metadataToken}` },
-                String(summary.metadataVersion),
-              ),
-            ),
-            fact(
-              "Epochs",
-              h(
-                "span",
-                { class: "number", title: "group epoch, assignment epoch" },
-                `${summary.groupEpoch} / ${summary.assignmentEpoch}`,
-              ),
-            ),
-            summary.controls?.memberLeaseTtlMs
-              ? fact("Lease", duration(summary.controls.memberLeaseTtlMs))
-              : null,
-            fact("Updated", ago(summary.updatedAt)),
-            actor
-              ? fact(
-                  "Actor",
-                  h(
-                    "span",
-                    {
-                      title: `revision ${actor.revision}, ${actor.transactions} transactions, ${actor.conflicts} conflicts, ${actor.unknownOutcomes} unknown outcomes`,
-                    },
-                    `${actor.state.toLowerCase().replaceAll("_", " ")}, ${count(actor.mailboxDepth)} queued, ${plural(actor.restarts, "restart")}${actor.lastTransactionMs === null ? "" : `, last transaction ${count(actor.lastTransactionMs)} ms`}`,
-                  ),
-                )
-              : null,
-            actor?.redisTimeBehindMs
-              ? fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`)
-              : null,
-            actor && actor.running && !actor.expiryEnabled && !assignments?.servedByOtherInstance
-              ? fact("This instance", "expiry grace period")
-              : null,
-          )
-        : null,
-    );
+    const content = headBadges(summary);
+    // Without usable metadata, the numbers in the summary are placeholders.
+    if (summary.healthy || assignments) {
+      content.push(
+        h("dl", { class: "facts" }, groupFacts(summary, assignments), actorFacts(actor, assignments)),
+      );
+    }
+    replace(this.head, content);
   }
 
   /** Called once per second. */
@@ -382,6 +329,64 @@ export class GroupPage {
     tick(this.migrations.element);
     if (this.isBusy || this.model.counts.HELD) this.map.update(this.model);
   }
+}
+
+function headBadges(summary) {
+  const badges = summary.healthy
+    ? [badge(summary.state, `big ${stateKind(summary.state)}`), flowBadge(summary.flow, "big")]
+    : [badge(summary.errorCode || "UNHEALTHY", "big bad")];
+  badges.push(controls.controlBadges(summary, "big"));
+  if (summary.metadataSyncInProgress) badges.push(badge("metadata correction", "big bad"));
+  if (summary.warnings?.length) badges.push(badge("needs attention", "big bad"));
+  if (summary.activeMigration) badges.push(badge("migration running", "big busy"));
+  return badges;
+}
+
+function groupFacts(summary, assignments) {
+  const assigned = assignments ? Object.values(assignments.currentAssignments).flat().length : null;
+  const number = (text, title) => h("span", { class: "number", title }, text);
+  const leaseMs = summary.controls?.memberLeaseTtlMs;
+  return [
+    fact("Lag", lagOf(summary.flow?.total)),
+    fact("Oldest", oldestOf(summary.flow?.total)),
+    fact("Sampled", sampleAge(summary.flow, storeNow())),
+    fact("Shards", amount(summary.shardCount)),
+    fact("Mode", summary.ordered ? "ordered" : "unordered"),
+    fact("Assigned", amount(assigned)),
+    fact("Members", amount(summary.liveMembers)),
+    fact("Version", number(String(summary.metadataVersion), `token ${summary.metadataToken}`)),
+    fact(
+      "Epochs",
+      number(`${summary.groupEpoch} / ${summary.assignmentEpoch}`, "group epoch, assignment epoch"),
+    ),
+    leaseMs ? fact("Lease", duration(leaseMs)) : null,
+    fact("Updated", ago(summary.updatedAt)),
+  ];
+}
+
+/** Describes the task that serves the group on this coordinator instance. */
+function actorFacts(actor, assignments) {
+  if (!actor) return [];
+  const status = [
+    actor.state.toLowerCase().replaceAll("_", " "),
+    `${count(actor.mailboxDepth)} queued`,
+    plural(actor.restarts, "restart"),
+  ];
+  if (actor.lastTransactionMs !== null) status.push(`last transaction ${count(actor.lastTransactionMs)} ms`);
+  const details = [
+    `revision ${actor.revision}`,
+    `${actor.transactions} transactions`,
+    `${actor.conflicts} conflicts`,
+    `${actor.unknownOutcomes} unknown outcomes`,
+  ];
+  const facts = [fact("Actor", h("span", { title: details.join(", ") }, status.join(", ")))];
+  if (actor.redisTimeBehindMs) {
+    facts.push(fact("Redis time", `${duration(actor.redisTimeBehindMs)} behind the metadata`));
+  }
+  if (actor.running && !actor.expiryEnabled && !assignments?.servedByOtherInstance) {
+    facts.push(fact("This instance", "expiry grace period"));
+  }
+  return facts;
 }
 
 function unhealthy({ message }) {

@@ -9,7 +9,7 @@ import { namedChip } from "./map.js";
 const PAGE_SIZE = 30;
 const MAX_ENTRIES = 300;
 const MAX_ATTEMPTS = 5;
-/** Per entry. */
+/** The number of transitions shown per entry. */
 const MAX_TRANSITIONS = 8;
 
 /** Describes a transition as a list of strings and `{member}` references. */
@@ -89,7 +89,8 @@ export class History {
   async catchUp({ metadataVersion, state }, options) {
     // Becoming stable changes the state but not the version.
     if (this.version !== metadataVersion || this.state !== state) {
-      [this.version, this.state] = [metadataVersion, state];
+      this.version = metadataVersion;
+      this.state = state;
       this.tries = MAX_ATTEMPTS;
     }
     if (this.tries <= 0) return;
@@ -149,49 +150,37 @@ export class History {
 
   row({ id, entry }, isNew) {
     const at = entry?.at ?? Number(id.split("-")[0]);
-    const transitions = Array.isArray(entry?.transitions) ? entry.transitions : [];
-    const lines = transitions.length
-      ? transitions.slice(0, MAX_TRANSITIONS).map((item) =>
-          h(
-            "li",
-            { "data-type": item.type },
-            describe(item).map((part) =>
-              typeof part === "string" ? part : namedChip(this.tags, part.member),
-            ),
-          ),
-        )
-      : [
-          h(
-            "li",
-            {},
-            typeof entry === "object" && entry !== null && "state" in entry
-              ? "metadata updated"
-              : JSON.stringify(entry),
-          ),
-        ];
-    if (transitions.length > MAX_TRANSITIONS)
-      lines.push(h("li", { class: "muted" }, `and ${count(transitions.length - MAX_TRANSITIONS)} more`));
+    const state = entry?.state ? badge(entry.state, stateKind(entry.state)) : null;
     return h(
       "li",
       { class: isNew ? "changed" : "" },
-      h(
-        "div",
-        { class: "timeline-head" },
-        time(at),
-        entry?.state ? badge(entry.state, stateKind(entry.state)) : null,
-        entry?.metadataVersion === undefined
-          ? null
-          : h(
-              "small",
-              {
-                title: `version ${entry.metadataVersion}, group epoch ${entry.groupEpoch}, assignment epoch ${entry.assignmentEpoch}`,
-              },
-              `v${entry.metadataVersion}`,
-            ),
-      ),
-      h("ul", {}, lines),
+      h("div", { class: "timeline-head" }, time(at), state, versionLabel(entry)),
+      h("ul", {}, this.lines(entry)),
     );
   }
+
+  /** Renders a list item per transition. Redis may hold any JSON value in place of an entry. */
+  lines(entry) {
+    const transitions = Array.isArray(entry?.transitions) ? entry.transitions : [];
+    if (!transitions.length) {
+      return h("li", {}, entry?.state === undefined ? JSON.stringify(entry) : "metadata updated");
+    }
+    const render = (part) => (typeof part === "string" ? part : namedChip(this.tags, part.member));
+    const lines = transitions
+      .slice(0, MAX_TRANSITIONS)
+      .map((transition) => h("li", { "data-type": transition.type }, describe(transition).map(render)));
+    if (transitions.length > MAX_TRANSITIONS) {
+      lines.push(h("li", { class: "muted" }, `and ${count(transitions.length - MAX_TRANSITIONS)} more`));
+    }
+    return lines;
+  }
+}
+
+function versionLabel(entry) {
+  if (entry?.metadataVersion === undefined) return null;
+  const { metadataVersion, groupEpoch, assignmentEpoch } = entry;
+  const title = `version ${metadataVersion}, group epoch ${groupEpoch}, assignment epoch ${assignmentEpoch}`;
+  return h("small", { title }, `v${metadataVersion}`);
 }
 
 export function stateKind(state) {

@@ -26,11 +26,12 @@ export function lagOf(backlog) {
     : amount(null);
 }
 
+/** Renders the age of the oldest unacknowledged message. */
 export function oldestOf(backlog) {
-  if (!backlog || (backlog.lag + backlog.pending && !backlog.oldestUnackedAgeMs)) return amount(null);
-  return backlog.lag + backlog.pending
-    ? h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs))
-    : h("span", { class: "muted" }, "none");
+  if (!backlog) return amount(null);
+  if (backlog.lag + backlog.pending === 0) return h("span", { class: "muted" }, "none");
+  if (!backlog.oldestUnackedAgeMs) return amount(null);
+  return h("span", { class: "number" }, duration(backlog.oldestUnackedAgeMs));
 }
 
 /** Renders the age of the sample. It keeps counting if the coordinator stops responding. */
@@ -52,6 +53,12 @@ const COLUMNS = {
   Oldest: (row) => row.backlog?.oldestUnackedAgeMs ?? -1,
 };
 const LEFT = ["Shard", "Owner"];
+
+/** Compares two numbers or two strings, for sorting. */
+function compare(one, other) {
+  if (one === other) return 0;
+  return one < other ? -1 : 1;
+}
 
 export class ShardTable {
   constructor(tags) {
@@ -83,9 +90,8 @@ export class ShardTable {
     if (!this.rows.length)
       return replace(this.element, h("p", { class: "placeholder" }, "No shard has been sampled."));
     const value = COLUMNS[this.sort];
-    const sorted = this.rows.toSorted(
-      (a, b) => ((value(a) > value(b)) - (value(a) < value(b))) * (this.descending ? -1 : 1),
-    );
+    const direction = this.descending ? -1 : 1;
+    const sorted = this.rows.toSorted((one, other) => compare(value(one), value(other)) * direction);
     const pages = Math.ceil(sorted.length / PAGE_SIZE);
     this.page = Math.min(this.page, pages - 1);
     const columns = Object.keys(COLUMNS).map((name) => ({

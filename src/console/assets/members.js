@@ -7,10 +7,13 @@ import { chip } from "./map.js";
 import { CAUSES } from "./model.js";
 
 const PAGE_SIZE = 25;
+/** The number of shard ranges that fit in a cell. */
+const MAX_RANGES = 4;
 
 /** Draining members come first, terminated members last. */
 function sortRank(member) {
-  return member.draining.length ? 0 : member.live ? 1 : 2;
+  if (member.draining.length) return 0;
+  return member.live ? 1 : 2;
 }
 
 export class Members {
@@ -120,94 +123,56 @@ export class Members {
 
   cells(member) {
     const cells = [
-      h(
-        "span",
-        { class: "member" },
-        chip(this.tags, member.id),
-        h("span", { class: "name" }, member.id),
-        member.name && member.name !== member.id ? h("small", {}, member.name) : null,
-      ),
-      [
-        badge(
-          member.termination === "LEFT" ? "LEFT" : member.state,
-          member.live ? (member.draining.length ? "busy" : "good") : "off",
-        ),
-        member.termination && member.termination !== "LEFT"
-          ? h("small", {}, CAUSES[member.termination] || member.termination)
-          : null,
-      ],
+      this.nameCell(member),
+      stateCell(member),
       member.live
         ? this.leaseBar(member)
         : h("small", {}, "ended ", member.endedAt === null ? "" : ago(member.endedAt)),
-      !member.live && this.reportedShards.has(member.id)
-        ? h("span", { class: "alarm-text" }, `still reports ${ranges(this.reportedShards.get(member.id), 4)}`)
-        : [
-            h(
-              "span",
-              { class: "number", title: member.reads.join(", ") },
-              plural(member.reads.length, "shard"),
-            ),
-            member.live && member.target.length !== member.reads.length
-              ? h(
-                  "small",
-                  { title: "shards in the target assignment" },
-                  ` target ${count(member.target.length)}`,
-                )
-              : null,
-            member.reads.length ? h("small", { class: "ranges" }, ranges(member.reads, 4)) : null,
-            member.unconfirmed.length
-              ? h(
-                  "small",
-                  { class: "alarm-text" },
-                  `granted ${ranges(member.unconfirmed, 4)}, not reading yet`,
-                  member.unconfirmedSince === null ? "" : [", for ", elapsed(member.unconfirmedSince)],
-                )
-              : null,
-          ],
-      member.draining.length
-        ? h(
-            "span",
-            { class: "alarm-text" },
-            plural(member.draining.length, "shard"),
-            h("small", {}, ranges(member.draining, 4)),
-            h("small", {}, amount(member.inFlight, { reason: "not reported by the member" }), " in flight"),
-            member.isBlocked
-              ? null
-              : h(
-                  "small",
-                  {},
-                  member.silentSince === null
-                    ? ["fenced in ", countdown(member.fencedAt, "any moment")]
-                    : ["no heartbeats: expires in ", countdown(member.freeAt, "any moment")],
-                ),
-          )
-        : h("span", { class: "muted" }, "none"),
-      [
-        h(
-          "span",
-          {
-            class: "number",
-            title: `epoch ${member.epoch}, confirmed ${member.confirmedEpoch}; version ${member.version}`,
-          },
-          String(member.epoch),
-        ),
-        member.confirmedEpoch !== member.epoch && member.live
-          ? h("small", {}, `confirmed ${member.confirmedEpoch}`)
-          : null,
-      ],
+      this.assignedCell(member),
+      revokingCell(member),
+      epochCell(member),
       member.isBlocked ? time(member.lastHeartbeatAt) : ago(member.lastHeartbeatAt),
     ];
-    if (this.canWrite)
-      cells.push(
-        member.live
-          ? button("Evict", () => this.onEvict(member), {
-              class: "small",
-              "data-key": `evict-${member.id}`,
-              "aria-label": `Evict ${member.id}`,
-            })
-          : "",
-      );
+    if (this.canWrite) cells.push(member.live ? this.evictButton(member) : "");
     return cells;
+  }
+
+  nameCell(member) {
+    const hasOwnName = member.name && member.name !== member.id;
+    return h(
+      "span",
+      { class: "member" },
+      chip(this.tags, member.id),
+      h("span", { class: "name" }, member.id),
+      hasOwnName ? h("small", {}, member.name) : null,
+    );
+  }
+
+  assignedCell(member) {
+    if (!member.live && this.reportedShards.has(member.id)) {
+      const reported = ranges(this.reportedShards.get(member.id), MAX_RANGES);
+      return h("span", { class: "alarm-text" }, `still reports ${reported}`);
+    }
+    const { reads, target, unconfirmed, unconfirmedSince } = member;
+    const parts = [h("span", { class: "number", title: reads.join(", ") }, plural(reads.length, "shard"))];
+    if (member.live && target.length !== reads.length) {
+      parts.push(h("small", { title: "shards in the target assignment" }, ` target ${count(target.length)}`));
+    }
+    if (reads.length) parts.push(h("small", { class: "ranges" }, ranges(reads, MAX_RANGES)));
+    if (unconfirmed.length) {
+      const text = `granted ${ranges(unconfirmed, MAX_RANGES)}, not reading yet`;
+      const age = unconfirmedSince === null ? "" : [", for ", elapsed(unconfirmedSince)];
+      parts.push(h("small", { class: "alarm-text" }, text, age));
+    }
+    return parts;
+  }
+
+  evictButton(member) {
+    return button("Evict", () => this.onEvict(member), {
+      class: "small",
+      "data-key": `evict-${member.id}`,
+      "aria-label": `Evict ${member.id}`,
+    });
   }
 
   leaseBar(member) {
@@ -241,6 +206,39 @@ export class Members {
     }
     tick(this.element);
   }
+}
+
+function stateCell(member) {
+  // The API reports a clean shutdown as EXPIRED, which reads as a crash.
+  if (member.termination === "LEFT" && !member.live) return badge("LEFT", "off");
+  let kind = "off";
+  if (member.live) kind = member.draining.length ? "busy" : "good";
+  const cause = CAUSES[member.termination] || member.termination;
+  return [badge(member.state, kind), cause ? h("small", {}, cause) : null];
+}
+
+function revokingCell(member) {
+  if (!member.draining.length) return h("span", { class: "muted" }, "none");
+  const deadline =
+    member.silentSince === null
+      ? ["fenced in ", countdown(member.fencedAt, "any moment")]
+      : ["no heartbeats: expires in ", countdown(member.freeAt, "any moment")];
+  return h(
+    "span",
+    { class: "alarm-text" },
+    plural(member.draining.length, "shard"),
+    h("small", {}, ranges(member.draining, MAX_RANGES)),
+    h("small", {}, amount(member.inFlight, { reason: "not reported by the member" }), " in flight"),
+    member.isBlocked ? null : h("small", {}, deadline),
+  );
+}
+
+function epochCell({ epoch, confirmedEpoch, version, live }) {
+  const title = `epoch ${epoch}, confirmed ${confirmedEpoch}; version ${version}`;
+  return [
+    h("span", { class: "number", title }, String(epoch)),
+    live && confirmedEpoch !== epoch ? h("small", {}, `confirmed ${confirmedEpoch}`) : null,
+  ];
 }
 
 /** Summarises the live members and the earliest lease expiry. */

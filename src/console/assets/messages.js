@@ -63,6 +63,26 @@ function bound(input) {
   return /^\d{4}-\d\d-\d\d/.test(input) && Date.parse(input) >= 0 ? String(Date.parse(input)) : input;
 }
 
+/** Returns the bounds of a shard's unread part. As in `XRANGE`, a leading `(` excludes the ID. */
+function rangeOf(search, shard) {
+  return search.ranges.get(shard) ?? { from: search.from, to: search.to };
+}
+
+/** Moves each shard's range past the messages on the current page. */
+function skipShown(search) {
+  const start = search.order === "asc" ? "from" : "to";
+  for (const { shard, id } of search.shown) {
+    search.ranges.set(shard, { ...rangeOf(search, shard), [start]: `(${id}` });
+  }
+}
+
+/** Explains an empty result. `page` is the last response if a single shard was searched. */
+function describeEmpty(page) {
+  if (!page || page.keyType === "stream") return "No messages.";
+  if (!page.exists) return `The key ${page.streamKey} does not exist.`;
+  return `The key holds a ${page.keyType}, not a stream.`;
+}
+
 export class Messages {
   constructor(group) {
     this.group = group;
@@ -157,52 +177,65 @@ export class Messages {
     return found;
   }
 
+  /** Shows the next page of `search`, or in follow mode the messages that have arrived since. */
   async nextPage(search) {
-    const { follow, order } = search;
-    const [limit, ranges, found] = [
-      follow ? FOLLOW_LIMIT : LIMIT,
-      new Map(search.ranges),
-      follow ? [...search.shown] : [],
-    ];
-    const range = (shard) => ranges.get(shard) ?? { from: search.from, to: search.to };
+    // Work on a copy, so that a failed request does not skip messages.
+    const ranges = new Map(search.ranges);
+    let found;
     try {
-      // The offsets list added and removed shards too.
-      const all = search.shard && !follow ? [] : (await get(monitoringPath(this.group, "offsets"))).shards;
-      const shards =
-        search.shard && !follow
-          ? [{ shardIndex: search.shard }]
-          : all.filter((item) => item.lastId && (!search.shard || item.shardIndex === Number(search.shard)));
-      for (const { shardIndex, lastId } of shards) {
-        if (!follow) found.push(...(await this.read(search, shardIndex, range(shardIndex), limit + 1)));
-        else if (range(shardIndex).from !== `(${lastId}`) {
-          found.push(...(await this.read(search, shardIndex, { ...range(shardIndex), to: lastId }, limit)));
-          ranges.set(shardIndex, { from: `(${lastId}` });
-        }
-      }
+      found = search.follow ? await this.readArrivals(search, ranges) : await this.readPage(search);
     } catch (error) {
       search.isCurrent = false;
-      if (this.search === search)
+      if (this.search === search) {
         replace(this.result, h("p", { class: "error", role: "alert" }, error.message));
+      }
       return;
     }
-    if (this.search !== search || (follow && search.isCurrent && found.length === search.shown.length))
-      return;
-    found.sort((one, other) => compareIds(one.id, other.id) * (order === "asc" ? 1 : -1));
-    Object.assign(search, { ranges, shown: found.slice(0, limit), isCurrent: true });
-    if (!follow)
-      for (const { shard, id } of search.shown)
-        ranges.set(shard, { ...range(shard), [order === "asc" ? "from" : "to"]: `(${id}` });
-    this.show(search, !follow && found.length > limit);
+    if (this.search !== search) return;
+    if (search.follow && search.isCurrent && !found.length) return;
+
+    const messages = search.follow ? [...search.shown, ...found] : found;
+    const direction = search.order === "asc" ? 1 : -1;
+    messages.sort((one, other) => compareIds(one.id, other.id) * direction);
+    search.shown = messages.slice(0, search.follow ? FOLLOW_LIMIT : LIMIT);
+    search.ranges = ranges;
+    search.isCurrent = true;
+    if (!search.follow) skipShown(search);
+    this.show(search, !search.follow && messages.length > LIMIT);
+  }
+
+  /** Reads one message more than a page from each shard, to tell whether another page follows. */
+  async readPage(search) {
+    const shards = search.shard ? [{ shardIndex: search.shard }] : await this.shardsWithMessages(search);
+    const found = [];
+    for (const { shardIndex } of shards) {
+      found.push(...(await this.read(search, shardIndex, rangeOf(search, shardIndex), LIMIT + 1)));
+    }
+    return found;
+  }
+
+  /** Reads each shard up to its last ID, and advances `ranges` past that ID. */
+  async readArrivals(search, ranges) {
+    const found = [];
+    for (const { shardIndex, lastId } of await this.shardsWithMessages(search)) {
+      const range = rangeOf(search, shardIndex);
+      const afterLast = `(${lastId}`;
+      if (range.from === afterLast) continue;
+      found.push(...(await this.read(search, shardIndex, { ...range, to: lastId }, FOLLOW_LIMIT)));
+      ranges.set(shardIndex, { from: afterLast });
+    }
+    return found;
+  }
+
+  /** Returns the selected shards that have messages. The offsets list added and removed shards too. */
+  async shardsWithMessages(search) {
+    const { shards } = await get(monitoringPath(this.group, "offsets"));
+    const isSelected = (shard) => !search.shard || shard.shardIndex === Number(search.shard);
+    return shards.filter((shard) => shard.lastId && isSelected(shard));
   }
 
   show(search, hasMore) {
     const page = search.shard ? search.page : null;
-    const emptyText =
-      !page || page.keyType === "stream"
-        ? "No messages."
-        : page.exists
-          ? `The key holds a ${page.keyType}, not a stream.`
-          : `The key ${page.streamKey} does not exist.`;
     replace(
       this.result,
       page ? h("p", { class: "muted" }, "key ", h("span", { class: "name" }, page.streamKey)) : null,
@@ -210,7 +243,7 @@ export class Messages {
         ? table("Messages", ["Id", "Time", "Fields"], search.shown.map(messageCells), {
             class: "cards messages",
           })
-        : h("p", { class: "placeholder" }, emptyText),
+        : h("p", { class: "placeholder" }, describeEmpty(page)),
       hasMore
         ? h(
             "div",

@@ -16,6 +16,16 @@ const BLOCKERS = {
   PENDING_UNDECIDED: "too many pending entries for deleted messages to check",
 };
 
+/** Describes one consumer group's backlog on a removed shard. */
+function describeWait(wait) {
+  const group = [h("span", { class: "name" }, wait.consumerGroup), wait.coordinated ? "" : " (unmanaged)"];
+  const undelivered = [amount(wait.undelivered, { atLeast: wait.undeliveredIsAtLeast }), " undelivered"];
+  const pending = [wait.pendingIsAtMost ? "≤ " : "", amount(wait.pending), " pending"];
+  if (wait.pendingWithoutRecord)
+    pending.push(", ", amount(wait.pendingWithoutRecord), " for deleted messages");
+  return [group, ": ", BLOCKERS[wait.reason] || wait.reason, " · ", undelivered, ", ", pending];
+}
+
 export class Migrations {
   constructor(group, tags, { canWrite, onRollback }) {
     Object.assign(this, { group, tags, canWrite, onRollback, stalled: [] });
@@ -81,7 +91,7 @@ export class Migrations {
         h("strong", {}, migrationTitle(row)),
         badge(migrationState(row.state), isActive ? "busy" : "off"),
         h("small", { class: "name" }, row.reshardingId),
-        isActive && !isRollback && row.canBeRolledBack !== false && this.canWrite
+        isActive && !isRollback && row.canBeRolledBack && this.canWrite
           ? button("Roll back", () => this.onRollback(row), { "data-key": `rollback-${row.reshardingId}` })
           : null,
       ),
@@ -248,47 +258,32 @@ export class Migrations {
       : null;
   }
 
+  /** Renders the table of removed shards that are still being drained. */
   drain({ drain, retiredShards }) {
-    const retired = new Set(retiredShards.map((item) => item.shardIndex));
+    const retired = new Set(retiredShards.map((shard) => shard.shardIndex));
     const rows = this.mergeSimilar(drain, retired);
-    const shown = rows.slice(0, MAX_ROWS).map((row) => [
-      h("span", { title: row.streamKey }, ranges(row.numbers)),
-      this.holder(row, retired.has(row.shardIndex)),
-      row.since ? ago(row.since) : h("span", { class: "muted" }, "not yet: producers may still write to it"),
-      row.empty
-        ? badge(row.owner !== null && retired.has(row.shardIndex) ? "empty" : "no backlog", "good")
-        : row.waitsFor.length
-          ? h(
-              "ul",
-              { class: "plain" },
-              row.waitsFor.map((wait) =>
-                h(
-                  "li",
-                  {},
-                  h("span", { class: "name" }, wait.consumerGroup),
-                  wait.coordinated ? "" : " (unmanaged)",
-                  ": ",
-                  BLOCKERS[wait.reason] || wait.reason,
-                  " · ",
-                  amount(wait.undelivered, { atLeast: wait.undeliveredIsAtLeast }),
-                  " undelivered, ",
-                  wait.pendingIsAtMost ? "≤ " : "",
-                  amount(wait.pending),
-                  " pending",
-                  wait.pendingWithoutRecord
-                    ? [", ", amount(wait.pendingWithoutRecord), " for deleted messages"]
-                    : null,
-                  this.hint(row, wait),
-                ),
-              ),
-            )
-          : "not checked yet",
-    ]);
+    const shown = rows
+      .slice(0, MAX_ROWS)
+      .map((row) => [
+        h("span", { title: row.streamKey }, ranges(row.numbers)),
+        this.holder(row, retired.has(row.shardIndex)),
+        row.since
+          ? ago(row.since)
+          : h("span", { class: "muted" }, "not yet: producers may still write to it"),
+        this.backlog(row, retired.has(row.shardIndex)),
+      ]);
     return [
       table("Backlog of removed shards", ["Shard", "Owner", "Draining since", "Backlog"], shown, {
         class: "cards",
       }),
       rows.length > MAX_ROWS ? h("p", { class: "muted" }, `and ${count(rows.length - MAX_ROWS)} more`) : null,
     ];
+  }
+
+  backlog(row, isRetired) {
+    if (row.empty) return badge(row.owner !== null && isRetired ? "empty" : "no backlog", "good");
+    if (!row.waitsFor.length) return "not checked yet";
+    const items = row.waitsFor.map((wait) => h("li", {}, describeWait(wait), this.hint(row, wait)));
+    return h("ul", { class: "plain" }, items);
   }
 }

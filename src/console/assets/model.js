@@ -64,10 +64,9 @@ export function migrationState(state) {
 export const SWITCHES = { ORDERING_ON: "switch to ordered", ORDERING_OFF: "switch to unordered" };
 
 export function migrationTitle({ kind, fromShardCount, toShardCount }) {
-  return (
-    SWITCHES[kind] ??
-    `${kind === "REPAIR" ? "repair to" : `${count(fromShardCount)} →`} ${plural(toShardCount, "shard")}`
-  );
+  if (SWITCHES[kind]) return SWITCHES[kind];
+  const target = plural(toShardCount, "shard");
+  return kind === "REPAIR" ? `repair to ${target}` : `${count(fromShardCount)} → ${target}`;
 }
 
 /** Formats a backlog's lag, marking an estimate with "~". */
@@ -77,10 +76,12 @@ export function lagText(backlog) {
 
 /** Compares two stream entry IDs, for sorting. */
 export function compareIds(one, other) {
-  const [a, b] = [one, other].map((id) =>
-    id.split("-").reduce((sum, part) => (sum << 64n) + BigInt(part), 0n),
-  );
-  return Number(a - b);
+  return Number(idAsNumber(one) - idAsNumber(other));
+}
+
+/** Joins the two 64-bit parts of an entry ID. */
+function idAsNumber(id) {
+  return id.split("-").reduce((number, part) => (number << 64n) + BigInt(part), 0n);
 }
 
 /** The number of `--member-N` colours in the style sheets. */
@@ -103,7 +104,7 @@ export class MemberTags {
   }
 }
 
-/** A, B, … Z, AA, AB, … */
+/** Converts 0, 1, … to A, B, … Z, AA, AB, … */
 function letters(number) {
   const rest = number % 26;
   return (number >= 26 ? letters(Math.floor(number / 26) - 1) : "") + String.fromCharCode(65 + rest);

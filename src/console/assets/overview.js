@@ -1,4 +1,4 @@
-// Whether anything is behind or stuck, and all groups, with those that need attention first.
+// The start page. It says whether anything is behind or stuck, and lists the groups, worst first.
 
 import { h, badge, button, fact, replace, setAttribute, setText, table } from "./dom.js";
 import { get, getAll, monitoringPath, path } from "./api.js";
@@ -121,48 +121,30 @@ export class OverviewPage {
     this.readBlockers();
   }
 
-  /** Finds the groups that block a migration, with one request per migrating stream. */
+  /** Finds the groups that block a migration, with one request per resizing stream. */
   async readBlockers() {
     if (this.readingBlockers || !this.groups) return;
     this.readingBlockers = true;
-    const migrating = new Map(
-      this.groups
-        .filter((group) => group.healthy && group.activeMigration)
-        .map((group) => [name(group), group]),
-    );
+    const resizing = this.groups.filter((group) => group.healthy && group.activeMigration);
+    const withoutMembers = new Set(resizing.filter((group) => group.liveMembers === 0).map(name));
+    // Any group's migration lists the backlogs of all groups of its stream.
+    const onePerStream = new Map(resizing.map((group) => [group.streamPrefix, group]));
     const blockers = new Map();
-    for (const group of new Map([...migrating.values()].map((item) => [item.streamPrefix, item])).values()) {
-      const found = await get(
-        monitoringPath({ stream: group.streamPrefix, name: group.consumerGroup }, "migrations"),
-        { signal: this.abort.signal },
-      ).catch(() => null);
-      const running = found?.migrations.find((row) => row.reshardingId === found.activeReshardingId);
-      const waits = running?.drain.flatMap((row) => row.waitsFor) ?? [];
-      // An unmanaged group has no row, so report it on the group that was queried.
-      const unmanaged = waits.find(
-        (wait) => !wait.coordinated && wait.undelivered + wait.pending,
-      )?.consumerGroup;
-      if (unmanaged) blockers.set(name(group), { unmanaged });
-      for (const wait of waits) {
-        const waiting = name({ streamPrefix: group.streamPrefix, consumerGroup: wait.consumerGroup });
-        const backlog = (blockers.get(waiting)?.backlog ?? 0) + wait.undelivered + wait.pending;
-        const isAtLeast = blockers.get(waiting)?.isAtLeast || wait.undeliveredIsAtLeast;
-        const hasNoMembers = migrating.get(waiting)?.liveMembers === 0;
-        const isPaused = blockers.get(waiting)?.isPaused || wait.paused;
-        if (wait.coordinated && backlog && (hasNoMembers || wait.stalledSince || isPaused))
-          blockers.set(waiting, {
-            backlog,
-            isAtLeast,
-            hasNoMembers,
-            isPaused,
-            canRollBack: running.canBeRolledBack !== false && running.state !== "ROLLING_BACK",
-          });
-      }
+    for (const group of onePerStream.values()) {
+      const migration = await this.readRunningMigration(group);
+      if (migration) addBlockers(blockers, group, migration, withoutMembers);
     }
     this.readingBlockers = false;
     if (this.abort.signal.aborted) return;
     this.blockers = blockers;
     this.show();
+  }
+
+  /** Returns nothing if the resize has ended or the request fails. */
+  async readRunningMigration(group) {
+    const endpoint = monitoringPath({ stream: group.streamPrefix, name: group.consumerGroup }, "migrations");
+    const list = await get(endpoint, { signal: this.abort.signal }).catch(() => null);
+    return list?.migrations.find((row) => row.reshardingId === list.activeReshardingId);
   }
 
   event() {
@@ -314,34 +296,18 @@ export class OverviewPage {
     ];
   }
 
+  /** Explains why a group's messages or its resize are not moving, if that is the case. */
   blocker(group) {
     const blocker = this.blockers.get(name(group));
-    const lag = group.liveMembers === 0 && !isDegraded(group.flow) ? group.flow?.total?.lag : 0;
-    if (!blocker && lag)
-      return h(
-        "p",
-        { class: "message" },
-        `No consumers: ${plural(lag, "message is", "messages are")} waiting.`,
-      );
-    if (blocker?.unmanaged)
-      return h(
-        "p",
-        { class: "error" },
-        "The migration is waiting for the unmanaged group ",
-        h("span", { class: "name" }, blocker.unmanaged),
-        ". Open the group for details.",
-      );
-    if (blocker?.isPaused)
-      return h("p", { class: "error" }, "The group is paused, so the migration continues after a resume.");
-    if (blocker && !blocker.hasNoMembers)
-      return h("p", { class: "error" }, "The migration has stalled. Open the group for details.");
-    return blocker
-      ? h(
-          "p",
-          { class: "error" },
-          `No consumers, so the migration is blocked by ${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")} in removed shards. Start a consumer${blocker.canRollBack ? ", roll back," : ""} or delete the group and run XGROUP DESTROY on these shards.`,
-        )
-      : null;
+    if (blocker) return h("p", { class: "error" }, describeBlocker(blocker));
+    const lag = group.flow?.total?.lag;
+    // A degraded group already shows its problems.
+    if (!lag || group.liveMembers > 0 || isDegraded(group.flow)) return null;
+    return h(
+      "p",
+      { class: "message" },
+      `No consumers: ${plural(lag, "message is", "messages are")} waiting.`,
+    );
   }
 
   /** Order: unhealthy, degraded, needing attention, behind, changing, without members, stable. */
@@ -350,58 +316,44 @@ export class OverviewPage {
     if (isDegraded(group.flow)) return 1;
     if (this.blockers.has(name(group)) || group.metadataSyncInProgress || group.warnings?.length) return 2;
     if (group.flow?.status === "BEHIND") return 3;
-    return group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration
-      ? 4
-      : group.liveMembers === 0
-        ? 5
-        : 6;
+    if (group.state === "RECONCILING" || group.state === "ASSIGNING" || group.activeMigration) return 4;
+    return group.liveMembers === 0 ? 5 : 6;
   }
 
   /** Answers "is anything behind or stuck?". Never says no without current samples. */
   showVerdict() {
     const groups = this.groups ?? [];
-    const counted = (test, one, many) => {
-      const found = groups.filter(test).length;
-      return found ? plural(found, `group ${one}`, `groups ${many}`) : null;
-    };
-    const status = (wanted) => (group) => group.healthy && (group.flow?.status ?? "UNKNOWN") === wanted;
-    const bad = [
-      counted(status("DEGRADED"), "is degraded", "are degraded"),
-      counted((group) => !group.healthy, "is unavailable", "are unavailable"),
-      this.missing.length
-        ? plural(this.missing.length, "group has no metadata", "groups have no metadata")
-        : null,
-      counted(status("STALE"), "has a stale sample", "have stale samples"),
-    ].filter(Boolean);
-    const [behind, unsampled] = [
-      counted(status("BEHIND"), "is behind", "are behind"),
-      counted(status("UNKNOWN"), "is not sampled", "are not sampled"),
-    ];
-    const found = [...bad, behind, unsampled].filter(Boolean);
-    const flows = groups.map((group) => group.flow).filter((flow) => flow?.total);
-    const total = {
-      lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0),
-      lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate),
-    };
-    const oldest = flows.reduce(
-      (worst, flow) => (flow.sampleAgeMs > worst.sampleAgeMs ? flow : worst),
-      flows[0],
-    );
-    setAttribute(
-      this.verdict,
-      "data-kind",
-      bad.length || this.error ? "bad" : behind ? "busy" : unsampled ? null : "good",
-    );
-    setText(
-      this.verdict.firstChild,
-      this.error
-        ? "Cannot tell whether anything is behind or stuck"
-        : found.join(", ") || "Nothing is behind or stuck",
-    );
-    replace(
-      this.verdict.lastChild,
-      oldest ? ["Total lag ", lagOf(total), ", sampled ", sampleAge(oldest, this.receivedAt)] : null,
-    );
+    const withStatus = (status) =>
+      groups.filter((group) => group.healthy && (group.flow?.status ?? "UNKNOWN") === status);
+    // The most severe finding comes first and decides the colour.
+    const findings = [
+      { items: withStatus("DEGRADED"), kind: "bad", one: "is degraded", many: "are degraded" },
+      {
+        items: groups.filter((group) => !group.healthy),
+        kind: "bad",
+        one: "is unavailable",
+        many: "are unavailable",
+      },
+      { items: this.missing, kind: "bad", one: "has no metadata", many: "have no metadata" },
+      { items: withStatus("STALE"), kind: "bad", one: "has a stale sample", many: "have stale samples" },
+      { items: withStatus("BEHIND"), kind: "busy", one: "is behind", many: "are behind" },
+      { items: withStatus("UNKNOWN"), kind: null, one: "is not sampled", many: "are not sampled" },
+    ].filter(({ items }) => items.length);
+
+    let kind = "good";
+    let text = "Nothing is behind or stuck";
+    if (this.error) {
+      kind = "bad";
+      text = "Cannot tell whether anything is behind or stuck";
+    } else if (findings.length) {
+      kind = findings[0].kind;
+      text = findings
+        .map(({ items, one, many }) => plural(items.length, `group ${one}`, `groups ${many}`))
+        .join(", ");
+    }
+    setAttribute(this.verdict, "data-kind", kind);
+    setText(this.verdict.firstChild, text);
+    replace(this.verdict.lastChild, totalLag(groups, this.receivedAt));
     this.verdict.hidden = !groups.length && !this.missing.length;
   }
 
@@ -441,6 +393,54 @@ export class OverviewPage {
   tick() {
     tick(this.element);
   }
+}
+
+/** Adds to `blockers`, by group name, each group whose backlog keeps `migration` from completing. */
+function addBlockers(blockers, group, migration, withoutMembers) {
+  const waits = migration.drain.flatMap((row) => row.waitsFor);
+  // An unmanaged group has no row, so report it on the group that was queried.
+  const unmanaged = waits.find((wait) => !wait.coordinated && wait.undelivered + wait.pending > 0);
+  if (unmanaged) blockers.set(name(group), { unmanaged: unmanaged.consumerGroup });
+  for (const wait of waits.filter((wait) => wait.coordinated)) {
+    const key = name({ streamPrefix: group.streamPrefix, consumerGroup: wait.consumerGroup });
+    const earlier = blockers.get(key) ?? {};
+    const blocker = {
+      backlog: (earlier.backlog ?? 0) + wait.undelivered + wait.pending,
+      isAtLeast: earlier.isAtLeast || wait.undeliveredIsAtLeast,
+      hasNoMembers: withoutMembers.has(key),
+      isPaused: earlier.isPaused || wait.paused,
+      canRollBack: migration.canBeRolledBack && migration.state !== "ROLLING_BACK",
+    };
+    const isStuck = blocker.hasNoMembers || blocker.isPaused || wait.stalledSince;
+    if (blocker.backlog && isStuck) blockers.set(key, blocker);
+  }
+}
+
+function describeBlocker(blocker) {
+  if (blocker.unmanaged) {
+    const group = h("span", { class: "name" }, blocker.unmanaged);
+    return ["The migration is waiting for the unmanaged group ", group, ". Open the group for details."];
+  }
+  if (blocker.isPaused) return "The group is paused, so the migration continues after a resume.";
+  if (!blocker.hasNoMembers) return "The migration has stalled. Open the group for details.";
+  const messages = `${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")}`;
+  const rollBack = blocker.canRollBack ? ", roll back," : "";
+  return (
+    `No consumers, so the migration is blocked by ${messages} in removed shards. ` +
+    `Start a consumer${rollBack} or delete the group and run XGROUP DESTROY on these shards.`
+  );
+}
+
+/** Renders the sum of all sampled lags, with the age of the oldest sample. */
+function totalLag(groups, receivedAt) {
+  const flows = groups.map((group) => group.flow).filter((flow) => flow?.total);
+  if (!flows.length) return null;
+  const total = {
+    lag: flows.reduce((sum, flow) => sum + flow.total.lag, 0),
+    lagIsEstimate: flows.some((flow) => flow.total.lagIsEstimate),
+  };
+  const oldest = flows.reduce((oldest, flow) => (flow.sampleAgeMs > oldest.sampleAgeMs ? flow : oldest));
+  return ["Total lag ", lagOf(total), ", sampled ", sampleAge(oldest, receivedAt)];
 }
 
 function problems(flow) {

@@ -18,6 +18,12 @@ const KINDS = {
   NEVER_DRAINS: "bad",
 };
 
+/** The text for a group that is waiting for nothing, by group state. */
+const WITHOUT_REASONS = {
+  STABLE: "Stable: every member owns its target assignment.",
+  EMPTY: "Empty: no members have joined.",
+};
+
 export class Reasons {
   /** `onRepair` is null for users who may not repair shards. */
   constructor(tags, { onRepair }) {
@@ -61,12 +67,7 @@ export class Reasons {
         ),
       );
     if (!rows.length) {
-      const label =
-        assignments.state === "STABLE"
-          ? "Stable: every member owns its target assignment."
-          : assignments.state === "EMPTY"
-            ? "Empty: no members have joined."
-            : "Nothing is pending.";
+      const label = WITHOUT_REASONS[assignments.state] ?? "Nothing is pending.";
       rows.push(h("li", { class: "stable" }, label));
     }
     replace(this.list, rows);
