@@ -1,4 +1,4 @@
-// Confirmation dialogs for scaling, rollback, eviction, repair and deletion.
+// Confirmation dialogs for resizing, rollback, eviction, repair and deletion.
 
 import { h, badge, isolated, replace, escapeInvisible } from "./dom.js";
 import { adminPath, path, post, remove } from "./api.js";
@@ -68,8 +68,8 @@ export function confirmPlan({ title, text, fields, action, session, send, show, 
   }
 }
 
-/** Opens the scale dialog. The user must preview the plan before confirming. */
-export function scale({ group, shardCount, session, tags, onDone }) {
+/** Opens the resize dialog. The user must preview the plan before confirming. */
+export function resize({ group, shardCount, session, tags, onDone }) {
   const target = field(
     "New shard count",
     (id) =>
@@ -133,7 +133,7 @@ export function scale({ group, shardCount, session, tags, onDone }) {
     },
   };
   const dialog = new Dialog(
-    ["Scale stream ", isolated(group.stream)],
+    ["Resize stream ", isolated(group.stream)],
     [
       h("p", {}, "Review the plan, then confirm the change."),
       target.element,
@@ -166,7 +166,7 @@ function showWarnings(texts) {
   dialog.element.querySelector(".cancel").textContent = "Close";
 }
 
-/** Renders the consumer groups that would block a migration. */
+/** Renders the consumer groups that would block a resize. */
 function blockers(rows) {
   if (!rows?.length) return null;
   return h(
@@ -179,12 +179,12 @@ function blockers(rows) {
         {},
         row.coordinated
           ? [
-              "The migration would stall: ",
+              "The resize would stall: ",
               isolated(row.consumerGroup),
               ` has no consumers and ${backlog}. Start a consumer, or delete the group and run XGROUP DESTROY on these shards.`,
             ]
           : [
-              "The migration would wait for the unmanaged group ",
+              "The resize would wait for the unmanaged group ",
               isolated(row.consumerGroup),
               ` to read the ${backlog}. If it has no consumers, run XGROUP DESTROY on these shards.`,
             ],
@@ -268,7 +268,7 @@ function showPlan(result, tags) {
 export function rollBack({ group, migration, session, onDone }) {
   const audit = auditFields(session);
   new Dialog(
-    ["Roll back the migration of ", isolated(group.stream)],
+    ["Roll back the resize of ", isolated(group.stream)],
     [
       SWITCHES[migration.kind]
         ? h("p", {}, "The stream returns to its former mode. No messages are lost.")
@@ -284,7 +284,7 @@ export function rollBack({ group, migration, session, onDone }) {
         { class: "muted" },
         "Migration ",
         h("span", { class: "name" }, migration.reshardingId),
-        ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the migration completes.`,
+        ` (${migrationTitle(migration)}). Rollback is possible until a shard key is deleted or the resize completes.`,
       ),
       blockers(migration.rollbackBlockedBy),
       audit.fields,
@@ -327,7 +327,7 @@ export function evict({ group, member, remainingMembers, session, tags, onDone }
       h(
         "p",
         { class: "muted" },
-        "The member can rejoin, which may end the hold early. Stop its process if it ignores fencing or must not rejoin.",
+        "The member can rejoin, which may end the hold early. Stop its process if it keeps reading or must not rejoin.",
       ),
       audit.fields,
     ],
@@ -402,7 +402,7 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
     required: true,
     spellcheck: "false",
   });
-  const force = checkField("Force deletion despite live members, a running migration or corrupt metadata");
+  const force = checkField("Force deletion despite live members, a running resize or corrupt metadata");
   new Dialog(
     ["Delete the group ", isolated(group.name), " of ", isolated(group.stream)],
     [

@@ -87,8 +87,8 @@ export class GroupPage {
               "data-key": "settings",
             }),
             button(
-              "Change shard count",
-              () => actions.scale({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }),
+              "Resize stream",
+              () => actions.resize({ ...this.context(), shardCount: this.summary?.shardCount ?? 1 }),
               { "data-key": "scale" },
             ),
             button(
@@ -131,7 +131,7 @@ export class GroupPage {
         panel("History", this.history.element, null, { class: "panel history" }),
       ),
       panel("Lag and throughput", [this.charts.element, this.shardTable.element]),
-      panel("Migrations", this.migrations.element),
+      panel("Resizes", this.migrations.element),
       panel("Dead letters", new DeadLetters(this.group, session).element),
       panel("Messages", this.messages.element),
     );
@@ -338,7 +338,7 @@ function headBadges(summary) {
   badges.push(controls.controlBadges(summary, "big"));
   if (summary.metadataSyncInProgress) badges.push(badge("metadata correction", "big bad"));
   if (summary.warnings?.length) badges.push(badge("needs attention", "big bad"));
-  if (summary.activeMigration) badges.push(badge("migration running", "big busy"));
+  if (summary.activeMigration) badges.push(badge("resize running", "big busy"));
   return badges;
 }
 

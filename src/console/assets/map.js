@@ -319,7 +319,7 @@ export class ShardMap {
         shard.state === "HELD"
           ? [
               row("On hold for", member(shard.heldFor)),
-              row("Cause", CAUSES[shard.cause] || "fenced"),
+              row("Cause", CAUSES[shard.cause] || "the member was fenced"),
               row("Free in", countdown(shard.until, "any moment")),
             ]
           : null,

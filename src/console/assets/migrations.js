@@ -1,4 +1,4 @@
-// Migration progress and the backlog of each removed shard.
+// The progress of resizes and the backlog of each removed shard.
 
 import { h, badge, button, replace, table } from "./dom.js";
 import { get, monitoringPath, path } from "./api.js";
@@ -46,7 +46,7 @@ export class Migrations {
       this.element,
       rows.length
         ? rows.slice(0, 10).map((row) => this.row(row, row.reshardingId === found.activeReshardingId))
-        : h("p", { class: "placeholder" }, "The shard count has not been changed."),
+        : h("p", { class: "placeholder" }, "The stream has not been resized."),
     );
   }
 

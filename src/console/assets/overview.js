@@ -121,7 +121,7 @@ export class OverviewPage {
     this.readBlockers();
   }
 
-  /** Finds the groups that block a migration, with one request per resizing stream. */
+  /** Finds the groups that block a resize, with one request per resizing stream. */
   async readBlockers() {
     if (this.readingBlockers || !this.groups) return;
     this.readingBlockers = true;
@@ -269,7 +269,7 @@ export class OverviewPage {
             badge(group.state, stateKind(group.state)),
             " ",
             controlBadges(group),
-            group.activeMigration ? badge("migration running", "busy") : null,
+            group.activeMigration ? badge("resize running", "busy") : null,
             group.metadataSyncInProgress ? badge("metadata correction", "bad") : null,
             problems(flow),
             warning(group),
@@ -419,14 +419,14 @@ function addBlockers(blockers, group, migration, withoutMembers) {
 function describeBlocker(blocker) {
   if (blocker.unmanaged) {
     const group = h("span", { class: "name" }, blocker.unmanaged);
-    return ["The migration is waiting for the unmanaged group ", group, ". Open the group for details."];
+    return ["The resize is waiting for the unmanaged group ", group, ". Open the group for details."];
   }
-  if (blocker.isPaused) return "The group is paused, so the migration continues after a resume.";
-  if (!blocker.hasNoMembers) return "The migration has stalled. Open the group for details.";
+  if (blocker.isPaused) return "The group is paused, so the resize continues after a resume.";
+  if (!blocker.hasNoMembers) return "The resize has stalled. Open the group for details.";
   const messages = `${blocker.isAtLeast ? "at least " : ""}${plural(blocker.backlog, "message")}`;
   const rollBack = blocker.canRollBack ? ", roll back," : "";
   return (
-    `No consumers, so the migration is blocked by ${messages} in removed shards. ` +
+    `No consumers, so the resize is blocked by ${messages} in removed shards. ` +
     `Start a consumer${rollBack} or delete the group and run XGROUP DESTROY on these shards.`
   );
 }

@@ -33,7 +33,7 @@ export class Reasons {
     this.element = h("div", {}, this.list);
   }
 
-  /** `stalled` lists additional messages about stalled migrations, and `problems` those of message flow. */
+  /** `stalled` lists additional messages about stalled resizes, and `problems` those of message flow. */
   update(assignments, model, stalled, problems) {
     const { reasons, invariantViolations: violations } = assignments;
     const members = new Map(model.members.map((member) => [member.id, member]));

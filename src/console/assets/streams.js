@@ -165,7 +165,7 @@ function removeStream({ stream, session, onDone }) {
   });
   const data = checkField("Also delete all messages and dead letters");
   const force = checkField(
-    "Force deletion despite live members, a running migration, corrupt metadata or unmanaged readers",
+    "Force deletion despite live members, a running resize, corrupt metadata or unmanaged readers",
   );
   confirmPlan({
     title: ["Delete the stream ", isolated(stream)],

@@ -12,7 +12,7 @@ export default async function ({ page, url, until }) {
   const dialog = page.locator("dialog");
   const press = (name) => dialog.getByRole("button", { name }).click();
 
-  await page.getByRole("button", { name: "Change shard count" }).click();
+  await page.getByRole("button", { name: "Resize stream" }).click();
   await dialog.getByLabel("New shard count").fill("6");
   await dialog.getByRole("button", { name: "Show plan" }).click();
   await until("the requester is required", async () => (await dialog.locator(".error").innerText()).includes("Requested by"));
@@ -47,7 +47,7 @@ export default async function ({ page, url, until }) {
   await until("the old count is in force", async () => (await count()) === 4);
   await heartbeats.stop();
 
-  // Use another stream, because a running migration prevents deletion.
+  // Use another stream, because a running resize prevents deletion.
   const other = { stream: "clicks", group: "warehouse" };
   await createStream(url, other.stream, 4, [other.group]);
   const workers = [new Member(url, "worker-a", other), new Member(url, "worker-b", other)];

@@ -14,9 +14,9 @@ export default async function ({ page, url, ask, until }) {
   // The overview lists the blocking group first, out of alphabetical order.
   await page.goto(`${url}/console#/`);
   const first = async () => page.locator(".groups tbody tr").first().innerText();
-  await until("it is the first of all", async () => /forgotten[\s\S]*No consumers, so the migration is blocked by 1 message/.test(await first()));
+  await until("it is the first of all", async () => /forgotten[\s\S]*No consumers, so the resize is blocked by 1 message/.test(await first()));
   await call(url, "POST", "streams/orders/groups/forgotten/pause", { requestedBy: "test" });
-  await until("a pause replaces the advice", async () => /forgotten[\s\S]*is paused, so the migration/.test(await first()));
+  await until("a pause replaces the advice", async () => /forgotten[\s\S]*is paused, so the resize/.test(await first()));
   await call(url, "POST", "streams/orders/groups/forgotten/resume", { requestedBy: "test" });
   await page.goto(`${url}/console#/group/orders/billing`);
   await new Member(url, "n", { group: "forgotten" }).beat();

@@ -32,6 +32,6 @@ export default async function ({ page, url, ask, until }) {
   assert.match((await page.locator(".migration.active tbody tr").allInnerTexts()).join(" | ").replace(/\s+/g, " "), /^2, 3 [^|]*2 undelivered, 0 pending[^|]*$/);
   assert.match((await page.locator(".migration.active").innerText()).replace(/\s+/g, " "), /No progress since .*check consumer lazy/);
   await page.goto(`${url}/console#/`);
-  await until("the overview shows the stall", async () => /The migration has stalled/.test(await page.locator("main").innerText()));
+  await until("the overview shows the stall", async () => /The resize has stalled/.test(await page.locator("main").innerText()));
   await heartbeats.stop();
 }

@@ -32,7 +32,7 @@ export default async function ({ page, url, until }) {
   await page.locator(".cells .cell").first().waitFor();
   await until("focus moves to the new page", async () => (await focused()).id === "main");
 
-  const scale = await tabTo("the button", (item) => item.text === "Change shard count");
+  const scale = await tabTo("the button", (item) => item.text === "Resize stream");
   assert.ok(scale.outline && scale.visible);
   await page.keyboard.press("Enter");
   await page.locator("dialog[open]").waitFor();
@@ -43,7 +43,7 @@ export default async function ({ page, url, until }) {
   }
   await page.keyboard.press("Escape");
   await page.locator("dialog").waitFor({ state: "detached" });
-  assert.equal((await focused()).text, "Change shard count", "the focus is where it was");
+  assert.equal((await focused()).text, "Resize stream", "the focus is where it was");
 
   await tabTo("the map", (item) => item.text === "Shards");
   await page.keyboard.press("ArrowRight");

@@ -30,7 +30,7 @@ export default async function ({ page, url, until }) {
     await fits(`group, ${scheme}`);
     await page.locator('.cells .cell[data-state="DRAINING"]').first().click();
     await fits(`a shard, ${scheme}`);
-    await page.getByRole("button", { name: "Change shard count" }).click();
+    await page.getByRole("button", { name: "Resize stream" }).click();
     const dialog = page.locator("dialog");
     await dialog.getByLabel("New shard count").fill("30");
     await dialog.getByLabel("Requested by").fill("ops");

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { createStream, Member, settle } from "../lib/member.mjs";
 
-const ACTIONS = ["Change shard count", "Delete group", "Evict worker-a"];
+const ACTIONS = ["Resize stream", "Delete group", "Evict worker-a"];
 
 export default async function ({ page, url, until }) {
   const basic = (user) => ({ authorization: `Basic ${Buffer.from(`${user}:pw-${user}`).toString("base64")}` });

@@ -53,7 +53,7 @@ export default async function ({ page, url, ask, browser, until }) {
   await ask("lag");
   await page.goto(`${url}/console#/`);
   await page.goto(`${url}/console#/group/orders/billing`);
-  await page.getByRole("button", { name: "Change shard count" }).click();
+  await page.getByRole("button", { name: "Resize stream" }).click();
   const dialog = page.locator("dialog");
   await dialog.getByLabel("New shard count").fill("28");
   await dialog.getByLabel("Requested by").fill("ops");

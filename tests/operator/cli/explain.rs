@@ -139,6 +139,6 @@ async fn explains_expiry_delayed_by_grace_period() {
     let until: Timestamp = serde_json::from_value(view.success()["reasons"][0]["until"].clone()).unwrap();
     assert!(until >= restarted_at.plus(LEASE_MS), "{until} {restarted_at}");
     let members = cli.run(&["members", "orders", "g"]).await.expect_success().stdout;
-    assert!(members.contains("resumes expiry and fencing in "), "{members}");
+    assert!(members.contains("resumes expiring and fencing members in "), "{members}");
     wait_until("the member expires", async || daemon.api().group(&group).await.live_members == 0).await;
 }

@@ -40,7 +40,7 @@ async fn prints_tables_and_api_responses() {
         (vec!["group", "orders", "billing"], of_group, vec!["STABLE", "2 live", "4 of them owned"]),
         (vec!["members", "orders", "billing"], format!("{monitored}/members"), vec!["m1", "m2", "ACTIVE"]),
         (vec!["assignments", "orders", "billing"], format!("{monitored}/assignments"), vec!["OWNED"]),
-        (vec!["migrations", "orders", "billing"], format!("{monitored}/migrations"), vec!["no migration"]),
+        (vec!["migrations", "orders", "billing"], format!("{monitored}/migrations"), vec!["no resizes"]),
         (vec!["history", "orders", "billing"], format!("{monitored}/history"), vec!["m1 joined", "released"]),
         (vec!["audit"], format!("{all}/audit"), vec!["create_stream", "DONE", "orders"]),
     ] {

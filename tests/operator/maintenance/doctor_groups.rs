@@ -247,7 +247,7 @@ async fn reports_invariant_violations() {
             },
         )
         .await;
-    // Shard counts differ although no resharding is in progress.
+    // Shard counts differ although no resize is in progress.
     fixture
         .with_corruption(
             async || {

@@ -36,7 +36,7 @@ pub enum AdminCommand {
     Members(status::ShowGroupArguments),
     /// Show the owner and state of each shard
     Assignments(status::ShowGroupArguments),
-    /// List a stream's shard count changes
+    /// List a stream's resizes
     Migrations(migrations::MigrationsArguments),
     /// Show a group's event history
     History(history::HistoryArguments),

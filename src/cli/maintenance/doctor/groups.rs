@@ -302,14 +302,17 @@ async fn check_metadata(
             ),
         );
     }
-    let layout =
-        stored.fields.get("layoutVersion").map(|layout| String::from_utf8_lossy(layout).into_owned());
-    // The delta format has its own layout version and is also current.
+    let format_version = stored
+        .fields
+        .get("layoutVersion")
+        .map(|format_version| String::from_utf8_lossy(format_version).into_owned());
+    // The delta storage format has its own `layoutVersion` and is also current.
     let is_current = stored.loaded.delta.is_some()
-        || layout.as_deref() == Some(SNAPSHOT_LAYOUT_VERSION.to_string().as_str());
+        || format_version.as_deref() == Some(SNAPSHOT_LAYOUT_VERSION.to_string().as_str());
     if !is_current {
-        let layout = layout.unwrap_or_else(|| "absent".to_owned());
-        let message = format!("layoutVersion is {layout}; the next write makes it {SNAPSHOT_LAYOUT_VERSION}");
+        let format_version = format_version.unwrap_or_else(|| "absent".to_owned());
+        let message =
+            format!("layoutVersion is {format_version}; the next write makes it {SNAPSHOT_LAYOUT_VERSION}");
         report.info("metadata.format", key, message);
     }
     for violation in group.validate() {

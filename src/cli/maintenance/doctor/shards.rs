@@ -79,7 +79,7 @@ pub(super) async fn check(
     }
 }
 
-/// All groups of a stream must have the same shard count, except during resharding.
+/// All groups of a stream must have the same shard count, except during a resize.
 fn check_shard_counts(prefix: &str, groups: &[&Group], report: &mut Report) {
     let counts: BTreeSet<u32> = groups.iter().map(|group| group.shard_count).collect();
     let is_idle = groups.iter().all(|group| group.active_resharding_id.is_none());
@@ -90,7 +90,7 @@ fn check_shard_counts(prefix: &str, groups: &[&Group], report: &mut Report) {
             "stream.count",
             prefix,
             format!(
-                "groups have different shard counts and no resharding is in progress ({})",
+                "groups have different shard counts and no resize is in progress ({})",
                 abbreviate_list(&by_group)
             ),
             "start a coordinator, which reconciles them automatically",
@@ -121,7 +121,7 @@ impl UncheckedStreams {
     }
 }
 
-/// The commands that the user may not run on a stream's shards and fences.
+/// Returns the commands that the user may not run on a stream's shards and shard fences.
 async fn denied_commands(
     redis: &RedisContext,
     prefix: &str,
@@ -225,7 +225,7 @@ async fn inspect_stream(
 }
 
 /// Finds shard streams above the shard count. The metadata may not list them after lost writes, or
-/// once an old resharding has been pruned (protocol: "Metadata correction").
+/// once an old migration has been pruned (protocol: "Metadata correction").
 async fn find_extra_shards(
     redis: &RedisContext,
     prefix: &str,
@@ -311,7 +311,7 @@ impl StreamFindings {
                     "the shard is no longer read but has unconsumed messages: {}",
                     abbreviate_list(&left)
                 ),
-                "scale out to read it again, or copy the messages to other shards and DEL it; \
+                "add shards with rsc scale to read it again, or copy the messages to other shards and DEL it; \
                  check for a producer with stale routing",
             );
         }

@@ -106,7 +106,7 @@ fn conflicts(config: &Config) -> Vec<(&'static str, String, String)> {
                 display(coordination.mutex_ttl),
             ),
             format!(
-                "set it to at least {} plus the publish latency, or scale in with retire DELETE",
+                "set it to at least {} plus the publish latency, or resize with retire DELETE",
                 display(coordination.mutex_ttl)
             ),
         ));

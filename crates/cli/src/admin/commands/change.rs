@@ -62,7 +62,7 @@ pub struct DeleteArguments {
     /// Reason for the audit log
     #[arg(long, value_name = "TEXT")]
     reason: String,
-    /// Delete even if members are live, a migration is running or the metadata is corrupt
+    /// Delete even if members are live, a resize is running or the metadata is corrupt
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -71,7 +71,7 @@ pub struct DeleteArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Roll back a shard count change.
+/// Roll back a resize.
 #[derive(Args, Clone, Debug)]
 pub struct RollbackArguments {
     #[command(flatten)]
@@ -270,10 +270,10 @@ pub(crate) async fn roll_back(
     let plan = dry_run::plan_rollback(client, &path, stream);
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
     let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": arguments.reason}) };
-    let sent = send(client, screen, &arguments.change, mutation, "the migration is rolled back", plan);
+    let sent = send(client, screen, &arguments.change, mutation, "the resize is rolled back", plan);
     let Some(row): Option<MigrationResponse> = sent.await? else { return Ok(()) };
     if row.state.is_terminal() && !was_running {
-        // The rollback may be old, and later migrations may have changed the stream again.
+        // The rollback may be old, and later resizes may have changed the stream again.
         return screen.print(&escaped(&format!("migration {id} is {}", migration_state(row.state))));
     }
     let effect = match row.kind.ordered() {

@@ -1,4 +1,6 @@
-//! `rsc migrations`, and the migration progress report shared with `scale` and `explain`.
+//! `rsc migrations`, and the progress report that `scale` and `explain` share with it.
+//!
+//! A migration is the record that each group stores for one resize of its stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +20,7 @@ use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 use crate::process::time::{due, local_time};
 
-/// Migrations of a stream.
+/// Arguments of `rsc migrations`.
 #[derive(Args, Clone, Debug)]
 pub struct MigrationsArguments {
     /// The stream prefix
@@ -90,7 +92,7 @@ pub(crate) async fn migrations(
         all.extend(list.migrations);
     }
     if table.is_empty() {
-        return screen.print("no migrations");
+        return screen.print("no resizes");
     }
     table.print()?;
     let warnings = fetch_warnings(client, all.iter().chain(&related)).await;
@@ -113,7 +115,7 @@ pub(crate) fn describe_migration_wait(row: &MigrationResponse, now: Timestamp) -
     }
 }
 
-/// Fetches warnings about consumers that may block a migration, as escaped lines. Best effort.
+/// Fetches warnings about consumers that may block a resize, as escaped lines. Best effort.
 pub(crate) async fn fetch_warnings(
     client: &Client,
     rows: impl IntoIterator<Item = &MigrationResponse>,
@@ -208,7 +210,7 @@ fn summarise_backlogs<'r>(running: &[&'r MigrationResponse]) -> DrainSummary<'r>
     summary
 }
 
-/// Obstacles to a migration that the coordinator cannot resolve itself.
+/// Obstacles to a resize that the coordinator cannot resolve itself.
 #[derive(Default)]
 pub(crate) struct Blockers<'r> {
     /// The backlogs that are paused, keyed by stream and consumer group.
@@ -268,7 +270,7 @@ impl<'r> Blockers<'r> {
         blockers
     }
 
-    /// Predicts whether the migration will complete without intervention.
+    /// Predicts whether the resize will complete without intervention.
     pub(crate) fn outlook(&self, has_warnings: bool) -> &'static str {
         if !(self.without_consumers.is_empty() && self.wrong_type.is_empty()) {
             "it needs operator action"
@@ -322,7 +324,7 @@ impl<'r> Blockers<'r> {
             lines.push(format!(
                 "  consumer group {group:?} is unmanaged: let its consumers finish, or run XGROUP \
                  DESTROY on {keys} if it has none. To keep the backlog of a group that was deleted, roll \
-                 the migration back and create the group again"
+                 the resize back and create the group again"
             ));
         }
         if !self.wrong_type.is_empty() {
@@ -334,7 +336,7 @@ impl<'r> Blockers<'r> {
     }
 }
 
-/// Describes each consumer group that would block a planned migration.
+/// Describes each consumer group that would block a planned resize.
 pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
     rows.iter().map(describe_predicted_blocker).collect()
 }
@@ -346,12 +348,12 @@ fn describe_predicted_blocker(row: &UnreadGroup) -> String {
     let backlog = format!("{}{messages} left in {}", at_least(row.records_is_at_least), shards.describe());
     if row.coordinated {
         format!(
-            "the migration would stall: consumer group {group:?} has no consumers and {backlog}; \
+            "the resize would stall: consumer group {group:?} has no consumers and {backlog}; \
              start a consumer, or delete the group and run XGROUP DESTROY on these shards"
         )
     } else {
         format!(
-            "the migration would wait for unmanaged consumer group {group:?} to read the \
+            "the resize would wait for unmanaged consumer group {group:?} to read the \
              {backlog}; if it has no consumers, run XGROUP DESTROY on these shards"
         )
     }

@@ -32,10 +32,10 @@ const MAX_LINES: usize = 8;
 /// `--wait` fails after all coordinators have been unreachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Change a stream's shard count, or whether a resize keeps key order.
+/// Resize a stream, or change whether a resize keeps key order.
 ///
 /// Returns once the new count is published to producers; removed shards drain in the background.
-/// With --wait, reports progress on standard error until the migration completes in every group,
+/// With --wait, reports progress on standard error until the resize completes in every group,
 /// and every group that has consumers has finished the messages from before the resize.
 #[derive(Args, Clone, Debug)]
 pub struct ScaleArguments {
@@ -57,7 +57,7 @@ pub struct ScaleArguments {
     /// Earliest completion time, such as 2026-12-01T12:00:00Z; rollback is possible until then
     #[arg(long, value_name = "INSTANT", value_parser = parse_timestamp)]
     deprecated_after: Option<Timestamp>,
-    /// Wait for the migration to complete
+    /// Wait for the resize to complete
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// Maximum time to wait [default: no limit]

@@ -78,10 +78,10 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
     // HEALTHY is optional because unhealthy groups are also listed below the table.
     let mut table = TableBuilder::new(
         screen,
-        &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "LAG", "MIGRATION", "HEALTHY"],
+        &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "LAG", "RESIZE", "HEALTHY"],
     )
-    .optional(&["LAG", "HEALTHY", "MIGRATION"])
-    .required_if_filled(&["MIGRATION"]);
+    .optional(&["LAG", "HEALTHY", "RESIZE"])
+    .required_if_filled(&["RESIZE"]);
     for group in &list.groups {
         let has_metadata = has_metadata(group);
         let [lag, ..] = backlog_fields(group.flow.as_ref().and_then(|flow| flow.total));
@@ -179,7 +179,7 @@ fn print_group_table(
     let migration = running.map(|row| {
         format!("{}: {}, {}", row.resharding_id, describe_change(row), migration_state(row.state))
     });
-    table.row([plain("migration"), or_none(migration)]);
+    table.row([plain("resize"), or_none(migration)]);
     table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
     table.print()
 }
@@ -228,7 +228,7 @@ fn print_group_notes(
         && !running.waits_for.is_empty()
     {
         let reason = describe_migration_wait(running, assignments.read_at);
-        screen.print(&escaped(&format!("migration is waiting: {reason}")))?;
+        screen.print(&escaped(&format!("the resize is waiting: {reason}")))?;
     }
     Ok(())
 }
@@ -306,8 +306,10 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
 
 fn print_grace_period(screen: &Screen, end: Option<Timestamp>, now: Timestamp) -> CommandResult {
     let Some(end) = end else { return Ok(()) };
-    screen
-        .print(&format!("expiry grace period: this coordinator resumes expiry and fencing {}", due(end, now)))
+    screen.print(&format!(
+        "expiry grace period: this coordinator resumes expiring and fencing members {}",
+        due(end, now)
+    ))
 }
 
 pub(crate) async fn assignments(client: &Client, screen: &Screen, key: &GroupArguments) -> CommandResult {

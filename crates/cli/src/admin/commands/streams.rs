@@ -58,7 +58,7 @@ pub struct DeleteStreamArguments {
     /// Also delete all messages and dead letters, even unread ones
     #[arg(long)]
     delete_data: bool,
-    /// Delete even if members are live, a migration is running, metadata is corrupt or unmanaged
+    /// Delete even if members are live, a resize is running, metadata is corrupt or unmanaged
     /// groups read the data
     #[arg(long)]
     force: bool,
