@@ -35,9 +35,14 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 enum Credentials {
     Anonymous,
+    /// A login, whose body carries the user name and password.
+    InBody,
     Token(String),
     Stored(Box<Session>),
-    Basic { user: String, password: String },
+    Basic {
+        user: String,
+        password: String,
+    },
 }
 
 struct Coordinator {
@@ -101,11 +106,11 @@ impl Client {
         Ok(Client { http, coordinators })
     }
 
-    /// Creates a client that sends no credentials, for logging in.
-    pub(crate) fn anonymous(arguments: &CoordinatorArguments) -> CommandResult<Self> {
+    /// Creates a client for [`log_in`](Self::log_in), which ignores any other credentials.
+    pub(crate) fn for_login(arguments: &CoordinatorArguments) -> CommandResult<Self> {
         let urls = parse_urls(&arguments.coordinators)?;
         let http = http_client(&urls, arguments)?;
-        let coordinators = urls.into_iter().map(|url| Coordinator::new(url, Credentials::Anonymous));
+        let coordinators = urls.into_iter().map(|url| Coordinator::new(url, Credentials::InBody));
         Ok(Client { http, coordinators: coordinators.collect() })
     }
 
@@ -119,7 +124,7 @@ impl Client {
         self.coordinators.iter().find_map(|coordinator| match &coordinator.credentials {
             Credentials::Basic { user, .. } => Some(user.as_str()),
             Credentials::Stored(session) => Some(session.user.as_str()),
-            Credentials::Anonymous | Credentials::Token(_) => None,
+            Credentials::Anonymous | Credentials::InBody | Credentials::Token(_) => None,
         })
     }
 
@@ -206,8 +211,6 @@ impl Client {
                 Err(Failure::Rejected(error)) if error.code == Some(ErrorCode::CoordinatorTerminating) => {
                     unavailable.push(format!("{}: {error}", coordinator.address()));
                 }
-                // A failed login must not advise the user to log in.
-                Err(Failure::Rejected(error)) if path == ["auth", "login"] => return Err(error),
                 Err(Failure::Rejected(error)) => return Err(coordinator.with_login_hint(error)),
             }
         }
@@ -291,7 +294,7 @@ impl Coordinator {
 
     fn authorize(&self, request: RequestBuilder) -> RequestBuilder {
         match &self.credentials {
-            Credentials::Anonymous => request,
+            Credentials::Anonymous | Credentials::InBody => request,
             Credentials::Token(token) => request.bearer_auth(token),
             Credentials::Stored(session) => request.bearer_auth(&session.access_token),
             Credentials::Basic { user, password } => request.basic_auth(user, Some(password)),
@@ -358,7 +361,8 @@ impl Coordinator {
             return error;
         }
         let run = format!("run rsc login --coordinator {}", bash_quote(&self.address()));
-        error.with_hint(&match &self.credentials {
+        let hint = match &self.credentials {
+            Credentials::InBody => return error,
             Credentials::Anonymous => run,
             Credentials::Token(_) => format!("the token from --token or RSC_TOKEN was rejected: {run}"),
             Credentials::Stored(session) => format!(
@@ -366,7 +370,8 @@ impl Coordinator {
                 session.user, session.expires_at
             ),
             Credentials::Basic { user, .. } => format!("wrong user name or password for {user:?}"),
-        })
+        };
+        error.with_hint(&hint)
     }
 }
 

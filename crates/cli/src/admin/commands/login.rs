@@ -39,7 +39,7 @@ pub struct LogoutArguments {
 
 pub(crate) async fn log_in(arguments: &LoginArguments) -> CommandResult {
     arguments.coordinator.check().map_err(|error| CommandError::usage(error.to_string()))?;
-    let client = Client::anonymous(&arguments.coordinator)?;
+    let client = Client::for_login(&arguments.coordinator)?;
     let request = read_credentials(arguments.user.as_deref())?;
     let response = client.log_in(&request).await?;
     let screen = Screen::new(Output::Text);

@@ -89,7 +89,7 @@ struct Remaining {
     is_estimate: bool,
 }
 
-/// Who is expected to finish a shard's older messages.
+/// The member that is expected to finish a shard's older messages, or why there is none.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Reader<'a> {
     NoOwner,
