@@ -99,7 +99,10 @@ impl fmt::Display for Pause {
         }
         let until = self.until.map_or("resumed".to_owned(), |until| until.to_string());
         write!(f, " paused until {until}, requested by {:?}", self.requested_by)?;
-        self.reason.iter().try_for_each(|reason| write!(f, ": {reason}"))
+        if let Some(reason) = &self.reason {
+            write!(f, ": {reason}")?;
+        }
+        Ok(())
     }
 }
 
@@ -174,12 +177,17 @@ impl FromStr for Position {
     type Err = PositionError;
 
     fn from_str(text: &str) -> Result<Self, PositionError> {
-        match (text, text.parse(), text.parse::<jiff::Timestamp>()) {
-            ("earliest", ..) => Ok(Self::Earliest),
-            ("latest", ..) => Ok(Self::Latest),
-            (_, Ok(id), _) => Ok(Self::Id(id)),
-            (.., Ok(time)) => Ok(Self::Time(Timestamp::from_millis(time.as_millisecond()))),
-            _ => Err(PositionError(text.chars().take(50).collect())),
+        match text {
+            "earliest" => return Ok(Self::Earliest),
+            "latest" => return Ok(Self::Latest),
+            _ => {}
+        }
+        if let Ok(id) = text.parse() {
+            return Ok(Self::Id(id));
+        }
+        match text.parse::<jiff::Timestamp>() {
+            Ok(time) => Ok(Self::Time(Timestamp::from_millis(time.as_millisecond()))),
+            Err(_) => Err(PositionError(text.chars().take(50).collect())),
         }
     }
 }

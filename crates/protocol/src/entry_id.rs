@@ -48,7 +48,10 @@ impl EntryId {
 
 /// Unlike `str::parse`, rejects a leading `+`.
 fn parse_digits(digits: &str) -> Option<u64> {
-    digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok()).flatten()
+    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    digits.parse().ok()
 }
 
 impl FromStr for EntryId {

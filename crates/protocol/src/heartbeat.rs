@@ -238,7 +238,8 @@ impl HeartbeatRequest {
                 ("shardProgress.lastAckedId", row.last_acked_id.as_ref()),
             ];
             for (field, text) in texts {
-                let (bytes, max) = (text.map_or(0, String::len), MAX_NAME_BYTES * 2);
+                let bytes = text.map_or(0, String::len);
+                let max = MAX_NAME_BYTES * 2;
                 if bytes > max {
                     return Err(HeartbeatError::TextTooLong { field, bytes, max });
                 }

@@ -124,7 +124,8 @@ impl GroupKey {
         stream_prefix: impl Into<String>,
         consumer_group: impl Into<String>,
     ) -> Result<Self, NameError> {
-        let (stream_prefix, consumer_group) = (stream_prefix.into(), consumer_group.into());
+        let stream_prefix = stream_prefix.into();
+        let consumer_group = consumer_group.into();
         check_stream_prefix(&stream_prefix)?;
         check_consumer_group(&consumer_group)?;
         Ok(GroupKey { stream_prefix, consumer_group })

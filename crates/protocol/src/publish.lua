@@ -16,7 +16,10 @@
 -- Lua cannot unpack more than about 8,000 values.
 local MAX_ARGUMENTS = 7900
 
-local shard, fence, epoch, capacity = KEYS[1], KEYS[2], ARGV[1], tonumber(ARGV[4])
+local shard = KEYS[1]
+local fence = KEYS[2]
+local epoch = ARGV[1]
+local capacity = tonumber(ARGV[4])
 if fence then
   local kind = redis.call('TYPE', fence).ok
   if kind ~= 'hash' and kind ~= 'none' then
@@ -28,7 +31,11 @@ if fence then
   end
 end
 
-local ids, at, total = {}, 5, #ARGV
+local ids = {}
+-- The position in ARGV of the next message's count.
+local at = 5
+local total = #ARGV
+-- False if the length is not limited.
 local length = capacity > 0 and at <= total and redis.call('XLEN', shard)
 while at <= total do
   if length and length + #ids >= capacity then
@@ -48,8 +55,12 @@ while at <= total do
     return { 'NO_STREAM', ids, {} }
   elseif type(id) == 'table' then
     -- Clients need an error reply such as READONLY to notice a failover.
-    return #ids == 0 and id or { 'ERROR', ids, { id.err } }
+    if #ids == 0 then
+      return id
+    end
+    return { 'ERROR', ids, { id.err } }
   end
-  ids[#ids + 1], at = id, last + 1
+  ids[#ids + 1] = id
+  at = last + 1
 end
 return { 'OK', ids, {} }

@@ -94,7 +94,11 @@ impl MigrationKind {
     /// Returns the mode after a switch, or `None` if the mode stays the same.
     #[must_use]
     pub fn ordered(self) -> Option<bool> {
-        matches!(self, Self::OrderingOn | Self::OrderingOff).then_some(self == Self::OrderingOn)
+        match self {
+            Self::OrderingOn => Some(true),
+            Self::OrderingOff => Some(false),
+            Self::Resize | Self::Repair => None,
+        }
     }
 }
 

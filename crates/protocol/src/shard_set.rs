@@ -43,12 +43,16 @@ impl ShardSet {
 
     /// Adds a shard; `true` if it was not there.
     pub fn insert(&mut self, shard: u32) -> bool {
-        self.0.binary_search(&shard).map_err(|at| self.0.insert(at, shard)).is_err()
+        let Err(position) = self.0.binary_search(&shard) else { return false };
+        self.0.insert(position, shard);
+        true
     }
 
     /// Removes a shard; `true` if it was there.
     pub fn remove(&mut self, shard: u32) -> bool {
-        self.0.binary_search(&shard).map(|at| self.0.remove(at)).is_ok()
+        let Ok(position) = self.0.binary_search(&shard) else { return false };
+        self.0.remove(position);
+        true
     }
 
     /// The shards in ascending order.
@@ -66,6 +70,7 @@ impl ShardSet {
     pub fn extend(&mut self, shards: impl IntoIterator<Item = u32>) {
         let last = self.len().saturating_sub(1);
         self.0.extend(shards);
+        // Sorting is needed only if the new shards do not continue the ascending order.
         if !self.0[last..].is_sorted_by(|one, next| one < next) {
             // The stable sort is faster here, because it merges sorted runs.
             self.0.sort();
@@ -184,7 +189,8 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn matches_btree_set(steps in vec((0..4, 0..20_u32, vec(0..20_u32, 0..9)), 0..30)) {
-            let (mut set, mut model) = (ShardSet::new(), BTreeSet::new());
+            let mut set = ShardSet::new();
+            let mut model = BTreeSet::new();
             for (step, one, some) in steps {
                 match step {
                     0 => assert_eq!(set.insert(one), model.insert(one)),
@@ -217,7 +223,7 @@ mod tests {
             );
         }
         assert_eq!(ShardSet::new().to_string(), "");
-        let many: ShardSet = (0..40).map(|it| it * 2).collect();
+        let many: ShardSet = (0..40).map(|index| index * 2).collect();
         assert_eq!(many.describe(), "shards 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, and 28 more");
     }
 }

@@ -99,7 +99,9 @@ impl Dialer {
         let opened = self.open(endpoint).await;
         let Endpoint::Tcp(address) = endpoint else { return opened };
         match &opened {
-            Ok(_) => _ = self.probe_cache.lock().remove(address),
+            Ok(_) => {
+                self.probe_cache.lock().remove(address);
+            }
             // redis-rs sometimes reports a reply that it cannot parse as a closed connection.
             Err(RedisClientError::Unavailable(detail) | RedisClientError::Misconfigured(detail))
                 if matches!(detail.cause, Cause::ClosedByPeer(_) | Cause::NotRedis { .. }) =>
@@ -307,8 +309,9 @@ impl Dialer {
             Some(Err(_)) | None => None,
         };
         let needs_master = self.kind == ServerKind::Master;
-        let mut role = match needs_master.then(|| replies.next()) {
-            Some(Some(Ok(Value::Array(role)))) => role.into_iter().next().and_then(|role| text(role).ok()),
+        // The third reply exists only if `ROLE` was sent.
+        let mut role = match replies.next() {
+            Some(Ok(Value::Array(role))) => role.into_iter().next().and_then(|role| text(role).ok()),
             _ => None,
         };
         if mode.is_none() || (needs_master && role.is_none()) {

@@ -127,7 +127,8 @@ impl Hint {
             (Setting::Urls, SettingNameStyle::PythonUrl) => "the redis URL",
             _ => setting.name(style),
         };
-        let (urls, mode) = (name(Setting::Urls), name(Setting::Mode));
+        let urls = name(Setting::Urls);
+        let mode = name(Setting::Mode);
         match self {
             Self::Check(settings) => {
                 format!("check {}", settings.iter().copied().map(name).collect::<Vec<_>>().join(" and "))

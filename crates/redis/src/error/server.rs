@@ -211,7 +211,9 @@ mod tests {
 
     #[test]
     fn classifies_errors_inside_and_outside_scripts() {
-        let (denied, unknown, no_writes) = ((true, false, false), (false, true, false), (false, false, true));
+        let denied = (true, false, false);
+        let unknown = (false, true, false);
+        let no_writes = (false, false, true);
         for (message, expected) in [
             ("NOPERM this user has no permissions to run the 'eval' command", denied),
             ("ERR The user executing the script can't run this command or subcommand", denied),

@@ -20,6 +20,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::slots::{SlotMap, key_slot};
+use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
 use crate::connection::dial::Dialer;
 use crate::connection::pool::{ConnectionRole, Node};
@@ -99,7 +100,8 @@ struct Retry {
 impl Cluster {
     /// Creates a client that discovers the cluster through `seeds` on first use.
     pub fn new(dialer: Arc<Dialer>, seeds: Vec<Address>, mappings: NodeMappings, connections: usize) -> Self {
-        let (table, refresh_state) = (RwLock::default(), Mutex::default());
+        let table = RwLock::default();
+        let refresh_state = Mutex::default();
         Cluster { dialer, seeds, mappings, connections, table, refresh_state }
     }
 
@@ -112,7 +114,8 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<Vec<Reply>, CommandError> {
         let slot = key_slot(key);
-        let (mut to, mut asking) = (self.owner(slot, deadline).await?, false);
+        let mut to = self.owner(slot, deadline).await?;
+        let mut asking = false;
         let mut redirections = 0;
         loop {
             let reply = self.send(&to, asking, role, key, commands, deadline.into()).await;
@@ -123,7 +126,8 @@ impl Cluster {
             match self.prepare_retry(self.classify(slot, &to, &reply), slot, &to, deadline).await? {
                 None => return reply,
                 Some(retry) => {
-                    (to, asking) = (retry.to, retry.asking);
+                    to = retry.to;
+                    asking = retry.asking;
                     if retry.waited {
                         redirections = 0;
                     }
@@ -353,6 +357,7 @@ impl Cluster {
         Ok(replies.into_iter().skip(1).step_by(2).collect())
     }
 
+    /// Decides whether and where to resend a request, given the reply of the node `queried`.
     fn classify(
         self: &Arc<Self>,
         slot: u16,
@@ -453,14 +458,15 @@ impl Cluster {
         Ok(())
     }
 
+    /// Asks a few nodes at a time until one batch replies, and returns its most common slot map.
     async fn vote_on_slot_map(&self) -> Result<SlotMap, RedisClientError> {
         let mut known: Vec<Address> = self.nodes().into_iter().map(|(address, _)| address).collect();
         known.shuffle(&mut rand::rng());
         let seeds = self.seeds.iter().filter(|seed| !known.contains(seed)).cloned();
         let queried: Vec<Address> = known.iter().cloned().chain(seeds.collect::<Vec<_>>()).collect();
-        let (mut last_error, mut votes): (Option<RedisClientError>, Vec<(SlotMap, usize)>) =
-            (None, Vec::new());
+        let mut last_error = None;
         for batch in queried.chunks(REFRESH_FANOUT) {
+            let mut votes = Votes::new();
             let mut pending: FuturesUnordered<_> =
                 batch.iter().map(|address| self.fetch_slot_map(address)).collect();
             while let Some(reply) = pending.next().await {
@@ -473,17 +479,12 @@ impl Cluster {
                         continue;
                     }
                 };
-                let index = votes.iter().position(|(other, _)| *other == slot_map).unwrap_or_else(|| {
-                    votes.push((slot_map, 0));
-                    votes.len() - 1
-                });
-                votes[index].1 += 1;
-                if votes[index].1 * 2 > batch.len() {
+                if votes.add(slot_map) * 2 > batch.len() {
                     break;
                 }
             }
-            if let Some(index) = (0..votes.len()).max_by_key(|index| votes[*index].1) {
-                return Ok(votes.swap_remove(index).0);
+            if let Some(slot_map) = votes.into_winner() {
+                return Ok(slot_map);
             }
         }
         Err(last_error.unwrap_or_else(|| unavailable(Cause::NoSlotMap)))

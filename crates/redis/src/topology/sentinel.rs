@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use redis::Value;
 use tokio::time::Instant;
 
+use super::votes::Votes;
 use crate::config::address::{Address, Endpoint, NodeMappings};
 use crate::connection::pool::Node;
 use crate::connection::reconnect::{Connection, MasterResolver};
@@ -77,17 +78,13 @@ impl Sentinels {
     pub async fn master(&self) -> Result<Address, RedisClientError> {
         let mut pending: FuturesUnordered<_> =
             self.connections.iter().map(|connection| self.query(connection)).collect();
-        let (mut votes, mut unknown, mut last_error): (Vec<(Address, usize)>, _, _) = (Vec::new(), 0, None);
+        let mut votes = Votes::new();
+        let mut unknown = 0;
+        let mut last_error = None;
         while let Some(vote) = pending.next().await {
             match vote {
                 Vote::Master(address) => {
-                    let index =
-                        votes.iter().position(|(elected, _)| *elected == address).unwrap_or_else(|| {
-                            votes.push((address, 0));
-                            votes.len() - 1
-                        });
-                    votes[index].1 += 1;
-                    if votes[index].1 * 2 > self.connections.len() {
+                    if votes.add(address) * 2 > self.connections.len() {
                         break;
                     }
                 }
@@ -95,9 +92,7 @@ impl Sentinels {
                 Vote::Failed(error) => last_error = most_actionable(last_error, error),
             }
         }
-        // On a tie, the address reported first wins.
-        let elected = votes.into_iter().rev().max_by_key(|(_, count)| *count).map(|(address, _)| address);
-        match (elected, last_error) {
+        match (votes.into_winner(), last_error) {
             (Some(address), _) => {
                 let address = self.mappings.map_address(address);
                 *self.last_master.lock() = Some(address.clone());
@@ -180,5 +175,8 @@ fn invalid_reply() -> RedisClientError {
 
 /// Prefers a configuration error, because it needs the operator's attention.
 fn most_actionable(previous: Option<RedisClientError>, latest: RedisClientError) -> Option<RedisClientError> {
-    previous.filter(|error| matches!(error, RedisClientError::Misconfigured(_))).or(Some(latest))
+    match previous {
+        Some(RedisClientError::Misconfigured(_)) => previous,
+        _ => Some(latest),
+    }
 }

@@ -32,7 +32,8 @@ impl SlotMap {
         let mut ranges = Vec::new();
         for range in reply.into_sequence().ok()? {
             let mut parts = range.into_sequence().ok()?.into_iter();
-            let (first, last) = (slot(parts.next()?)?, slot(parts.next()?)?);
+            let first = slot(parts.next()?)?;
+            let last = slot(parts.next()?)?;
             if first > last {
                 return None;
             }
@@ -82,7 +83,8 @@ pub fn parse_slotless_shards(reply: Value, from: &Address, tls: bool) -> Option<
             let has_failed = attribute("health").is_some_and(|health| is_text(&health, "fail"));
             let port =
                 if tls { attribute("tls-port").or_else(|| attribute("port")) } else { attribute("port") };
-            if let (true, Some(port)) = (has_failed || (is_replica && serves_slots), port) {
+            let is_wanted = has_failed || (is_replica && serves_slots);
+            if is_wanted && let Some(port) = port {
                 let host = attribute("endpoint").unwrap_or(Value::Nil);
                 slotless.extend(address(Value::Array(vec![host, port]), from));
             }
@@ -96,7 +98,8 @@ pub fn parse_slotless_nodes(reply: Value, from: &Address) -> Option<Vec<Address>
     let lines = text(reply).ok()?;
     let slotless = |line: &str| {
         let mut columns = line.split(' ').skip(1);
-        let (at, flags) = (columns.next()?, columns.next()?);
+        let at = columns.next()?;
+        let flags = columns.next()?;
         let is_flagged = |wanted: &str| flags.split(',').any(|flag| flag == wanted);
         // The columns after the link state are slots.
         if !is_flagged("slave") && (!is_flagged("fail") || columns.nth(5).is_some()) {

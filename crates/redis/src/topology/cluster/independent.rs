@@ -52,7 +52,8 @@ impl Cluster {
             };
             match self.prepare_retry(action, slot, &to, deadlines.deadline()).await {
                 Ok(Some(retry)) => {
-                    (to, asking) = (retry.to, retry.asking);
+                    to = retry.to;
+                    asking = retry.asking;
                     if retry.waited {
                         redirections = 0;
                     }
