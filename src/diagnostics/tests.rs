@@ -99,7 +99,7 @@ fn shard_reassigned_to_draining_member_waits_for_heartbeat() {
         (&row["assignedShards"], &row["pendingShards"]),
         (&json!([{"shardIndex": 0}]), &json!([{"shardIndex": 1}]))
     );
-    assert_eq!(row["grantedShards"][1], json!({"shardIndex": 1, "metadataVersion": 1, "leftOut": true}));
+    assert_eq!(row["grantedShards"][1], json!({"shardIndex": 1, "metadataVersion": 1, "revoked": true}));
     let view = assignments(&group);
     assert_eq!(view["pendingShards"], json!([{"shardIndex": 1, "memberId": "a", "waitsFor": "HEARTBEAT"}]));
     assert_eq!(view["unownedShards"], json!([]));
@@ -304,7 +304,7 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
         let live = &mut member(group, "a").lease;
         (live.last_heartbeat_at, live.member_lease_expires_at) = (at, at.plus(1_500));
         group.updated_at = at;
-        assert_eq!(first_member(group)["unreadSince"], json!(NOW));
+        assert_eq!(first_member(group)["unconfirmedSince"], json!(NOW));
         let row = &assignments(group)["reasons"][0];
         assert_eq!(row["message"], "member \"a\" has not confirmed shards 0-1, granted 1s ago");
         assert_eq!(first_member(group)["idle"] == true, row["hint"].is_string());

@@ -49,12 +49,12 @@ pub fn assign_with_history(
     let mut remainder = shards.len() % members.len();
 
     // Start from the previous targets. A shard listed twice stays with the first member.
-    let mut unclaimed: HashSet<u32> = shards.iter().collect();
+    let mut unassigned: HashSet<u32> = shards.iter().collect();
     let mut kept: Vec<(&str, ShardSet)> = members
         .iter()
         .map(|id| {
             let target = previous.get(*id).into_iter().flat_map(ShardSet::iter);
-            (*id, target.filter(|shard| unclaimed.remove(shard)).collect())
+            (*id, target.filter(|shard| unassigned.remove(shard)).collect())
         })
         .collect();
 
@@ -80,7 +80,7 @@ pub fn assign_with_history(
                 surplus.extend(ranked.into_iter().rev().take(excess).map(|(.., shard)| shard));
             }
             target = target.minus(&surplus);
-            unclaimed.extend(surplus.iter());
+            unassigned.extend(surplus.iter());
             (id, share, target)
         })
         .collect();
@@ -89,9 +89,9 @@ pub fn assign_with_history(
     for (id, share, target) in &mut targets {
         let former_target = returning.get(*id).into_iter().flat_map(ShardSet::iter);
         let missing = *share - target.len();
-        target.extend(former_target.filter(|shard| unclaimed.remove(shard)).take(missing));
+        target.extend(former_target.filter(|shard| unassigned.remove(shard)).take(missing));
     }
-    let mut free = shards.iter().filter(|shard| unclaimed.contains(shard));
+    let mut free = shards.iter().filter(|shard| unassigned.contains(shard));
     targets
         .into_iter()
         .map(|(id, share, mut target)| {

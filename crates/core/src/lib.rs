@@ -27,10 +27,10 @@
 //! - The **group epoch** changes with the membership or the read set. The **metadata version**
 //!   changes with anything that a client can observe.
 //! - A **correction** resynchronises the members after Redis has lost writes.
-//! - A **migration** changes the shard count. Until removed shards are drained, they stay in the
-//!   **read set**: the shards that are assigned to members.
-//! - In an ordered stream, each shard count is published as a **layout** with an epoch. A shard's
-//!   **fence** rejects older layouts, and a group's **watermark** delays messages of newer ones.
+//! - A **resize** changes the shard count, and a **migration** is a group's stored record of one.
+//!   Until removed shards are drained, they stay in the **read set**: the shards that are assigned.
+//! - In an ordered stream, each shard count is published as a **layout** with an epoch. A
+//! **shard fence** rejects older layouts, and a group's **watermark** delays messages of newer ones.
 //!
 //! The central safety rule is that a shard is never granted while another member owns it or while
 //! it is on hold.
@@ -47,7 +47,7 @@
 //! | `codec` | Converts between a group and its Redis hash |
 //! | `invariants` | Checks states and transitions |
 //! | `engine` | Applies commands. Start reading here |
-//! | [`resharding`] | Plans migrations across the groups of a stream |
+//! | [`resharding`] | Plans resizes across the groups of a stream |
 
 /// Whether the named rule is deliberately broken. Always false without the `mutants` feature.
 #[cfg(feature = "mutants")]
@@ -101,7 +101,7 @@ pub use engine::{decide, decide_with_long_polls};
 pub use invariants::{INVARIANTS, Validator, Violation, validate_transition};
 pub use model::controls::{CURSOR_MOVE_WINDOW_MS, ControlChange};
 pub use model::group::{
-    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionParty, CorrectionStarter, Group, Hold, HoldCause,
+    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionInitiator, CorrectionParty, Group, Hold, HoldCause,
     LongestLease, RoutingCap,
 };
 pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};

@@ -51,7 +51,7 @@ define_mutants! {
     AnyLowerEpoch,
     /// A leave from another incarnation is applied.
     AnyIncarnationLeaves,
-    /// A leave can claim shards that the member does not own.
+    /// A leave can report shards that the member does not own.
     LeaveReportUnfiltered,
     /// Requests lift holds regardless of their sequence.
     OldJoinLiftsHold,
@@ -80,11 +80,11 @@ define_mutants! {
     /// Version changes invalidate a member's acknowledgement.
     AcknowledgementsVoid,
     /// An incarnation can start corrections repeatedly.
-    StartersForgotten,
+    InitiatorsForgotten,
     /// New evidence does not restart an active correction.
     SecondLossIgnored,
-    /// Claims on held shards become ownership.
-    HeldClaimsAccepted,
+    /// A member becomes the owner of held shards that it reports.
+    HeldShardsAccepted,
     /// Correction holds are not extended with the member's lease.
     HoldsDoNotFollowLease,
     /// A mismatched metadata token is not evidence of lost writes.
@@ -93,7 +93,7 @@ define_mutants! {
     HigherVersionIgnored,
     /// Another instance's lease renewal is treated as a loss.
     PeerWriteTakenForLoss,
-    /// A claimed free target shard is held instead of adopted.
+    /// A reported free target shard is held instead of adopted.
     OwnTargetHeld,
     /// Loading ignores the delta for members that are in the snapshot.
     DeltaIgnored,

@@ -157,6 +157,7 @@ pub enum HoldCause {
     /// An operator evicted the member.
     Evicted,
     /// A client reported the shard based on writes that Redis has since lost.
+    #[serde(rename = "LOST_WRITES", alias = "LOST_FUTURE")]
     LostFuture,
     /// A cause introduced by a newer version.
     #[serde(other)]
@@ -182,9 +183,9 @@ pub struct Correction {
     /// When the correction last changed.
     #[serde(default)]
     pub updated_at: Timestamp,
-    /// Incarnations whose claims were put on hold. Each may set holds once per correction.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub hold_setters: Vec<CorrectionParty>,
+    /// Incarnations whose shards were put on hold. Each may set holds once per correction.
+    #[serde(alias = "holdSetters", default, skip_serializing_if = "Vec::is_empty")]
+    pub parties_with_holds: Vec<CorrectionParty>,
     /// Members that had synchronised by the last metadata change. Lease fields may be newer.
     #[serde(default)]
     pub acknowledged_members: Vec<String>,
@@ -455,9 +456,10 @@ pub struct MemberRow {
     /// Shards that it last reported as owned.
     pub current_shards: ShardSet,
     /// Unconfirmed grants: shards that it was granted but has not reported as owned.
+    #[serde(rename = "unconfirmedShards", alias = "unreadShards")]
     pub unread_shards: ShardSet,
     /// Since when it has had unconfirmed grants.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "unconfirmedSince", alias = "unreadSince", skip_serializing_if = "Option::is_none")]
     pub unread_since: Option<Timestamp>,
     /// Whether it has left grants unconfirmed for a full lease despite sending heartbeats.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -505,6 +507,7 @@ pub struct GrantRow {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub metadata_version: MetadataVersion,
     /// Whether a later heartbeat response revoked the shard.
+    #[serde(rename = "revoked", alias = "leftOut")]
     pub left_out: bool,
 }
 

@@ -112,7 +112,7 @@ error_codes! {
     /// active until its lease expires. Deleting a stream's data also gets this error if an
     /// unmanaged consumer group may still be reading it.
     GroupHasActiveMembers = ("GROUP_HAS_ACTIVE_MEMBERS", 409, Reread),
-    /// The stream is being resharded.
+    /// The stream is being resized.
     ///
     /// Until the migration finishes, the stream cannot be scaled to another target or gain groups,
     /// and deleting a group requires `"force": true`. Wait, or roll it back. In `GET …/migrations`,

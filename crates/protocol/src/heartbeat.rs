@@ -328,8 +328,8 @@ impl Status {
 pub struct AssignedShard {
     /// The shard.
     pub shard_index: u32,
-    /// Increases with every grant of the shard. Handlers can use it to fence their writes
-    /// (extension).
+    /// Increases with every grant of the shard. Downstream systems can use it to reject a former
+    /// owner's writes (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
     pub fencing_token: Option<FencingToken>,

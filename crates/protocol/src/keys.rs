@@ -86,7 +86,7 @@ impl Keys {
         format!("{}:audit", self.prefix)
     }
 
-    /// The stream mutex, which serialises creation, resharding and data operations (ADR 0007).
+    /// The stream mutex, which serialises creation, resizing and data operations (ADR 0007).
     ///
     /// All groups of a stream share one shard count, so a group mutex cannot protect it.
     #[must_use]

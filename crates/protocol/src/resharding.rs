@@ -69,7 +69,7 @@ pub enum MigrationKind {
     OrderingOn,
     /// Makes the stream unordered.
     OrderingOff,
-    /// Restores one shard count in all groups and fences after Redis lost writes.
+    /// Restores one shard count in all groups and shard fences after Redis lost writes.
     Repair,
 }
 
@@ -249,8 +249,10 @@ pub struct UnreadGroup {
     /// The shards with a backlog.
     pub shards: Vec<ShardRef>,
     /// Number of undelivered or unacknowledged messages.
+    #[serde(rename = "messages", alias = "records")]
     pub records: u64,
-    /// Whether `records` is a lower bound.
+    /// Whether `messages` is a lower bound.
+    #[serde(rename = "messagesIsAtLeast", alias = "recordsIsAtLeast")]
     pub records_is_at_least: bool,
 }
 
@@ -298,6 +300,7 @@ pub struct DrainWait {
     /// Whether `pending` is an upper bound, because not all entries were checked.
     pub pending_is_at_most: bool,
     /// Pending entries whose message was deleted. They do not block the drain.
+    #[serde(rename = "pendingDeleted", alias = "pendingWithoutRecord")]
     pub pending_without_record: u64,
     /// When the drain stalled. Set if this coordinator saw no progress on any removed shard of the
     /// same reader for longer than a lease and the rebalance timeout (extension).
@@ -386,7 +389,7 @@ pub struct ScalePlan {
     pub warnings: Vec<String>,
 }
 
-/// The effect of resharding on one group's assignment.
+/// The effect of a resize on one group's assignment.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -7,7 +7,7 @@
 //! There are two independent scenarios, called worlds. Both build on [`common`]:
 //!
 //! - [`group`] checks shard ownership in one group.
-//! - [`stream`] checks that resharding a stream with several groups loses no messages and keeps
+//! - [`stream`] checks that resizing a stream with several groups loses no messages and keeps
 //!   each key's order.
 
 pub mod common;

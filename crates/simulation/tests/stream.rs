@@ -70,7 +70,7 @@ fn no_violation_with_all_faults() {
 }
 
 #[test]
-fn runs_exercise_resharding() {
+fn runs_exercise_resizing() {
     let mut sum = rsc_simulation::stream::run::Counters::default();
     for seed in 0..SEEDS {
         for faults in [FaultMix::None, FaultMix::Rollback] {

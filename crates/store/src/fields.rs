@@ -31,7 +31,7 @@ impl<'a> HashUpdate<'a> {
     /// Encodes `write` for a hash at version `expected`.
     ///
     /// Every write gets a new write ID, increments the live revision and sets `layoutVersion`, so
-    /// that a hash with lease fields is never read as layout 1.
+    /// that a hash with lease fields is never read as storage format 1.
     pub(crate) fn new(expected: &StoreVersion, write: &'a Write) -> Self {
         let version = StoreVersion {
             revision: write.revision().unwrap_or(expected.revision),

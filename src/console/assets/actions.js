@@ -173,7 +173,7 @@ function blockers(rows) {
     "div",
     { class: "error" },
     rows.map((row) => {
-      const backlog = `${row.recordsIsAtLeast ? "at least " : ""}${plural(row.records, "message")} left in ${shards(row.shards.map((item) => item.shardIndex))}`;
+      const backlog = `${row.messagesIsAtLeast ? "at least " : ""}${plural(row.messages, "message")} left in ${shards(row.shards.map((item) => item.shardIndex))}`;
       return h(
         "p",
         {},

@@ -21,8 +21,8 @@ function describeWait(wait) {
   const group = [h("span", { class: "name" }, wait.consumerGroup), wait.coordinated ? "" : " (unmanaged)"];
   const undelivered = [amount(wait.undelivered, { atLeast: wait.undeliveredIsAtLeast }), " undelivered"];
   const pending = [wait.pendingIsAtMost ? "≤ " : "", amount(wait.pending), " pending"];
-  if (wait.pendingWithoutRecord)
-    pending.push(", ", amount(wait.pendingWithoutRecord), " for deleted messages");
+  if (wait.pendingDeleted)
+    pending.push(", ", amount(wait.pendingDeleted), " for deleted messages");
   return [group, ": ", BLOCKERS[wait.reason] || wait.reason, " · ", undelivered, ", ", pending];
 }
 
@@ -222,7 +222,7 @@ export class Migrations {
       item.numbers.push(row.shardIndex);
       item.waitsFor.forEach((sum, at) => {
         const wait = row.waitsFor[at];
-        for (const name of ["undelivered", "pending", "pendingWithoutRecord"]) sum[name] += wait[name];
+        for (const name of ["undelivered", "pending", "pendingDeleted"]) sum[name] += wait[name];
         for (const name of ["undeliveredIsAtLeast", "pendingIsAtMost"]) sum[name] ||= wait[name];
       });
     }

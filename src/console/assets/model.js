@@ -53,7 +53,7 @@ export const CAUSES = {
   OWNERSHIP_VIOLATION: "reported shards that it was not granted",
   EVICTED: "evicted by an operator",
   SUPERSEDED: "replaced by another process with the same id",
-  LOST_FUTURE: "reported shards after metadata loss",
+  LOST_WRITES: "reported shards after metadata loss",
 };
 
 /** The API calls a completed migration DEPRECATED, which refers to the old shard count. */
@@ -167,8 +167,8 @@ function memberModel(row, assignments) {
     version: row.metadataVersion,
     reads: row.currentShards.map(index),
     target: row.targetShards.map(index),
-    unconfirmed: row.unreadShards.map(index),
-    unconfirmedSince: millis(row.unreadSince),
+    unconfirmed: row.unconfirmedShards.map(index),
+    unconfirmedSince: millis(row.unconfirmedSince),
     draining: draining.map(index),
     // The sum is unknown if any shard's count is.
     inFlight: draining.some((item) => item.inFlight === null)

@@ -279,7 +279,7 @@ async fn reports_compatibility() {
         found,
         json!({
             "version": env!("CARGO_PKG_VERSION"), "protocolVersions": [1], "schemaVersion": 3, "layoutVersion": 3,
-            "hash": "murmur3_32", "waitingHeartbeats": true, "defaultShardCount": 12, "maxShardCount": 10_000
+            "hash": "murmur3_32", "longPolling": true, "defaultShardCount": 12, "maxShardCount": 10_000
         })
     );
 }

@@ -94,7 +94,7 @@ async fn reports_rejected_writes() {
     let health = api.get(HEALTH).await.success();
     let reason = health["reason"].as_str().unwrap();
     assert!(reason.contains("NOREPLICAS") && reason.contains("reconnect enough replicas"), "{health}");
-    assert_eq!(health["store"]["noWrites"], reason, "{health}");
+    assert_eq!(health["store"]["writeError"], reason, "{health}");
     expect_cause_reported(&cli, reason).await;
     let changes: [&[&str]; 6] = [
         &["evict", "orders", "g", "m1", "--reason", "r"],
@@ -150,7 +150,7 @@ async fn full_redis_rejects_only_changes_that_add_data() {
     let health = api.get(HEALTH).await.success();
     assert!(health["reason"].as_str().unwrap().contains("maxmemory"), "{health}");
     assert_eq!(health["store"]["outOfMemory"], health["reason"]);
-    assert!(health["store"]["noWrites"].is_null(), "{health}");
+    assert!(health["store"]["writeError"].is_null(), "{health}");
     let members = api.get(&format!("{}/members", monitoring_path(&group))).await.success();
     assert!(members["blocked"].is_null(), "{members}");
 

@@ -1,4 +1,4 @@
-//! Metadata written by another implementation: schema 1, layout 1, no optional fields (protocol:
+//! Metadata written by another implementation: schema 1, storage format 1, no optional fields (protocol:
 //! "Redis layout").
 
 use std::collections::BTreeSet;

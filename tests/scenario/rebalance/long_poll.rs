@@ -74,7 +74,7 @@ async fn times_out_at_advertised_maximum() {
         Daemon::redis(&redis).lease(7_500, 60_000).set("coordination", "heartbeat-interval", "3s").start();
     let api = daemon.api();
     let compatibility = api.get("/coord/v1/monitoring/compatibility").await.success();
-    assert_eq!(compatibility["waitingHeartbeats"], true);
+    assert_eq!(compatibility["longPolling"], true);
     let group = api.create_stream("orders", 2).await;
     let mut member = Member::new(&api, &group, "a");
     assert_eq!(member.heartbeat().await.max_wait_ms, 2_500);

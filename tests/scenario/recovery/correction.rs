@@ -326,7 +326,7 @@ async fn holds_shards_of_lost_member_for_one_lease() {
         .as_array()
         .unwrap()
         .iter()
-        .filter(|hold| hold["memberId"] == "c" && hold["cause"] == "LOST_FUTURE")
+        .filter(|hold| hold["memberId"] == "c" && hold["cause"] == "LOST_WRITES")
         .map(|hold| hold["shardIndex"].as_u64().unwrap() as u32)
         .collect();
     assert_eq!(held, reads, "{view}");

@@ -122,7 +122,7 @@ async fn holds_shards_when_dump_has_different_members() {
     assert_eq!(members[1].heartbeat().await.status, Status::UnknownMemberId);
     assert_eq!(api.metric("rsc_metadata_version_regression_total").await, 1.0);
     let view = api.checked_assignments(&group).await;
-    let held = view["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_FUTURE").count();
+    let held = view["holds"].as_array().unwrap().iter().filter(|hold| hold["cause"] == "LOST_WRITES").count();
     assert_eq!(held, 4, "the shards reported by a and b are held: {view}");
     wait_until("a shard is granted", async || {
         members[1].heartbeat().await;

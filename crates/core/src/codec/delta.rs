@@ -1,4 +1,4 @@
-//! Partial writes for large groups (layout version 3, ADR 0029).
+//! Partial writes for large groups (storage format 3, ADR 0029).
 //!
 //! Instead of rewriting the snapshot, a partial write stores the group-level fields in `group` and
 //! each changed member in `member:<memberId>`. These fields form the *delta*, which a load applies
@@ -312,8 +312,8 @@ pub fn catch_up<'w>(
         foreign_migrations: current.foreign_migrations.clone(),
         active_resharding_id: current.active_resharding_id.clone(),
         metadata_correction: current.metadata_correction.clone(),
-        correction_starters: current.correction_starters.clone(),
-        correction_debt_until: current.correction_debt_until,
+        correction_initiators: current.correction_initiators.clone(),
+        correction_penalty_until: current.correction_penalty_until,
         warnings: current.warnings.clone(),
         created_at: current.created_at,
         updated_at: current.updated_at,

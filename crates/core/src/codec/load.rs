@@ -74,9 +74,9 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         _ => Ok(()),
     };
     check_schema(SCHEMA_VERSION..=ORDERED_SCHEMA_VERSION)?;
-    let layout = number(fields, "layoutVersion")?.unwrap_or_default();
-    if layout > LAYOUT_VERSION {
-        return Err(LoadError::Layout { found: layout });
+    let storage_format = number(fields, "layoutVersion")?.unwrap_or_default();
+    if storage_format > LAYOUT_VERSION {
+        return Err(LoadError::Layout { found: storage_format });
     }
     let snapshot = text(fields, "aggregate")?.ok_or(LoadError::MissingField("aggregate"))?;
     // Check the schema first, because a newer one may not parse.
@@ -105,7 +105,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         return Err(unsupported(&declared));
     }
     let mut delta = None;
-    if layout > SNAPSHOT_LAYOUT_VERSION {
+    if storage_format > SNAPSHOT_LAYOUT_VERSION {
         delta = Some(delta::apply_delta(&mut group, None, fields, settings)?);
     }
     if group.store_revision != store_version.revision {
@@ -122,8 +122,8 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     // `updatedAt` may be damaged too.
     let heartbeats = group.members.values().map(|member| member.lease.last_heartbeat_at);
     group.updated_at = heartbeats.fold(group.updated_at, Timestamp::max);
-    // Earlier layouts have no lease fields, so their snapshot has the current leases.
-    if layout >= SNAPSHOT_LAYOUT_VERSION && !mutant!(MissingLeaseExpires) {
+    // Earlier storage formats have no lease fields, so their snapshot has the current leases.
+    if storage_format >= SNAPSHOT_LAYOUT_VERSION && !mutant!(MissingLeaseExpires) {
         assume_longest_leases(&mut group, &invalid_leases, settings);
     }
     merge_acknowledgements(&mut group);
@@ -201,14 +201,14 @@ pub(crate) fn merge_leases(group: &mut Group, fields: &RawFields, settings: &Set
 }
 
 /// Assumes the worst for live members whose lease field is lost: the last write renewed their
-/// lease, and they still claim every shard for which they have a correction hold.
+/// lease, and they still report every shard for which they have a correction hold.
 fn assume_longest_leases(group: &mut Group, ids: &[String], settings: &Settings) {
     let end = group.updated_at.plus(millis(group.longest_lease_ms(settings)));
     for id in ids {
         let Some(member) = group.members.get_mut(id).filter(|member| member.is_live()) else { continue };
         member.lease.member_lease_expires_at = member.lease.member_lease_expires_at.max(end);
         let own_holds = group.holds.iter().filter(|hold| hold.follows_lease && hold.member_id == *id);
-        member.lease.lost_claims = own_holds.map(|hold| hold.shard_index).collect();
+        member.lease.divergent_shards = own_holds.map(|hold| hold.shard_index).collect();
     }
 }
 

@@ -26,7 +26,7 @@ pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<Rou
     current_routing(fields, snapshot_len).filter(|state| {
         number(fields, "schemaVersion") == Some(state.schema_version)
             && state.schema_version <= ORDERED_SCHEMA_VERSION
-            && number(fields, "layoutVersion").is_some_and(|layout| layout <= LAYOUT_VERSION)
+            && number(fields, "layoutVersion").is_some_and(|format| format <= LAYOUT_VERSION)
     })
 }
 

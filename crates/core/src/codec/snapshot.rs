@@ -21,7 +21,7 @@ use super::types::Checksum;
 use super::write::WriteKind;
 use crate::config::Settings;
 use crate::model::group::{
-    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionStarter, Group, Hold, LongestLease, RoutingCap,
+    ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionInitiator, Group, Hold, LongestLease, RoutingCap,
 };
 use crate::model::member::Grant;
 use crate::model::member_map::{Members, Targets};
@@ -75,9 +75,11 @@ pub(crate) struct StoredGroup<'g> {
     #[serde(default, deserialize_with = "correction")]
     metadata_correction: Option<Correction>,
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "Vec::is_empty")]
-    correction_starters: Vec<CorrectionStarter>,
+    #[serde(rename = "correctionStarters", alias = "correctionInitiators")]
+    correction_initiators: Vec<CorrectionInitiator>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    correction_debt_until: Option<Timestamp>,
+    #[serde(rename = "correctionDebtUntil", alias = "correctionPenaltyUntil")]
+    correction_penalty_until: Option<Timestamp>,
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
     consumer_warnings: Option<Vec<Warning>>,
     #[serde(default)]
@@ -86,7 +88,7 @@ pub(crate) struct StoredGroup<'g> {
     updated_at: Option<Timestamp>,
     /// Only present in the delta's `group` field.
     #[serde(default, deserialize_with = "unknown_is_none", skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "overlay")]
+    #[serde(rename = "overlay", alias = "checksum")]
     pub(crate) checksum: Option<Checksum>,
     #[serde(flatten)]
     unknown: Map<String, Value>,
@@ -188,8 +190,8 @@ impl StoredGroup<'_> {
             foreign_migrations: serde_json::Map::new(),
             active_resharding_id: self.active_resharding_id,
             metadata_correction: self.metadata_correction,
-            correction_starters: self.correction_starters,
-            correction_debt_until: self.correction_debt_until,
+            correction_initiators: self.correction_initiators,
+            correction_penalty_until: self.correction_penalty_until,
             warnings: self.consumer_warnings.unwrap_or_default(),
             created_at: self.created_at.unwrap_or(updated_at),
             updated_at,
@@ -310,8 +312,8 @@ fn group_level_fields<'g>(
         migrations: encode_migrations(group),
         active_resharding_id: group.active_resharding_id.clone(),
         metadata_correction: group.metadata_correction.clone(),
-        correction_starters: group.correction_starters.clone(),
-        correction_debt_until: group.correction_debt_until,
+        correction_initiators: group.correction_initiators.clone(),
+        correction_penalty_until: group.correction_penalty_until,
         consumer_warnings: (!group.warnings.is_empty()).then(|| group.warnings.clone()),
         created_at: Some(group.created_at),
         updated_at: Some(group.updated_at),

@@ -45,8 +45,8 @@ pub struct Write {
     pub obsolete_fields: Vec<String>,
     /// The field `schemaVersion`.
     pub schema: u64,
-    /// The field `layoutVersion`.
-    pub layout: u64,
+    /// The storage format, for the field `layoutVersion`.
+    pub storage_format: u64,
     /// Whether the write gets a changelog entry.
     pub in_changelog: bool,
     /// The field `updatedAt`.
@@ -85,7 +85,7 @@ impl Write {
             obsolete_fields,
             in_changelog: false,
             schema: SCHEMA_VERSION,
-            layout: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
+            storage_format: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
             updated_at,
             history: None,
             routing: None,
@@ -134,7 +134,7 @@ impl Write {
             set.push((ROUTING_FIELD.into(), routing.into()));
             set.extend(self.snapshot_len.map(|len| (SNAPSHOT_LEN_FIELD.into(), len.to_string().into())));
         }
-        set.push(("layoutVersion".into(), self.layout.to_string().into()));
+        set.push(("layoutVersion".into(), self.storage_format.to_string().into()));
         set.push(("updatedAt".into(), self.updated_at.to_string().into()));
         set
     }

@@ -126,7 +126,7 @@ impl AnomalyTracker {
 pub(crate) fn report(txn: &mut GroupTxn<'_>, kind: WarningKind, request: &HeartbeatRequest) {
     let read_set = txn.group.read_set();
     let shards: ShardSet =
-        ownership::claimed_shards(request).iter().filter(|shard| read_set.contains(*shard)).collect();
+        ownership::reported_shards(request).iter().filter(|shard| read_set.contains(*shard)).collect();
     let epoch = (kind == WarningKind::Zombie).then_some(request.member_epoch);
     if shards.is_empty() && matches!(kind, WarningKind::Zombie | WarningKind::KeepsJoining) {
         return;

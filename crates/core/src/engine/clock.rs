@@ -34,12 +34,12 @@ pub(crate) fn reset_if_behind(txn: &mut GroupTxn<'_>) {
         reset.deadline(&mut pause.until, 0);
         reset.past([&mut pause.since]);
     }
-    group.correction_debt_until = None;
+    group.correction_penalty_until = None;
     reset.past([&mut group.updated_at]);
     if let Some(correction) = &mut group.metadata_correction {
         reset.past([&mut correction.requested_at, &mut correction.updated_at]);
     }
-    reset.past(group.correction_starters.iter_mut().map(|starter| &mut starter.started_at));
+    reset.past(group.correction_initiators.iter_mut().map(|initiator| &mut initiator.started_at));
     reset.past(group.warnings.iter_mut().flat_map(|warning| [&mut warning.since, &mut warning.last]));
     reset.past(group.longest_lease.iter_mut().map(|longest| &mut longest.since));
     reset.past(group.routing_cap.iter_mut().map(|cap| &mut cap.since));

@@ -79,9 +79,9 @@ pub enum Transition {
     },
     /// The metadata correction ended.
     CorrectionEnded {},
-    /// Shards claimed by a divergent client were put on hold.
+    /// Shards reported by a divergent client were put on hold.
     Held {
-        /// The claiming member.
+        /// The reporting member.
         member_id: String,
         /// The shards.
         shards: String,

@@ -46,7 +46,7 @@ pub(crate) fn run(txn: &mut GroupTxn<'_>, correction_pending: bool) {
         txn.group.grants_from = None;
         txn.metadata_changed = true;
     }
-    correction::prune_starters(txn);
+    correction::prune_initiators(txn);
     correction::finish_if_complete(txn);
     if !txn.context.may_grant {
         restart_routing_lease_waits(txn);
@@ -107,7 +107,7 @@ fn prune(txn: &mut GroupTxn<'_>, ids: BTreeSet<String>) {
     }
     txn.group.members.retain(|id, _| !ids.contains(id));
     for id in ids {
-        txn.group.correction_starters.retain(|starter| starter.member_id != id);
+        txn.group.correction_initiators.retain(|initiator| initiator.member_id != id);
         txn.touched.shift_remove(&id);
         txn.removed.push(id);
         txn.metadata_changed = true;

@@ -1,12 +1,12 @@
 //! The checks on one heartbeat, in the prescribed order (protocol: "Heartbeat processing").
 //!
-//! A *claim* is a shard that the sender reports as its own. A request is *divergent* if it reflects
-//! writes that Redis has lost; see [`correction`].
+//! A heartbeat's *ownership report* lists the shards that the sender reads or is still draining.
+//! A request is *divergent* if it reflects writes that Redis has lost; see [`correction`].
 
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, PROTOCOL_VERSION, Status};
 
 use super::command::Outcome;
-use super::correction::claims;
+use super::correction::divergence;
 use super::txn::GroupTxn;
 use super::{anomalies, correction, holds, membership, ownership};
 use crate::model::warning::WarningKind;
@@ -49,15 +49,15 @@ fn check_and_apply(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &Heart
         correction::start_for_request(txn, request);
     }
     if txn.member(id).is_none() {
-        claims::hold_non_member_claims(txn, request);
+        divergence::hold_non_member_shards(txn, request);
         return membership::handle_unknown(txn, request);
     }
     if let Some(outcome) = membership::check_incarnation(txn, request) {
-        claims::hold_non_member_claims(txn, request);
+        divergence::hold_non_member_shards(txn, request);
         return outcome;
     }
     if txn.member(id).is_some_and(|member| !member.is_live()) {
-        claims::hold_non_member_claims(txn, request);
+        divergence::hold_non_member_shards(txn, request);
         return membership::handle_terminated(txn, request);
     }
     if request.member_epoch == HeartbeatEpoch::JOIN {
@@ -73,7 +73,7 @@ fn check_and_apply(txn: &mut GroupTxn<'_>, path_member_id: &str, request: &Heart
     if let Some(outcome) = membership::check_epoch(txn, request) {
         return outcome;
     }
-    correction::clear_starter(txn, request);
+    correction::clear_initiator(txn, request);
     if txn.group.is_correcting() {
         return correction::handle_report(txn, request);
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet};
 
-use super::correction::claims;
+use super::correction::divergence;
 use super::txn::GroupTxn;
 use crate::model::group::{Hold, HoldCause};
 
@@ -92,8 +92,8 @@ pub(crate) fn lift_if_stopped(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     });
     let lifted = before - txn.group.holds.len();
     if lifted > 0 {
-        let claimed = txn.member(&request.member_id).map(|member| member.lease.lost_claims.clone());
-        claims::store_lost_claims(txn, &request.member_id, &claimed.unwrap_or_default());
+        let reported = txn.member(&request.member_id).map(|member| member.lease.divergent_shards.clone());
+        divergence::store_divergent_shards(txn, &request.member_id, &reported.unwrap_or_default());
         txn.metadata_changed = true;
         txn.stats.holds_lifted += u64::try_from(lifted).unwrap_or(u64::MAX);
     }

@@ -8,7 +8,7 @@ use rsc_protocol::admin::MemberState;
 use rsc_protocol::{Epoch, HeartbeatEpoch, HeartbeatRequest, ShardSet, Status};
 
 use super::command::{Outcome, Reply};
-use super::correction::claims;
+use super::correction::divergence;
 use super::error::CommandError;
 use super::event::Transition;
 use super::txn::GroupTxn;
@@ -251,7 +251,7 @@ fn effective_sequence(request: &HeartbeatRequest) -> Option<u64> {
 
 /// Makes the sender the accepted incarnation, with a new epoch and no shards.
 fn admit(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
-    claims::freeze_holds(txn, &request.member_id);
+    divergence::freeze_holds(txn, &request.member_id);
     anomalies::clear_zombie_warning(txn, request);
     let epoch = txn.change_membership();
     let now = txn.now;
@@ -408,10 +408,10 @@ pub(crate) fn leave(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outco
     }
     ownership::accept_leave_report(txn, request);
     if txn.group.is_correcting() {
-        // A leaving member needs no synchronisation beyond holds on its divergent claims.
-        let claims = ownership::claimed_shards(request);
-        claims::hold_member_claims(txn, request, &claims);
-        claims::lift_own_holds(txn, id, &claims);
+        // A leaving member needs no synchronisation beyond holds on its divergent shards.
+        let reported = ownership::reported_shards(request);
+        divergence::hold_member_shards(txn, request, &reported);
+        divergence::lift_own_holds(txn, id, &reported);
         correction::acknowledge(txn, id);
     }
     finish_leave_if_released(txn, id);
@@ -429,7 +429,7 @@ pub(crate) fn finish_leave_if_released(txn: &mut GroupTxn<'_>, id: &str) {
 /// Ends a membership and frees its shards. The caller must set any holds first.
 pub(crate) fn terminate(txn: &mut GroupTxn<'_>, id: &str, state: MemberState, cause: Termination) {
     let held = txn.member(id).map(Member::ownership).unwrap_or_default();
-    claims::freeze_holds(txn, id);
+    divergence::freeze_holds(txn, id);
     let epoch = txn.change_membership();
     let now = txn.now;
     let target = txn.group.target(id);

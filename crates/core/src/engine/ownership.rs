@@ -8,7 +8,7 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::{HeartbeatRequest, ShardProgress, ShardSet};
 
 use super::command::Outcome;
-use super::correction::claims;
+use super::correction::divergence;
 use super::event::Transition;
 use super::txn::GroupTxn;
 use super::{anomalies, holds, membership, reconcile};
@@ -24,8 +24,8 @@ struct Report {
 }
 
 /// Returns the shards that a request reports as owned or still draining.
-pub(crate) fn claimed_shards(request: &HeartbeatRequest) -> ShardSet {
-    Report::from_request(request).claims().collect()
+pub(crate) fn reported_shards(request: &HeartbeatRequest) -> ShardSet {
+    Report::from_request(request).shards().collect()
 }
 
 impl Report {
@@ -44,7 +44,7 @@ impl Report {
         }
     }
 
-    fn claims(&self) -> impl Iterator<Item = u32> + '_ {
+    fn shards(&self) -> impl Iterator<Item = u32> + '_ {
         self.owned.iter().chain(self.draining.keys().copied())
     }
 
@@ -53,13 +53,14 @@ impl Report {
     }
 }
 
-/// Accepts the report, or fences the member for illegal claims. Identity and epoch are already
-/// checked.
+/// Accepts the report, or fences the member if it reports shards that it may not read.
+///
+/// The caller has checked the sender's identity and epoch.
 pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Outcome {
     let mut report = Report::from_request(request);
-    let illegal = illegal_claims(txn, request, &report);
+    let illegal = illegal_shards(txn, request, &report);
     if !illegal.is_empty() {
-        return fence_for_claims(txn, request, &report, &illegal);
+        return fence_for_illegal_report(txn, request, &report, &illegal);
     }
     membership::record_heartbeat(txn, request);
     if let Some(member) = txn.member(&request.member_id)
@@ -68,13 +69,13 @@ pub(crate) fn check_and_accept(txn: &mut GroupTxn<'_>, request: &HeartbeatReques
     {
         member.state = MemberState::Active;
     }
-    filter_divergent_claims(txn, request, &mut report);
+    filter_divergent_shards(txn, request, &mut report);
     accept(txn, request, report);
     membership::finish_leave_if_released(txn, &request.member_id);
     Outcome::Assignment
 }
 
-/// Accepts a leave's report, ignoring unowned shards so that a delayed copy cannot reclaim them.
+/// Accepts a leave's report, ignoring unowned shards so that a delayed copy cannot regain them.
 pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let Some(member) = txn.member(&request.member_id) else {
         return;
@@ -88,50 +89,50 @@ pub(crate) fn accept_leave_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReq
     accept(txn, request, report);
 }
 
-/// Returns claimed shards that the member neither owns nor could be granted now.
-fn illegal_claims(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Report) -> ShardSet {
+/// Returns reported shards that the member neither owns nor could be granted now.
+fn illegal_shards(txn: &GroupTxn<'_>, request: &HeartbeatRequest, report: &Report) -> ShardSet {
     let id = &request.member_id;
     let Some(member) = txn.member(id) else {
         return ShardSet::new();
     };
     let correcting = txn.group.is_correcting();
-    let own_holds = if correcting { claims::own_holds(txn, id) } else { ShardSet::new() };
+    let own_holds = if correcting { divergence::own_holds(txn, id) } else { ShardSet::new() };
     report
-        .claims()
+        .shards()
         .filter(|shard| {
             let allowed_by_correction =
-                correcting && (own_holds.contains(*shard) || claims::is_free_target(txn, id, *shard));
+                correcting && (own_holds.contains(*shard) || divergence::is_free_target(txn, id, *shard));
             !member.owns(*shard) && !allowed_by_correction && !reconcile::is_grantable(txn, id, *shard)
         })
         .collect()
 }
 
-/// During a correction, removes claims that are neither owned nor free targets from the report.
+/// During a correction, removes shards that are neither owned nor free targets from the report.
 ///
-/// Those shards stay on hold. Holds on shards that are no longer claimed are lifted.
-fn filter_divergent_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: &mut Report) {
+/// Those shards stay on hold. Holds on shards that are no longer reported are lifted.
+fn filter_divergent_shards(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, report: &mut Report) {
     if !txn.group.is_correcting() {
         return;
     }
     let id = &request.member_id;
-    let claims: ShardSet = report.claims().collect();
-    let allowed: ShardSet = claims
+    let reported: ShardSet = report.shards().collect();
+    let allowed: ShardSet = reported
         .iter()
         .filter(|shard| {
             txn.member(id).is_some_and(|member| member.owns(*shard))
-                || claims::is_free_target(txn, id, *shard)
+                || divergence::is_free_target(txn, id, *shard)
         })
         .collect();
-    if !mutant!(HeldClaimsAccepted) {
+    if !mutant!(HeldShardsAccepted) {
         report.owned = report.owned.iter().filter(|shard| allowed.contains(*shard)).collect();
         report.draining.retain(|shard, _| allowed.contains(*shard));
     }
-    let lost = claims.minus(&allowed);
-    claims::lift_own_holds(txn, id, &lost);
-    claims::store_lost_claims(txn, id, &lost);
+    let lost = reported.minus(&allowed);
+    divergence::lift_own_holds(txn, id, &lost);
+    divergence::store_divergent_shards(txn, id, &lost);
 }
 
-fn fence_for_claims(
+fn fence_for_illegal_report(
     txn: &mut GroupTxn<'_>,
     request: &HeartbeatRequest,
     report: &Report,
@@ -140,7 +141,7 @@ fn fence_for_claims(
     let id = &request.member_id;
     let read_set = txn.group.read_set();
     let mut suspect = txn.member(id).map(Member::ownership).unwrap_or_default();
-    suspect.extend(report.claims().filter(|shard| read_set.contains(*shard)));
+    suspect.extend(report.shards().filter(|shard| read_set.contains(*shard)));
     let sequence = request.instance_id.as_ref().and(request.sequence);
     holds::set(txn, id, &suspect, HoldCause::OwnershipViolation, sequence);
     if let Some(member) = txn.touch(id) {

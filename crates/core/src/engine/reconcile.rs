@@ -2,7 +2,7 @@
 
 use rsc_protocol::{AssignedShard, ShardSet};
 
-use super::correction::claims;
+use super::correction::divergence;
 use super::event::Transition;
 use super::txn::GroupTxn;
 use crate::assignor;
@@ -78,7 +78,7 @@ pub(crate) struct MemberView {
 }
 
 /// A [`MemberView`] as a response carries it, with the fencing tokens of the assigned shards.
-pub(crate) struct Entitlement {
+pub(crate) struct MemberAssignment {
     pub(crate) assigned: Vec<AssignedShard>,
     pub(crate) pending: ShardSet,
     pub(crate) revoking: ShardSet,
@@ -127,18 +127,18 @@ pub(crate) fn view(txn: &GroupTxn<'_>, id: &str) -> MemberView {
 /// Grants the member its free target shards and revokes the rest.
 ///
 /// Call this only when building a response that the member will act on.
-pub(crate) fn grant(txn: &mut GroupTxn<'_>, id: &str) -> Entitlement {
+pub(crate) fn grant(txn: &mut GroupTxn<'_>, id: &str) -> MemberAssignment {
     let (MemberView { assigned, pending, revoking }, granted) = plan_view(txn, id);
     if !granted.is_empty() {
         record_grants(txn, id, &granted);
     }
     mark_revoked(txn, id, &assigned);
-    Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
+    MemberAssignment { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
 /// Replaces [`grant`] during a correction: the member keeps only target shards it owns and
 /// reported.
-pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &ShardSet) -> Entitlement {
+pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &ShardSet) -> MemberAssignment {
     let target = txn.group.target(id);
     let owned = txn.member(id).map(Member::ownership).unwrap_or_default();
     let assigned: ShardSet =
@@ -148,7 +148,7 @@ pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &Shard
     let is_adopted = |shard: &u32| txn.member(id).is_some_and(|member| !member.granted.contains_key(shard));
     let adopted: ShardSet = assigned.iter().filter(is_adopted).collect();
     if !adopted.is_empty() && !txn.is_every_shard_on_hold() {
-        claims::lift_own_holds_on(txn, id, &adopted);
+        divergence::lift_own_holds_on(txn, id, &adopted);
         let grantable: ShardSet =
             adopted.iter().filter(|shard| !txn.group.is_on_hold(*shard, txn.now)).collect();
         if !grantable.is_empty() {
@@ -158,7 +158,7 @@ pub(crate) fn retain_reported(txn: &mut GroupTxn<'_>, id: &str, reported: &Shard
     mark_revoked(txn, id, &assigned);
     let pending = target.minus(&assigned);
     let revoking = owned.minus(&target);
-    Entitlement { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
+    MemberAssignment { assigned: with_tokens(&txn.group, &assigned), pending, revoking }
 }
 
 /// Marks grants missing from `assigned` as revoked. They stay owned until the member releases them.

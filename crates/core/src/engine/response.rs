@@ -13,7 +13,7 @@ use crate::config::{Settings, advertised_lease_ms};
 pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> HeartbeatResponse {
     let id = request.member_id.as_str();
     let status = correction::status(txn, request);
-    let entitlement = if txn.group.is_correcting() {
+    let assignment = if txn.group.is_correcting() {
         let reported = match status {
             Status::Ok => ShardSet::new(),
             _ => request.owned_shards.iter().map(|shard| shard.shard_index).collect(),
@@ -45,9 +45,9 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
         txn.member(id).map_or(HeartbeatEpoch::JOIN, |member| member.lease.member_epoch.into())
     };
     response.assignment = Assignment {
-        assigned_shards: entitlement.assigned,
-        pending_shards: shard_refs(&entitlement.pending),
-        revoking_shards: shard_refs(&entitlement.revoking),
+        assigned_shards: assignment.assigned,
+        pending_shards: shard_refs(&assignment.pending),
+        revoking_shards: shard_refs(&assignment.revoking),
         metadata_version: response.metadata_version,
     };
     response

@@ -3,7 +3,7 @@
 use rsc_protocol::Timestamp;
 
 use super::controls::pause_ends;
-use super::group::{Correction, CorrectionStarter, Group};
+use super::group::{Correction, CorrectionInitiator, Group};
 use super::member::Member;
 use super::member_map::with_targets;
 use super::routing::MAX_INDEX_AGE;
@@ -31,10 +31,12 @@ impl Group {
                 member.terminated_at.map(|at| at.plus(retention))
             }
         });
-        let starter_deadlines =
-            self.correction_starters.iter().filter_map(|starter| self.starter_expires_at(starter, settings));
+        let initiator_deadlines = self
+            .correction_initiators
+            .iter()
+            .filter_map(|initiator| self.initiator_expires_at(initiator, settings));
         member_deadlines
-            .chain(starter_deadlines)
+            .chain(initiator_deadlines)
             .chain(self.holds.iter().map(|hold| self.hold_end(hold)))
             .chain(self.warnings.iter().map(|warning| warning.expires_at(settings)))
             .chain(self.grants_from)
@@ -120,18 +122,18 @@ impl Group {
         deadlines
     }
 
-    /// Returns when a starter entry expires, or `None` if it is only removed with its member.
+    /// Returns when an initiator entry expires, or `None` if it is only removed with its member.
     ///
     /// The accepted incarnation's entry does not expire, or a broken client could start one
     /// correction per retention period.
-    pub(crate) fn starter_expires_at(
+    pub(crate) fn initiator_expires_at(
         &self,
-        starter: &CorrectionStarter,
+        initiator: &CorrectionInitiator,
         settings: &Settings,
     ) -> Option<Timestamp> {
-        let member = self.members.get(&starter.member_id);
-        let is_accepted = member.is_some_and(|member| member.instance_id == starter.instance_id);
-        (!is_accepted).then(|| starter.started_at.plus(millis(settings.stale_member_retention_ms)))
+        let member = self.members.get(&initiator.member_id);
+        let is_accepted = member.is_some_and(|member| member.instance_id == initiator.instance_id);
+        (!is_accepted).then(|| initiator.started_at.plus(millis(settings.stale_member_retention_ms)))
     }
 
     /// Returns whether the next transaction must prune terminated members.

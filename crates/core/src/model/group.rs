@@ -74,9 +74,9 @@ pub struct Group {
     /// The active metadata correction.
     pub metadata_correction: Option<Correction>,
     /// Incarnations that started a correction and have not synchronised since.
-    pub correction_starters: Vec<CorrectionStarter>,
-    /// When the debt for corrections that clients started will be repaid (protocol: "Progress").
-    pub correction_debt_until: Option<Timestamp>,
+    pub correction_initiators: Vec<CorrectionInitiator>,
+    /// When the penalty for corrections that clients started decays to zero (protocol: "Progress").
+    pub correction_penalty_until: Option<Timestamp>,
     /// Warnings about misbehaving consumers. Diagnostic only.
     pub warnings: Vec<Warning>,
     /// When the group was created.
@@ -126,6 +126,7 @@ pub struct Hold {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<u64>,
     /// Why it was set.
+    #[serde(with = "StoredHoldCause")]
     pub cause: HoldCause,
     /// The earliest expiry time; see [`Group::hold_end`].
     pub until: Timestamp,
@@ -134,14 +135,29 @@ pub struct Hold {
     pub since: Timestamp,
     /// Whether the hold is extended with the member's lease while the member still reports the
     /// shard. Only corrections set this, and the rebalance timeout bounds it.
-    #[serde(rename = "moves", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(rename = "moves", alias = "followsLease", default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_lease: bool,
+}
+
+/// The stored names of a [`HoldCause`]. One differs from the HTTP API's, because version 0.2.0 would
+/// not recognise the holds of a correction under another name.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "HoldCause", rename_all = "SCREAMING_SNAKE_CASE")]
+enum StoredHoldCause {
+    OwnershipViolation,
+    RebalanceTimeout,
+    Superseded,
+    Evicted,
+    #[serde(rename = "LOST_FUTURE", alias = "LOST_WRITES")]
+    LostFuture,
+    #[serde(other)]
+    Other,
 }
 
 /// An incarnation whose report started or restarted a correction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct CorrectionStarter {
+pub struct CorrectionInitiator {
     /// The member.
     pub member_id: String,
     /// The incarnation, if the client sends an `instanceId`.
@@ -212,7 +228,7 @@ impl Group {
             !mutant!(HoldsDoNotFollowLease)
                 && hold.follows_lease
                 && member.is_live()
-                && member.lease.lost_claims.contains(hold.shard_index)
+                && member.lease.divergent_shards.contains(hold.shard_index)
         })
     }
 

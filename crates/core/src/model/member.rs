@@ -87,21 +87,22 @@ pub struct LeaseState {
     /// The highest issued epoch that this incarnation has reported back.
     pub confirmed_member_epoch: Epoch,
     /// The `requestedAt` of the last correction in which the member synchronised.
-    #[serde(rename = "synchronisedAtRound", skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "synchronisedAtRound", alias = "synchronisedInCorrection")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub synchronised_in_correction: Option<Timestamp>,
     /// The metadata version last sent to the member during a correction.
-    #[serde(rename = "answeredVersion", skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "answeredVersion", skip_serializing_if = "Option::is_none")]
     pub sent_version: Option<MetadataVersion>,
     /// The token sent with `sent_version`.
-    #[serde(rename = "answeredToken", skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "answeredToken", skip_serializing_if = "Option::is_none")]
     pub sent_token: Option<String>,
     /// The `requestedAt` of the correction in which `sent_version` was sent.
-    #[serde(rename = "answeredAtRound", skip_serializing_if = "Option::is_none")]
+    #[serde(alias = "answeredAtRound", skip_serializing_if = "Option::is_none")]
     pub sent_in_correction: Option<Timestamp>,
     /// Shards in the member's last report that are on hold for it, because it does not own them
     /// according to Redis.
-    #[serde(skip_serializing_if = "ShardSet::is_empty")]
-    pub lost_claims: ShardSet,
+    #[serde(rename = "lostClaims", alias = "divergentShards", skip_serializing_if = "ShardSet::is_empty")]
+    pub divergent_shards: ShardSet,
 }
 
 impl LeaseState {
@@ -129,7 +130,7 @@ pub struct UnconfirmedGrants {
     /// When the condition started.
     pub since: Timestamp,
     /// Whether the history already shows these shards being released and granted again.
-    #[serde(rename = "told", default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(alias = "told", default, skip_serializing_if = "std::ops::Not::not")]
     pub logged: bool,
 }
 
@@ -207,7 +208,7 @@ impl Member {
         self.rebalance_deadline_at = None;
         self.unconfirmed = None;
         self.lease.shard_progress = Vec::new();
-        self.lease.lost_claims = ShardSet::new();
+        self.lease.divergent_shards = ShardSet::new();
     }
 
     /// Returns the shards of `target` that are granted and not revoked, but not reported.

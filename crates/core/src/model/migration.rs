@@ -1,4 +1,4 @@
-//! A migration: one change of a stream's shard count (protocol: "Resharding").
+//! A migration: the stored record of one resize (protocol: "Resharding").
 //!
 //! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
 

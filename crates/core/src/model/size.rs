@@ -14,7 +14,7 @@ const MAX_TERMINATED_BYTES: usize = 2 << 20;
 pub(crate) const MAX_SUPERSEDED_BYTES: usize = 2 << 20;
 /// For the holds and the parties that have set them in a correction.
 const MAX_HOLD_BYTES: usize = 6 << 20;
-pub(crate) const MAX_STARTER_BYTES: usize = 2 << 20;
+pub(crate) const MAX_INITIATOR_BYTES: usize = 2 << 20;
 /// The live members share this much per member that the group may have, or the minimum below.
 const AVERAGE_MEMBER_BYTES: usize = 512;
 const MIN_LIVE_MEMBER_BYTES: usize = 4 << 20;
@@ -29,7 +29,7 @@ const MAX_NAME_ESCAPE_BYTES: usize = 2;
 const SHARD_BYTES: usize = 20;
 /// The fields of a superseded incarnation other than its ID.
 const SUPERSEDED_BYTES: usize = 60;
-/// The fields of a hold or a correction starter other than its IDs.
+/// The fields of a hold or a correction initiator other than its IDs.
 const PARTY_BYTES: usize = 160;
 /// The largest progress row that a terminated member can have in metadata from version 0.2.0.
 const UNCHECKED_PROGRESS_BYTES: usize = 3 << 10;
@@ -89,7 +89,7 @@ impl Group {
     /// Returns how many more holds of this incarnation fit into the metadata.
     pub(crate) fn hold_capacity(&self, member_id: &str, instance_id: Option<&str>) -> usize {
         let holds = self.holds.iter().map(|hold| party_bytes(&hold.member_id, hold.instance_id.as_deref()));
-        let setters = self.metadata_correction.iter().flat_map(|correction| &correction.hold_setters);
+        let setters = self.metadata_correction.iter().flat_map(|correction| &correction.parties_with_holds);
         let setters = setters.map(|party| party_bytes(&party.member_id, party.instance_id.as_deref()));
         MAX_HOLD_BYTES.saturating_sub(holds.chain(setters).sum()) / party_bytes(member_id, instance_id)
     }

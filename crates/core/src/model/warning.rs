@@ -56,7 +56,7 @@ pub struct Warning {
 }
 
 impl Warning {
-    /// Milliseconds until the warning expires; long enough for a rejoin and another fence.
+    /// Milliseconds until the warning expires; long enough to rejoin and be fenced again.
     pub(crate) fn lifetime(&self, settings: &Settings) -> i64 {
         let lease = settings.member_lease_ttl_ms.max(settings.heartbeat_interval_ms.saturating_mul(4));
         millis(match self.kind {

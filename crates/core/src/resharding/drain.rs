@@ -1,4 +1,4 @@
-//! Plans the last phase of a migration: drain, retire and optionally delete removed shards.
+//! Plans the last phase of a resize: drain, retire and optionally delete removed shards.
 
 use std::collections::BTreeMap;
 

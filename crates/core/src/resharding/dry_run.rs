@@ -9,7 +9,7 @@ use crate::assignor::assign_for_group;
 use crate::model::group::Group;
 use crate::model::member_map::Targets;
 
-/// Returns the shard moves that a completed migration to `target` shards would cause in `group`.
+/// Returns the shard moves that a completed resize to `target` shards would cause in `group`.
 #[must_use]
 pub fn plan_group(group: &Group, target: u32) -> GroupPlan {
     let assignable = group.members.iter().filter(|(_, member)| member.state.is_assignable());

@@ -1,4 +1,4 @@
-//! Plans the fences of an ordered stream and chooses its epochs (protocol: "Ordered streams").
+//! Plans the shard fences of an ordered stream and chooses its epochs (protocol: "Ordered streams").
 
 use std::collections::BTreeMap;
 

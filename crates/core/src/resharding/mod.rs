@@ -6,7 +6,8 @@
 //! all towards the newest migration.
 //!
 //! ```text
-//! prepare -> provision -> activate -> fence -> wait for routing leases -> drain -> retire -> finish
+//! prepare -> provision -> activate -> raise shard fences -> wait for routing leases
+//!         -> drain -> retire -> finish
 //! ```
 
 mod drain;

@@ -1,4 +1,4 @@
-//! Chooses the next migration actions by comparing the groups of a stream.
+//! Chooses the next actions of a resize by comparing the groups of a stream.
 
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
@@ -22,7 +22,7 @@ pub fn plan_next(view: &StreamView<'_>) -> Plan {
     let Some(first) = view.groups.first() else { return Plan::default() };
     let latest = LatestMigration::find(view.groups);
     let newest = NewestLayout::find(view, latest.as_ref());
-    // No further layout may be published until all fences have the newest one.
+    // No further layout may be published until all shard fences have the newest one.
     if let Some(raise) = newest.as_ref().and_then(|newest| newest.raise_fences(view)) {
         return Plan::run(vec![raise]);
     }

@@ -36,7 +36,7 @@ pub struct StreamView<'v> {
     pub settings: &'v Settings,
     /// Drain checks made since the last step, by shard.
     pub checks: &'v BTreeMap<u32, DrainCheck>,
-    /// Fences read since shards were last provisioned, by shard.
+    /// Shard fences read since shards were last provisioned, by shard.
     pub fences: &'v BTreeMap<u32, ShardFence>,
     /// An unused migration id, in case a repair is needed.
     pub fresh_id: &'v str,

@@ -25,14 +25,14 @@ pub(crate) fn check_commit(before: &Group, decision: &Decision, now: Timestamp, 
     superseded_stays_fenced(before, decision, &mut violations);
     correction_ends_synchronised(before, decision, &mut violations);
     incarnation_starts_one_correction(after, &mut violations);
-    claims_stay_on_hold(before, after, now, &mut violations);
+    divergent_shards_stay_on_hold(before, after, now, &mut violations);
     // Adopting a shard that the member already owns or reports does not count as a new grant.
     let is_new = |(shard, id): &(u32, String)| {
         let owned = before.members.get(id).is_some_and(|former| former.is_live() && former.owns(*shard));
-        let claims = |member: &rsc_core::Member| {
+        let reported = |member: &rsc_core::Member| {
             member.current.contains(*shard) || member.revoking.contains_key(shard)
         };
-        !owned && !after.members.get(id).is_some_and(claims)
+        !owned && !after.members.get(id).is_some_and(reported)
     };
     if in_grace_period(before.metadata_correction.as_ref(), now, lease)
         && new_grants(before, after).iter().any(is_new)
@@ -151,9 +151,10 @@ fn correction_ends_synchronised(before: &Group, decision: &Decision, violations:
 /// An incarnation starts no second correction until it has synchronised (protocol: "Progress").
 fn incarnation_starts_one_correction(group: &Group, violations: &mut Vec<String>) {
     let mut seen = BTreeSet::new();
-    for starter in &group.correction_starters {
-        if !seen.insert((&starter.member_id, &starter.instance_id)) {
-            violations.push(format!("one-correction-per-incarnation: {} started another", starter.member_id));
+    for initiator in &group.correction_initiators {
+        if !seen.insert((&initiator.member_id, &initiator.instance_id)) {
+            violations
+                .push(format!("one-correction-per-incarnation: {} started another", initiator.member_id));
         }
     }
 }
@@ -177,15 +178,20 @@ fn superseded_stays_fenced(before: &Group, decision: &Decision, violations: &mut
 
 /// While a member reports a shard whose grant was lost, the hold covers the member's lease
 /// (protocol: "Holds").
-fn claims_stay_on_hold(before: &Group, after: &Group, now: Timestamp, violations: &mut Vec<String>) {
+fn divergent_shards_stay_on_hold(
+    before: &Group,
+    after: &Group,
+    now: Timestamp,
+    violations: &mut Vec<String>,
+) {
     for (id, member) in after.live_members() {
-        for shard in member.lease.lost_claims.iter() {
+        for shard in member.lease.divergent_shards.iter() {
             let mine =
                 |hold: &&Hold| hold.shard_index == shard && hold.member_id == *id && hold.follows_lease;
             let covers = |hold: &Hold| after.hold_end(hold) >= member.lease.member_lease_expires_at;
             let was = before.holds.iter().any(|hold| mine(&hold) && before.hold_end(hold) > now);
             if was && after.holds.iter().filter(mine).any(|hold| !covers(hold)) {
-                violations.push(format!("claims-stay-on-hold: {id} still reports shard {shard}"));
+                violations.push(format!("divergent-shards-stay-on-hold: {id} still reports shard {shard}"));
             }
         }
     }

@@ -6,8 +6,8 @@ use rsc_core::{PartialWrites, Settings};
 
 use super::rng::Rng;
 
-/// The mutants (deliberately disabled rules of `rsc-core`) that only resharding exposes.
-pub(crate) const RESHARDING_MUTANTS: &[CoreMutant] = &[
+/// The mutants (deliberately disabled rules of `rsc-core`) that only a resize exposes.
+pub(crate) const RESIZE_MUTANTS: &[CoreMutant] = &[
     CoreMutant::RemovedShardsNotDrained,
     CoreMutant::ActivatedUnprovisioned,
     CoreMutant::CacheLeaseIgnored,

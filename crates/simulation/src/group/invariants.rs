@@ -88,7 +88,7 @@ fn is_evidence(before: &Group, request: &HeartbeatRequest, member: &Member) -> b
 }
 
 /// Evidence of lost writes starts or restarts a correction, unless this incarnation has already
-/// started one or the group's debt is seven leases (protocol: "Metadata correction", "Progress").
+/// started one or the group's penalty is seven leases (protocol: "Metadata correction", "Progress").
 fn evidence_starts_correction(
     before: &Group,
     after: &Group,
@@ -97,16 +97,16 @@ fn evidence_starts_correction(
     now: Timestamp,
 ) -> Option<String> {
     let member = sender_if_newest(before, request)?;
-    let is_starter = before
-        .correction_starters
-        .iter()
-        .any(|starter| starter.member_id == request.member_id && starter.instance_id == request.instance_id);
-    let repaid_until = before.metadata_correction.as_ref().map_or(now, |correction| correction.requested_at);
-    let is_in_debt = before.correction_debt_until.zip(before.longest_lease).is_some_and(|(until, lease)| {
-        until >= repaid_until.plus(i64::try_from(7 * lease.ttl_ms).unwrap_or(i64::MAX))
+    let is_initiator = before.correction_initiators.iter().any(|initiator| {
+        initiator.member_id == request.member_id && initiator.instance_id == request.instance_id
     });
-    let counts = !is_starter
-        && !is_in_debt
+    let decayed_until = before.metadata_correction.as_ref().map_or(now, |correction| correction.requested_at);
+    let is_penalised =
+        before.correction_penalty_until.zip(before.longest_lease).is_some_and(|(until, lease)| {
+            until >= decayed_until.plus(i64::try_from(7 * lease.ttl_ms).unwrap_or(i64::MAX))
+        });
+    let counts = !is_initiator
+        && !is_penalised
         && response.status != Status::Retry
         && is_evidence(before, request, member);
     let name = |group: &Group| group.metadata_correction.as_ref().map(|correction| correction.requested_at);

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use rsc_core::mutants::Mutant as CoreMutant;
 
-use crate::common::plan::{FaultMix, RESHARDING_MUTANTS, ScriptMutant};
+use crate::common::plan::{FaultMix, RESIZE_MUTANTS, ScriptMutant};
 
 /// The kinds of client in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -47,7 +47,7 @@ impl Mutant {
     /// Returns all mutants of the group world.
     #[must_use]
     pub fn all() -> Vec<Mutant> {
-        let core = CoreMutant::ALL.iter().filter(|mutant| !RESHARDING_MUTANTS.contains(mutant));
+        let core = CoreMutant::ALL.iter().filter(|mutant| !RESIZE_MUTANTS.contains(mutant));
         let core = core.copied().map(Mutant::Core);
         let scripts = ScriptMutant::ALL.iter().copied().map(Mutant::Script);
         core.chain(scripts).chain(ModelMutant::ALL.iter().copied().map(Mutant::Model)).collect()

@@ -1,4 +1,4 @@
-//! The resharding driver of one coordinator.
+//! The resize driver of one coordinator.
 //!
 //! Each pass takes the stream mutex, reads all groups, asks the planner in `rsc-core` for the next
 //! actions, runs them in order, and repeats until none is left.
@@ -192,7 +192,7 @@ impl StreamWorld {
         }
     }
 
-    /// Calls the resharding planner.
+    /// Calls the resize planner.
     pub(crate) fn plan_next(
         &self,
         groups: &[Group],

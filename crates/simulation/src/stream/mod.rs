@@ -1,7 +1,7 @@
-//! The stream world: resharding a stream with several groups under faults (protocol: "Resharding").
+//! The stream world: resizing a stream with several groups under faults (protocol: "Resharding").
 //!
-//! The engine, the group transactions, the resharding planner, and the consumer and producer state
-//! machines are production code. Redis (including the shard streams), the resharding driver, the
+//! The engine, the group transactions, the resize planner, and the consumer and producer state
+//! machines are production code. Redis (including the shard streams), the resize driver, the
 //! network and operators are modelled. The main invariants are that no message is lost, that
 //! every migration finishes, and that an ordered stream keeps each key's order.
 

@@ -2,7 +2,7 @@
 
 use rsc_core::mutants::Mutant as CoreMutant;
 
-use crate::common::plan::{FaultMix, RESHARDING_MUTANTS, Timing};
+use crate::common::plan::{FaultMix, RESIZE_MUTANTS, Timing};
 use crate::common::rng::Rng;
 
 /// A disabled safety rule in the simulated driver, store or client.
@@ -80,7 +80,7 @@ impl StreamMutant {
     /// Returns all mutants of the stream world.
     #[must_use]
     pub fn all() -> Vec<StreamMutant> {
-        let core = RESHARDING_MUTANTS.iter().copied().map(StreamMutant::Core);
+        let core = RESIZE_MUTANTS.iter().copied().map(StreamMutant::Core);
         core.chain(StreamModelMutant::ALL.iter().copied().map(StreamMutant::Model)).collect()
     }
 

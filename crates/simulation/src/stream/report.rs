@@ -1,4 +1,4 @@
-//! Statistics over many runs of the resharding simulation.
+//! Statistics over many runs of the resize simulation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

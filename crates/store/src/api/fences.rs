@@ -9,7 +9,7 @@ use rsc_protocol::ordering::ShardLayout;
 
 use crate::api::types::StoreError;
 
-/// Access to fences. The default methods are for stores without shard streams.
+/// Access to shard fences. The default methods are for stores without shard streams.
 #[async_trait]
 pub trait Fences: Send + Sync + 'static {
     /// Returns the fence of each shard, after raising it to `raise_to` if it is lower.

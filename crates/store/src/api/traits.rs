@@ -38,7 +38,7 @@ pub trait MetadataStore: Send + Sync + 'static {
     /// Acquires the group mutex and loads the metadata unless it is still at version `cached`.
     ///
     /// `takeover` is the token of an earlier attempt with an unknown outcome. If it still holds the
-    /// mutex, `token` replaces it, which fences a delayed commit from that attempt.
+    /// mutex, `token` replaces it, so that a delayed commit from that attempt fails.
     ///
     /// # Errors
     /// After an error the mutex may be held until its TTL expires.
@@ -178,7 +178,7 @@ pub trait GroupIndex: Send + Sync + 'static {
 /// Locks streams, and creates, checks and deletes their shards.
 #[async_trait]
 pub trait StreamAdmin: Send + Sync + 'static {
-    /// Acquires the stream mutex, which serializes creation, resharding and data operations.
+    /// Acquires the stream mutex, which serializes creation, resizing and data operations.
     ///
     /// Returns the holder if another token has it.
     async fn lock_stream(
@@ -233,7 +233,7 @@ pub trait StreamAdmin: Send + Sync + 'static {
     /// acknowledged.
     ///
     /// `not_after` is a deadline on the shard server's clock. It prevents a delayed command from
-    /// deleting a stream that a later resharding has recreated.
+    /// deleting a stream that a later resize has recreated.
     ///
     /// # Errors
     /// After an error the stream may have been deleted.
@@ -263,7 +263,7 @@ pub trait HealthCheck: Send + Sync + 'static {
     /// Finds missing ACL permissions and server conditions that block writes.
     ///
     /// Covers the keys and shards of `groups`, including `XGROUP CREATE` if `provisioning` is set,
-    /// and the fences of `ordered_streams`. Writes only to a temporary probe key.
+    /// and the shard fences of `ordered_streams`. Writes only to a temporary probe key.
     async fn check_access(
         &self,
         _groups: &[GroupKey],

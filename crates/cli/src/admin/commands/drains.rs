@@ -166,7 +166,7 @@ mod tests {
     fn merges_similar_shards() {
         let row = |shard: u32, pending: u64| -> DrainRow {
             let wait = json!({"consumerGroup": "g", "coordinated": true, "reason": "PENDING", "undelivered": 0,
-                "undeliveredIsAtLeast": false, "pending": pending, "pendingIsAtMost": false, "pendingWithoutRecord": 0});
+                "undeliveredIsAtLeast": false, "pending": pending, "pendingIsAtMost": false, "pendingDeleted": 0});
             let row = json!({"shardIndex": shard, "streamKey": format!("sc:{shard}"), "empty": false, "exists": true,
                 "owner": "stuck", "since": "2026-12-01T12:00:00.000Z", "waitsFor": [wait]});
             serde_json::from_value(row).unwrap()

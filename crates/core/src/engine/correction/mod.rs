@@ -1,13 +1,13 @@
 //! Recovery after Redis loses writes (protocol: "Metadata correction").
 //!
 //! After a failover or restore, members may act on *divergent* state: versions, epochs and grants
-//! that Redis no longer has. A correction suspends new grants, puts the shards those members claim
+//! that Redis no longer has. A correction suspends new grants, puts the shards those members report
 //! on hold, and waits until every live member has synchronised with the stored metadata.
 //!
 //! Its first lease period is the *grace period*. No member expires during it, because lease
 //! renewals may be among the lost writes.
 
-pub(crate) mod claims;
+pub(crate) mod divergence;
 pub(crate) mod limits;
 
 use rsc_protocol::admin::MemberState;
@@ -19,10 +19,10 @@ use super::command::{Command, Outcome};
 use super::event::Transition;
 use super::txn::GroupTxn;
 use super::{holds, membership, ownership};
-use crate::engine::correction::claims::{
-    hold_member_claims, is_free_target, is_own_correction_hold, pin_hold_ends,
+use crate::engine::correction::divergence::{
+    hold_member_shards, is_free_target, is_own_correction_hold, pin_hold_ends,
 };
-use crate::model::group::{Correction, CorrectionStarter, HoldCause};
+use crate::model::group::{Correction, CorrectionInitiator, HoldCause};
 use crate::model::member::{Member, Termination};
 use crate::model::tombstone::absent_group_version;
 
@@ -65,7 +65,7 @@ pub(crate) fn start_for_request(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
     if !may_start(txn, request) {
         return;
     }
-    txn.group.correction_starters.push(CorrectionStarter {
+    txn.group.correction_initiators.push(CorrectionInitiator {
         member_id: request.member_id.clone(),
         instance_id: request.instance_id.clone(),
         started_at: txn.now,
@@ -75,12 +75,11 @@ pub(crate) fn start_for_request(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
 }
 
 fn may_start(txn: &GroupTxn<'_>, request: &HeartbeatRequest) -> bool {
-    let is_starter =
-        txn.group.correction_starters.iter().any(|starter| {
-            starter.member_id == request.member_id && starter.instance_id == request.instance_id
-        });
+    let is_initiator = txn.group.correction_initiators.iter().any(|initiator| {
+        initiator.member_id == request.member_id && initiator.instance_id == request.instance_id
+    });
     !has_implausible_version(txn, request)
-        && (!is_starter || mutant!(StartersForgotten))
+        && (!is_initiator || mutant!(InitiatorsForgotten))
         && limits::allow_start(txn, request)
 }
 
@@ -102,11 +101,11 @@ pub(crate) fn will_start(txn: &GroupTxn<'_>, commands: &[Command]) -> bool {
 
 /// Starts or restarts a correction for a loss that the coordinator or an operator has established.
 pub(crate) fn start_for_known_loss(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
-    txn.group.correction_debt_until = None;
+    txn.group.correction_penalty_until = None;
     start(txn, observed);
 }
 
-/// Starts a correction, or resets the age, acknowledgements and hold setters of the active one.
+/// Starts a correction, or resets the age, acknowledgements and hold limits of the active one.
 fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
     txn.metadata_changed = true;
     if mutant!(SecondLossIgnored) && txn.group.is_correcting() {
@@ -128,7 +127,7 @@ fn start(txn: &mut GroupTxn<'_>, observed: MetadataVersion) {
         requested_at,
         updated_at: now,
         acknowledged_members: Vec::new(),
-        hold_setters: Vec::new(),
+        parties_with_holds: Vec::new(),
     });
     txn.stats.corrections_started += 1;
     txn.stats.corrections_restarted += u64::from(again);
@@ -161,14 +160,14 @@ pub(crate) fn acknowledge(txn: &mut GroupTxn<'_>, id: &str) {
 /// Allows an incarnation to start corrections again once it sends a synchronised report.
 ///
 /// A join does not qualify: a broken client could then loop through fence, rejoin and correction.
-pub(crate) fn clear_starter(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
-    let is_sender = |starter: &CorrectionStarter| {
-        starter.member_id == request.member_id && starter.instance_id == request.instance_id
+pub(crate) fn clear_initiator(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+    let is_sender = |initiator: &CorrectionInitiator| {
+        initiator.member_id == request.member_id && initiator.instance_id == request.instance_id
     };
-    if txn.group.correction_starters.iter().any(is_sender)
+    if txn.group.correction_initiators.iter().any(is_sender)
         && txn.member(&request.member_id).is_some_and(|member| is_in_sync(txn, request, member))
     {
-        txn.group.correction_starters.retain(|starter| !is_sender(starter));
+        txn.group.correction_initiators.retain(|initiator| !is_sender(initiator));
         txn.metadata_changed = true;
     }
 }
@@ -204,15 +203,15 @@ pub(crate) fn handle_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) 
     ownership::check_and_accept(txn, request)
 }
 
-/// Renews the lease and accounts for the shards that an unsynchronised report claims.
+/// Renews the lease and accounts for the shards in an unsynchronised ownership report.
 ///
 /// Free shards in the member's target are adopted: holding them would keep the correction open
-/// forever. Other claimed shards that the member does not own are put on hold. Nothing is released.
+/// forever. Other reported shards that the member does not own are put on hold. Nothing is released.
 fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let id = &request.member_id;
-    let claims = ownership::claimed_shards(request);
+    let reported = ownership::reported_shards(request);
     // Omitting a shard stops extending its hold, but only a synchronised report lifts it.
-    pin_hold_ends(txn, |hold| hold.member_id == *id && !claims.contains(hold.shard_index));
+    pin_hold_ends(txn, |hold| hold.member_id == *id && !reported.contains(hold.shard_index));
     membership::record_heartbeat(txn, request);
     let owned: ShardSet = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
     let adopted: ShardSet = owned
@@ -229,7 +228,7 @@ fn accept_unsynchronised_report(txn: &mut GroupTxn<'_>, request: &HeartbeatReque
         member.current.extend(adopted.iter());
         member.reported_ownership = true;
     }
-    hold_member_claims(txn, request, &claims);
+    hold_member_shards(txn, request, &reported);
 }
 
 /// Ends the correction once the grace period is over and every live member has synchronised.
@@ -254,7 +253,7 @@ pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
     if !all_synchronised || held || has_pending_grace_period_revocation(txn, grace_period_end) {
         return;
     }
-    limits::resume_repayment(txn);
+    limits::resume_decay(txn);
     txn.group.metadata_correction = None;
     txn.metadata_changed = true;
     txn.emit(Transition::CorrectionEnded {});
@@ -269,7 +268,7 @@ fn has_pending_grace_period_revocation(txn: &GroupTxn<'_>, grace_period_end: Tim
     })
 }
 
-/// Returns members that stayed unsynchronised, or kept divergent claims, past their timeout.
+/// Returns members that stayed unsynchronised, or kept divergent shards, past their timeout.
 pub(crate) fn stuck_members(txn: &GroupTxn<'_>) -> Vec<String> {
     let now = txn.now;
     let correction = txn.group.metadata_correction.as_ref();
@@ -277,24 +276,24 @@ pub(crate) fn stuck_members(txn: &GroupTxn<'_>) -> Vec<String> {
         let not_synchronised = correction.is_some_and(|correction| {
             !member.has_synchronised(correction) && now.since(correction.requested_at) >= member.timeout_ms()
         });
-        let claims_for_too_long = txn.group.holds.iter().any(|hold| {
+        let diverges_for_too_long = txn.group.holds.iter().any(|hold| {
             is_own_correction_hold(txn, hold, id)
-                && member.lease.lost_claims.contains(hold.shard_index)
+                && member.lease.divergent_shards.contains(hold.shard_index)
                 && now.since(hold.since) >= member.timeout_ms()
         });
-        not_synchronised || claims_for_too_long
+        not_synchronised || diverges_for_too_long
     };
     txn.group.live_members().filter(|(id, member)| is_stuck(id, member)).map(|(id, _)| id.clone()).collect()
 }
 
 /// Removes the initiator records that have expired.
-pub(crate) fn prune_starters(txn: &mut GroupTxn<'_>) {
-    let kept = txn.group.correction_starters.iter().filter(|starter| {
-        let expires_at = txn.group.starter_expires_at(starter, &txn.context.settings);
+pub(crate) fn prune_initiators(txn: &mut GroupTxn<'_>) {
+    let kept = txn.group.correction_initiators.iter().filter(|initiator| {
+        let expires_at = txn.group.initiator_expires_at(initiator, &txn.context.settings);
         expires_at.is_none_or(|at| at > txn.now)
     });
-    if kept.clone().count() < txn.group.correction_starters.len() {
-        txn.group.correction_starters = kept.cloned().collect();
+    if kept.clone().count() < txn.group.correction_initiators.len() {
+        txn.group.correction_initiators = kept.cloned().collect();
         txn.metadata_changed = true;
     }
 }

@@ -189,7 +189,7 @@ fn fenced_and_leaving_senders_start_correction() {
     let response = fixture.send(zombie);
     assert_eq!((response.status, response.member_epoch), (Status::FencedMemberEpoch, HeartbeatEpoch::JOIN));
     assert!(is_correcting(&fixture));
-    assert_eq!(correction_holds(&fixture, 2).len(), 1, "its claim is held");
+    assert_eq!(correction_holds(&fixture, 2).len(), 1, "its report is held");
     // An epoch below the confirmed one.
     let stale = m.request(&mut fixture, true).epoch(HeartbeatEpoch(1)).version(ahead);
     assert!(m.epoch > HeartbeatEpoch(1));
@@ -212,11 +212,11 @@ fn each_divergent_member_restarts_correction() {
     fixture.advance(4_000);
     assert_eq!(c.heartbeat_losing_response(&mut fixture).status, Status::UnknownMemberId);
     assert_eq!(correction(&fixture).requested_at, first.requested_at.plus(8_000));
-    assert_eq!(fixture.group().correction_starters.len(), 3);
+    assert_eq!(fixture.group().correction_initiators.len(), 3);
 }
 
 #[test]
-fn starters_are_tracked_per_incarnation() {
+fn initiators_are_tracked_per_incarnation() {
     let (mut fixture, mut p, _, _) = lost_join();
     p.heartbeat_losing_response(&mut fixture);
     fixture.advance(1_000);
@@ -226,7 +226,7 @@ fn starters_are_tracked_per_incarnation() {
 }
 
 #[test]
-fn starter_cannot_restart_until_synchronised() {
+fn initiator_cannot_restart_until_synchronised() {
     let (mut fixture, mut p, _) = two_members();
     for lead in 1..5 {
         let request = p.request(&mut fixture, true).version(p.version + lead);
@@ -234,10 +234,10 @@ fn starter_cannot_restart_until_synchronised() {
         assert_eq!(corrections_started(&fixture), 1, "no restart");
         fixture.advance(1_000);
     }
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     p.heartbeat(&mut fixture);
     assert!(has_synchronised(&fixture, "p"));
-    assert_eq!(fixture.group().correction_starters, []);
+    assert_eq!(fixture.group().correction_initiators, []);
     let request = p.request(&mut fixture, true).version(p.version + 1);
     fixture.send(request);
     assert_eq!(corrections_started(&fixture), 2);
@@ -245,30 +245,30 @@ fn starter_cannot_restart_until_synchronised() {
 }
 
 #[test]
-fn rejoin_does_not_clear_starter() {
+fn rejoin_does_not_clear_initiator() {
     let (mut fixture, mut p, _) = two_members();
     let request = p.request(&mut fixture, true).version(p.version + 1);
     fixture.send(request);
     let rejoin = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]).version(p.version + 1);
     assert_eq!(fixture.send(rejoin).status, Status::Ok);
     assert!(has_synchronised(&fixture, "p"), "a join counts as synchronised");
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     let request = p.request(&mut fixture, true).version(p.version + 7).epoch(p.epoch);
     fixture.send(request);
     assert_eq!(corrections_started(&fixture), 1);
 }
 
 #[test]
-fn synchronising_after_correction_clears_starter() {
+fn synchronising_after_correction_clears_initiator() {
     let (mut fixture, mut p, mut m, mut c) = lost_join();
     c.heartbeat(&mut fixture);
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     // c returns after the correction has ended.
     heartbeat_for(&mut fixture, 2 * LEASE, &mut [&mut p, &mut m]);
     assert!(!is_correcting(&fixture));
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     settle(&mut fixture, &mut [&mut p, &mut m, &mut c]);
-    assert_eq!(fixture.group().correction_starters, []);
+    assert_eq!(fixture.group().correction_initiators, []);
     let started = corrections_started(&fixture);
     let request = c.request(&mut fixture, true).version(c.version + 1);
     assert_eq!(fixture.send(request).status, Status::SyncMetadata);
@@ -276,7 +276,7 @@ fn synchronising_after_correction_clears_starter() {
 }
 
 #[test]
-fn starters_expire_after_retention() {
+fn initiators_expire_after_retention() {
     let (mut fixture, mut p, mut m) = two_members();
     let ahead = p.version + 5;
     let non_member = |fixture: &mut Fixture| {
@@ -287,19 +287,19 @@ fn starters_expire_after_retention() {
     let started_at = fixture.now;
     heartbeat_for(&mut fixture, RETENTION - 3_000, &mut [&mut p, &mut m]);
     non_member(&mut fixture);
-    assert_eq!((fixture.group().correction_starters.len(), corrections_started(&fixture)), (1, 1));
+    assert_eq!((fixture.group().correction_initiators.len(), corrections_started(&fixture)), (1, 1));
     heartbeat_until(&mut fixture, started_at.plus(RETENTION - 1), &mut [&mut p, &mut m]);
     fixture.tick();
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     fixture.advance(1);
     fixture.tick();
-    assert_eq!(fixture.group().correction_starters, []);
+    assert_eq!(fixture.group().correction_initiators, []);
     non_member(&mut fixture);
     assert_eq!(corrections_started(&fixture), 2);
 }
 
 #[test]
-fn starters_are_pruned_with_member() {
+fn initiators_are_pruned_with_member() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m) = (Client::with_token("p", "p-1"), Client::with_token("m", "m-1"));
     settle(&mut fixture, &mut [&mut p, &mut m]);
@@ -315,13 +315,13 @@ fn starters_are_pruned_with_member() {
     heartbeat_for(&mut fixture, RETENTION / 2, &mut [&mut m]);
     let zombie = fixture.request("p").epoch(p.epoch).version(m.version + 5).instance("p-1", 9_001);
     assert_eq!(fixture.send(zombie).status, Status::FencedMemberEpoch);
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     heartbeat_until(&mut fixture, left_at.plus(RETENTION - 1), &mut [&mut m]);
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
     fixture.advance(1);
     fixture.tick();
     assert!(!fixture.group().members.contains_key("p"));
-    assert_eq!(fixture.group().correction_starters, []);
+    assert_eq!(fixture.group().correction_initiators, []);
 }
 
 #[test]
@@ -345,14 +345,14 @@ fn limits_corrections_and_holds_from_changing_ids() {
     let mut p = Client::new("p", "p-1");
     settle(&mut fixture, &mut [&mut p]);
     let ahead = fixture.group().metadata_version + 10;
-    let claims: Vec<u32> = (0..600).collect();
+    let reports: Vec<u32> = (0..600).collect();
     let mut started = 0;
     for non_member in 0..60 {
         let request = fixture
             .request(&format!("unknown-{non_member}"))
             .epoch(HeartbeatEpoch(5))
             .version(ahead)
-            .owned(&claims);
+            .owned(&reports);
         fixture.send(request);
         started += fixture.stats.last().unwrap().corrections_started;
     }
@@ -370,12 +370,12 @@ fn limits_corrections_and_holds_from_changing_ids() {
         started += fixture.stats.last().unwrap().corrections_started;
     }
     assert!(started <= 8 + 17, "{started}");
-    assert!(fixture.group().correction_starters.len() <= 8 + 17);
+    assert!(fixture.group().correction_initiators.len() <= 8 + 17);
     // The correction ends even though such requests continue.
     let bound = fixture.now.plus(2 * LEASE + REBALANCE);
     while fixture.group().metadata_correction.is_some() {
         assert!(fixture.now < bound, "the correction never ends");
-        let request = fixture.request("unknown-new").epoch(HeartbeatEpoch(5)).version(ahead).owned(&claims);
+        let request = fixture.request("unknown-new").epoch(HeartbeatEpoch(5)).version(ahead).owned(&reports);
         fixture.send(request);
         p.heartbeat(&mut fixture);
         fixture.advance(1_000);

@@ -1,4 +1,4 @@
-//! Holds on shards claimed by divergent clients.
+//! Holds on shards reported by divergent clients.
 
 use crate::support::lost_writes::*;
 use crate::support::*;
@@ -19,7 +19,7 @@ fn hold_end(fixture: &Fixture, shard: u32) -> rsc_protocol::Timestamp {
 }
 
 #[test]
-fn holds_unowned_claims() {
+fn holds_unowned_reports() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat_losing_response(&mut fixture);
     let held = hold(&fixture, 2);
@@ -80,7 +80,7 @@ fn ends_when_member_expires() {
 }
 
 #[test]
-fn fences_claimant_after_rebalance_timeout() {
+fn fences_reporter_after_rebalance_timeout() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     assert_eq!(p.draining, [2, 3]);
@@ -234,7 +234,7 @@ fn adopted_instance_keeps_its_holds() {
 }
 
 #[test]
-fn holds_non_member_claims_once_for_one_lease() {
+fn holds_non_member_reports_once_for_one_lease() {
     let (mut fixture, mut p, mut m, mut c) = lost_join();
     assert_eq!(c.heartbeat_losing_response(&mut fixture).status, Status::UnknownMemberId);
     let shard = c.owned[0];
@@ -245,7 +245,7 @@ fn holds_non_member_claims_once_for_one_lease() {
         c.heartbeat_losing_response(&mut fixture);
         assert_eq!(hold(&fixture, shard).until, until, "repeating extends nothing");
     }
-    // Further claims from the same client are ignored.
+    // Further reports from the same client are ignored.
     c.owned = vec![0, 1, 2, 3];
     c.heartbeat_losing_response(&mut fixture);
     assert_eq!(fixture.group().holds.len(), 1);
@@ -292,7 +292,7 @@ fn holds_draining_shards_of_unknown_leaver() {
 }
 
 #[test]
-fn ignores_claims_of_non_divergent_non_member() {
+fn ignores_reports_of_non_divergent_non_member() {
     let (mut fixture, p, _) = in_correction();
     for version in [MetadataVersion(0), p.version - 1, p.version] {
         let non_member = fixture.request("s").epoch(HeartbeatEpoch(4)).version(version).owned(&[3]);
@@ -322,7 +322,7 @@ fn hold_blocks_regrant_to_former_owner() {
 }
 
 #[test]
-fn claiming_own_held_shard_is_not_violation() {
+fn reporting_own_held_shard_is_not_violation() {
     let (mut fixture, mut p, _) = lost_leave();
     p.heartbeat(&mut fixture);
     for _ in 0..3 {
@@ -338,7 +338,7 @@ fn claiming_own_held_shard_is_not_violation() {
 }
 
 #[test]
-fn new_synchronised_claim_is_violation() {
+fn new_synchronised_report_is_violation() {
     let (mut fixture, mut p, _) = in_correction();
     p.owned.push(2);
     let response = p.heartbeat_losing_response(&mut fixture);
@@ -346,7 +346,7 @@ fn new_synchronised_claim_is_violation() {
     let group = fixture.group();
     assert!(group.holds.iter().all(|hold| hold.cause == HoldCause::OwnershipViolation));
     assert_eq!(group.holds.iter().map(|hold| hold.shard_index).collect::<Vec<_>>(), [0, 1, 2]);
-    // Another client's holds do not excuse a claim.
+    // Another client's holds do not excuse a report.
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);

@@ -33,7 +33,7 @@ fn observe(interval_secs: i64, mut misbehave: impl FnMut(&mut Fixture, u64)) -> 
     Periods { correcting: longest(true), normal: longest(false) }
 }
 
-fn divergent_claim(fixture: &mut Fixture, id: &str, instance: &str, sequence: u64) -> HeartbeatRequest {
+fn divergent_report(fixture: &mut Fixture, id: &str, instance: &str, sequence: u64) -> HeartbeatRequest {
     let request = fixture.request(id).epoch(HeartbeatEpoch(900)).version(MetadataVersion(5_000));
     request.owned(&[0]).instance(instance, sequence)
 }
@@ -42,7 +42,7 @@ fn divergent_claim(fixture: &mut Fixture, id: &str, instance: &str, sequence: u6
 fn non_member_with_changing_instance_id() {
     for (id, interval_secs) in [("unknown", 10), ("unknown", 14), ("unknown", 1), ("p", 10)] {
         let periods = observe(interval_secs, |fixture, count| {
-            let request = divergent_claim(fixture, id, &count.to_string(), 1);
+            let request = divergent_report(fixture, id, &count.to_string(), 1);
             fixture.send(request);
         });
         assert!(periods.correcting <= 3.0, "{id} every {interval_secs} s: {}", periods.correcting);
@@ -58,7 +58,7 @@ fn repeated_corrections_do_not_prevent_a_forced_deletion() {
     };
     for instance in ["first", "second"] {
         fixture.advance(1_000);
-        let request = divergent_claim(&mut fixture, "unknown", instance, 1).owned(&[]);
+        let request = divergent_report(&mut fixture, "unknown", instance, 1).owned(&[]);
         fixture.send(request);
     }
     assert!(is_correcting(&fixture) && delete(&fixture, false).is_err());
@@ -79,12 +79,12 @@ fn member_that_alternates_between_divergent_and_synchronised() {
 }
 
 #[test]
-fn new_members_that_join_and_then_claim_shards() {
+fn new_members_that_join_and_then_report_shards() {
     let periods = observe(5, |fixture, count| {
         let id = format!("faulty-{count}");
         let join = fixture.request(&id).instance("f-1", 1);
         fixture.send(join);
-        let request = divergent_claim(fixture, &id, "f-1", 2);
+        let request = divergent_report(fixture, &id, "f-1", 2);
         fixture.send(request);
     });
     assert!(periods.correcting <= 8.0, "{}", periods.correcting);
@@ -95,7 +95,7 @@ fn new_members_that_join_and_then_claim_shards() {
 fn non_members_cannot_use_up_the_budget_of_members() {
     let (mut fixture, mut p, mut m) = two_members();
     for count in 0..7 {
-        let request = divergent_claim(&mut fixture, "unknown", &count.to_string(), 1);
+        let request = divergent_report(&mut fixture, "unknown", &count.to_string(), 1);
         fixture.send(request);
         heartbeat_for(&mut fixture, 9_000, &mut [&mut p, &mut m]);
     }

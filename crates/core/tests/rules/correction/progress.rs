@@ -317,9 +317,9 @@ fn members_correction_hold_blocks_end() {
 }
 
 #[test]
-fn late_claim_of_non_member_does_not_delay_end() {
+fn late_report_of_non_member_does_not_delay_end() {
     let (mut fixture, mut p, mut m) = in_correction();
-    // The first request makes this client a starter, so its later claim causes no restart.
+    // The first request makes this client an initiator, so its later report causes no restart.
     let non_member = fixture.request("s").epoch(HeartbeatEpoch(9)).version(p.version + 5);
     fixture.send(non_member.clone());
     let end = correction(&fixture).requested_at.plus(LEASE);
@@ -334,7 +334,7 @@ fn late_claim_of_non_member_does_not_delay_end() {
 #[test]
 fn ordinary_hold_does_not_block_end() {
     let Ending { mut fixture, mut p, mut m, at } = ending();
-    // m is fenced for an illegal claim, which sets ordinary holds.
+    // m is fenced for an illegal report, which sets ordinary holds.
     m.owned.push(0);
     assert_eq!(m.heartbeat(&mut fixture).status, Status::FencedMemberEpoch);
     fixture.now = at;
@@ -521,7 +521,7 @@ fn defaults_missing_correction_fields() {
         json!({}),
         json!({"requestedAt": null, "acknowledgedMembers": null, "updatedAt": null,
             "targetMetadataVersion": null, "observedMetadataVersion": null}),
-        json!({"holdSetters": null, "reason": "of another implementation"}),
+        json!({"partiesWithHolds": null, "reason": "of another implementation"}),
     ] {
         fixture.fields.clone_from(&unchanged);
         edit_snapshot(&mut fixture, |snapshot| snapshot["metadataCorrection"] = odd.clone());

@@ -26,9 +26,9 @@ fn superseded_incarnation_is_never_synchronised() {
 }
 
 #[test]
-fn claim_on_own_target_does_not_block_correction() {
+fn report_of_own_target_does_not_block_correction() {
     let (mut fixture, mut p) = lost_grant();
-    // p claims 2 and 3, which are free and in its target.
+    // p reports 2 and 3, which are free and in its target.
     p.heartbeat(&mut fixture);
     assert_eq!(p.owned, [0, 1, 2, 3]);
     assert_eq!(fixture.group().holds, [], "a hold would keep the correction open forever");
@@ -141,7 +141,7 @@ fn second_loss_restarts_restored_correction() {
         let mut q = Client::with_token("q", "q-1");
         p.heartbeat_losing_response(&mut fixture);
         assert_eq!(correction(&fixture).requested_at, fixture.now, "the grace period restarts");
-        assert!(is_on_hold(&fixture, 2) && is_on_hold(&fixture, 3), "p's claims are held again");
+        assert!(is_on_hold(&fixture, 2) && is_on_hold(&fixture, 3), "p's reports are held again");
         let end = fixture.now.plus(LEASE);
         while fixture.now < end {
             assert_eq!(p.heartbeat_losing_response(&mut fixture).status, Status::SyncMetadata);
@@ -171,11 +171,11 @@ fn second_loss_detected_by_coordinator_restarts_grace_period() {
 }
 
 #[test]
-fn held_claim_never_becomes_ownership() {
+fn held_report_never_becomes_ownership() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
-    // p has synchronised but keeps claiming m's shards 2 and 3.
+    // p has synchronised but keeps reporting m's shards 2 and 3.
     for _ in 0..3 {
         p.draining.clear();
         p.owned = vec![0, 1, 2, 3];
@@ -365,7 +365,7 @@ fn successor_without_instance_does_not_lift_holds() {
 /// A client that keeps reporting higher versions must not start one correction per retention
 /// period.
 #[test]
-fn live_starter_outlasts_retention() {
+fn live_initiator_outlasts_retention() {
     let mut fixture = Fixture::new(4);
     let mut broken = Client::new("broken", "broken-1");
     let mut other = Client::new("m", "m-1");
@@ -387,7 +387,7 @@ fn live_starter_outlasts_retention() {
         fixture.advance(3_000);
     }
     assert_eq!(started, 1);
-    assert_eq!(fixture.group().correction_starters.len(), 1);
+    assert_eq!(fixture.group().correction_initiators.len(), 1);
 }
 
 /// Epochs repeat after lost writes. If the old incarnation were adopted, it could fence the real
@@ -434,7 +434,7 @@ fn delayed_report_does_not_release_adopted_shard() {
 
 /// Holds are set only once per correction, so a dropped hold would not be recreated.
 #[test]
-fn clock_jump_keeps_hold_on_reported_claim() {
+fn clock_jump_keeps_hold_on_reported_report() {
     let (mut fixture, mut p, mut m) = lost_leave();
     p.heartbeat_draining(&mut fixture);
     let held = correction_holds(&fixture, 2).len();
@@ -449,7 +449,7 @@ fn clock_jump_keeps_hold_on_reported_claim() {
     assert_eq!(correction_holds(&fixture, 2).len(), 1);
 }
 
-/// In one batch, p adopts shard 2 and another client's claim puts it on hold.
+/// In one batch, p adopts shard 2 and another client's report puts it on hold.
 #[test]
 fn hold_defers_grant_of_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();

@@ -103,7 +103,7 @@ fn fences_client_that_never_adopts_version() {
 }
 
 #[test]
-fn adopts_claim_on_free_target_shard() {
+fn adopts_report_of_free_target_shard() {
     let (mut fixture, mut p) = lost_grant();
     let granted = grants(&fixture);
     let response = p.heartbeat(&mut fixture);
@@ -152,9 +152,9 @@ fn does_not_adopt_shard_held_for_another_client() {
 }
 
 #[test]
-fn conflicting_claims_resolve_by_arrival_order() {
+fn conflicting_reports_resolve_by_arrival_order() {
     for owner_first in [true, false] {
-        // Shard 3 is free and becomes m's target. Both members claim it.
+        // Shard 3 is free and becomes m's target. Both members report it.
         let (mut fixture, mut p) = lost_grant();
         detect_loss(&mut fixture);
         let mut owner = Client::with_token("m", "m-2");
@@ -173,9 +173,9 @@ fn conflicting_claims_resolve_by_arrival_order() {
 }
 
 #[test]
-fn later_claim_does_not_revoke_adopted_shard() {
+fn later_report_does_not_revoke_adopted_shard() {
     let (mut fixture, mut p) = lost_grant();
-    // An incarnation of m also claims shard 3, based on a later lost grant.
+    // An incarnation of m also reports shard 3, based on a later lost grant.
     p.heartbeat(&mut fixture);
     let zombie =
         fixture.request("m").epoch(HeartbeatEpoch(9)).version(p.version + 5).owned(&[3]).instance("m-9", 1);
@@ -338,7 +338,7 @@ fn divergent_report_after_rejoin_is_not_applied() {
     fixture.send(request);
     let rejoin = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]).version(p.version + 1);
     p.apply(&fixture.send(rejoin));
-    // The claim only sets a hold: it neither fences p nor releases shards.
+    // The report ofly sets a hold: it neither fences p nor releases shards.
     let epoch = p.epoch;
     let request = p.request(&mut fixture, true).version(p.version + 7).epoch(epoch + 2).owned(&[2]);
     let response = fixture.send(request);
@@ -483,7 +483,7 @@ fn superseded_join_gets_retry() {
 }
 
 #[test]
-fn fences_zombie_and_holds_divergent_claims() {
+fn fences_zombie_and_holds_divergent_reports() {
     let (mut fixture, mut p, mut m) = two_members();
     Client::with_token("p", "p-2").heartbeat(&mut fixture);
     detect_loss(&mut fixture);
@@ -506,7 +506,7 @@ fn fences_zombie_and_holds_divergent_claims() {
 }
 
 #[test]
-fn fences_terminated_member_and_holds_divergent_claims() {
+fn fences_terminated_member_and_holds_divergent_reports() {
     let (mut fixture, mut p, mut m) = two_members();
     heartbeat_for(&mut fixture, LEASE, &mut [&mut m]);
     fixture.tick();
@@ -552,16 +552,16 @@ fn does_not_adopt_target_shard_with_other_owner() {
     assert_eq!(p.owned.len(), 2);
     fixture.lose_writes_since(checkpoint);
     assert_eq!(fixture.group().members["m"].ownership().len(), 4);
-    let claimed = p.owned.clone();
+    let reported = p.owned.clone();
     let response = p.heartbeat(&mut fixture);
-    assert_eq!(view(&response), (Status::SyncMetadata, vec![], claimed.clone(), vec![]));
-    assert!(claimed.iter().all(|shard| is_on_hold(&fixture, *shard)));
+    assert_eq!(view(&response), (Status::SyncMetadata, vec![], reported.clone(), vec![]));
+    assert!(reported.iter().all(|shard| is_on_hold(&fixture, *shard)));
     assert_eq!(p.heartbeat(&mut fixture).status, Status::RevokePending);
     // m is asked again to release the shards.
     assert_eq!(view(&m.heartbeat(&mut fixture)).0, Status::SyncMetadata);
     m.heartbeat(&mut fixture);
     heartbeat_for(&mut fixture, LEASE + 3_000, &mut [&mut p, &mut m]);
-    assert_eq!((p.heartbeat(&mut fixture).status, p.owned), (Status::Ok, claimed));
+    assert_eq!((p.heartbeat(&mut fixture).status, p.owned), (Status::Ok, reported));
 }
 
 #[test]

@@ -32,23 +32,23 @@ fn expect_fenced(fixture: &mut Fixture, request: HeartbeatRequest, on_hold: &[u3
 }
 
 #[test]
-fn illegal_claim_fences_and_sets_holds() {
+fn illegal_report_fences_and_sets_holds() {
     let (mut fixture, mut p, mut m) = two_settled();
     // Shard 1 is omitted, but p may still be reading it.
-    let claim = p.request(&mut fixture, true).owned(&[0, 3]);
-    let response = expect_fenced(&mut fixture, claim, &[0, 1, 3]);
+    let report = p.request(&mut fixture, true).owned(&[0, 3]);
+    let response = expect_fenced(&mut fixture, report, &[0, 1, 3]);
     assert!(response.reason.contains('3'), "the reason names the shard: {}", response.reason);
     let response = m.heartbeat(&mut fixture);
     assert_eq!((assigned(&response), pending(&response)), (vec![2, 3], vec![0, 1]), "m keeps its shards");
 }
 
 #[test]
-fn only_unfinished_drain_is_a_claim() {
+fn only_unfinished_drain_is_a_report() {
     for state in [RevokingState::Revoking, RevokingState::Draining, RevokingState::Revoked] {
         let (mut fixture, mut p, _) = two_settled();
-        let mut claim = p.request(&mut fixture, true);
-        claim.revoking_shards.push(revoking(3, state, 1));
-        expect_fenced(&mut fixture, claim, &[0, 1, 3]);
+        let mut report = p.request(&mut fixture, true);
+        report.revoking_shards.push(revoking(3, state, 1));
+        expect_fenced(&mut fixture, report, &[0, 1, 3]);
     }
     let (mut fixture, mut p, m) = two_settled();
     let ignored = p.request(&mut fixture, true).revoked(&[3, 77]);
@@ -73,25 +73,25 @@ fn ignores_repeated_release() {
 }
 
 #[test]
-fn fences_claim_outside_read_set() {
+fn fences_report_outside_read_set() {
     let (mut fixture, mut p, _) = two_settled();
-    let claim = p.request(&mut fixture, true).owned(&[0, 1, 4]);
-    expect_fenced(&mut fixture, claim, &[0, 1]);
+    let report = p.request(&mut fixture, true).owned(&[0, 1, 4]);
+    expect_fenced(&mut fixture, report, &[0, 1]);
 }
 
 #[test]
-fn fences_claim_on_pending_shard() {
+fn fences_report_of_pending_shard() {
     let mut fixture = Fixture::new(2);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut m]);
     let waiting = p.heartbeat(&mut fixture);
     assert_eq!(pending(&waiting), [1]);
-    let claim = p.request(&mut fixture, true).owned(&[1]);
-    expect_fenced(&mut fixture, claim, &[1]);
+    let report = p.request(&mut fixture, true).owned(&[1]);
+    expect_fenced(&mut fixture, report, &[1]);
 }
 
 #[test]
-fn accepts_claim_on_grantable_shard() {
+fn accepts_report_of_grantable_shard() {
     let mut fixture = Fixture::new(2);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut m]);
@@ -99,8 +99,8 @@ fn accepts_claim_on_grantable_shard() {
     m.heartbeat(&mut fixture);
     m.heartbeat(&mut fixture);
     assert!(!fixture.group().owners().contains_key(&1), "free, and p's target");
-    let claim = p.request(&mut fixture, true).owned(&[1]);
-    let response = fixture.send(claim);
+    let report = p.request(&mut fixture, true).owned(&[1]);
+    let response = fixture.send(report);
     assert_eq!((response.status, assigned(&response)), (Status::Ok, vec![1]));
     assert_eq!(violations(&fixture), 0);
 }
@@ -109,8 +109,8 @@ fn accepts_claim_on_grantable_shard() {
 fn join_older_than_violation_gets_retry() {
     let (mut fixture, mut p, _) = two_settled();
     let join = p.request(&mut fixture, true).epoch(HeartbeatEpoch::JOIN).owned(&[]);
-    let claim = p.request(&mut fixture, true).owned(&[0, 3]);
-    expect_fenced(&mut fixture, claim, &[0, 1, 3]);
+    let report = p.request(&mut fixture, true).owned(&[0, 3]);
+    expect_fenced(&mut fixture, report, &[0, 1, 3]);
     let response = fixture.send(join);
     assert_eq!(
         (response.status, fixture.last_write()),
@@ -121,7 +121,7 @@ fn join_older_than_violation_gets_retry() {
 }
 
 #[test]
-fn fences_claim_on_target_of_other_member() {
+fn fences_report_of_target_of_other_member() {
     let mut fixture = Fixture::new(2);
     let (mut m, mut p) = (Client::new("m", "m-1"), Client::new("p", "p-1"));
     settle(&mut fixture, &mut [&mut p]);
@@ -131,25 +131,25 @@ fn fences_claim_on_target_of_other_member() {
     assert_eq!(release.owned_shards, [ShardRef { shard_index: 0 }]);
     fixture.send(release);
     assert!(!fixture.group().owners().contains_key(&1), "free, and m's target");
-    let claim = p.request(&mut fixture, true).owned(&[0, 1]);
-    expect_fenced(&mut fixture, claim, &[0, 1]);
+    let report = p.request(&mut fixture, true).owned(&[0, 1]);
+    expect_fenced(&mut fixture, report, &[0, 1]);
     let response = m.heartbeat(&mut fixture);
     assert_eq!((assigned(&response), pending(&response)), (vec![], vec![0, 1]));
 }
 
 #[test]
-fn fences_claim_on_held_shard() {
+fn fences_report_of_held_shard() {
     let (mut fixture, _, _) = two_settled();
     let mut second = Client::new("p", "p-2");
     second.heartbeat(&mut fixture);
     assert_eq!(fixture.group().holds.len(), 2);
-    let claim = second.request(&mut fixture, true).owned(&[0]);
-    let response = fixture.send(claim);
+    let report = second.request(&mut fixture, true).owned(&[0]);
+    let response = fixture.send(report);
     assert_eq!((response.status, violations(&fixture)), (Status::FencedMemberEpoch, 1));
 }
 
 #[test]
-fn accepts_claim_on_reassigned_owned_shard() {
+fn accepts_report_of_reassigned_owned_shard() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::new("p", "p-1");
     let response = p.heartbeat(&mut fixture);

@@ -200,8 +200,8 @@ fn membership_change_bumps_epochs_and_version() {
             fixture.tick();
         }),
         ("fencing", |fixture, p| {
-            let claim = p.request(fixture, true).owned(&[0, 1, 2]);
-            fixture.send(claim);
+            let report = p.request(fixture, true).owned(&[0, 1, 2]);
+            fixture.send(report);
         }),
     ];
     for (what, change) in changes {

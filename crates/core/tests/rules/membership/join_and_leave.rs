@@ -9,10 +9,10 @@ fn state(fixture: &Fixture, id: &str) -> MemberState {
     fixture.group().members[id].state
 }
 
-/// Fences p with an illegal claim.
+/// Fences p with an illegal report.
 fn fence(fixture: &mut Fixture, p: &mut Client) {
-    let claim = p.request(fixture, true).owned(&[0, 1, 2, 3, 4, 5]);
-    assert_eq!(fixture.send(claim).status, Status::FencedMemberEpoch);
+    let report = p.request(fixture, true).owned(&[0, 1, 2, 3, 4, 5]);
+    assert_eq!(fixture.send(report).status, Status::FencedMemberEpoch);
     assert_eq!(state(fixture, "p"), MemberState::Fenced);
 }
 

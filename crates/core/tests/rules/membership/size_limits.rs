@@ -119,7 +119,7 @@ fn limits_what_divergent_reports_store() {
     let report = p.request(&mut fixture, true).version(ahead).owned(&scattered);
     assert_eq!(fixture.send(report).status, Status::SyncMetadata);
     let group = fixture.group();
-    assert_eq!(group.members["p"].lease.lost_claims.len(), group.holds.len());
+    assert_eq!(group.members["p"].lease.divergent_shards.len(), group.holds.len());
 
     let unknown_member = |number| {
         heartbeat(long_join(&mut fixture, number).epoch(HeartbeatEpoch(1)).version(ahead).owned(&[1]))

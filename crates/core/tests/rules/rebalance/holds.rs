@@ -80,9 +80,9 @@ fn does_not_revoke_from_current_owner() {
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut m]);
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    // p's claim puts m's shard on hold.
-    let claim = p.request(&mut fixture, true).owned(&[0, 1]);
-    assert_eq!(fixture.send(claim).status, Status::FencedMemberEpoch);
+    // p's report puts m's shard on hold.
+    let report = p.request(&mut fixture, true).owned(&[0, 1]);
+    assert_eq!(fixture.send(report).status, Status::FencedMemberEpoch);
     assert_eq!(on_hold(&fixture), [0, 1]);
     let before = fixture.group();
     let response = m.heartbeat(&mut fixture);
@@ -98,9 +98,9 @@ fn blocks_regrant_of_revoked_shard() {
     p.heartbeat(&mut fixture);
     let response = m.heartbeat_draining(&mut fixture);
     assert_eq!(to_revoke(&response), [1]);
-    // p claims the shard before m has released it.
-    let claim = p.request(&mut fixture, true).owned(&[1]);
-    assert_eq!(fixture.send(claim).status, Status::FencedMemberEpoch);
+    // p reports the shard before m has released it.
+    let report = p.request(&mut fixture, true).owned(&[1]);
+    assert_eq!(fixture.send(report).status, Status::FencedMemberEpoch);
     let until = fixture.group().holds[0].until;
     fixture.advance(1_000);
     let response = m.heartbeat_draining(&mut fixture);
@@ -191,13 +191,13 @@ fn request_cannot_lift_hold_it_caused() {
     settle(&mut fixture, &mut [&mut m]);
     settle(&mut fixture, &mut [&mut p, &mut m]);
     assert_eq!((m.owned.as_slice(), p.owned.as_slice()), ([0, 1].as_slice(), [2].as_slice()));
-    // One request claims m's shard and releases p's own.
-    let claim = p.request(&mut fixture, true).owned(&[0]).revoked(&[2]);
-    fixture.send(claim.clone());
+    // One request reports m's shard and releases p's own.
+    let report = p.request(&mut fixture, true).owned(&[0]).revoked(&[2]);
+    fixture.send(report.clone());
     assert_eq!(on_hold(&fixture), [0, 2]);
-    fixture.send(claim.clone());
+    fixture.send(report.clone());
     assert_eq!(on_hold(&fixture), [0, 2], "the same message again is not newer");
-    let older = claim.instance("p-1", p.sequence - 1).owned(&[]);
+    let older = report.instance("p-1", p.sequence - 1).owned(&[]);
     fixture.send(older);
     assert_eq!(on_hold(&fixture), [0, 2]);
     let newer = p.request(&mut fixture, true).owned(&[0]).revoked(&[2]);
@@ -211,8 +211,8 @@ fn sequenced_rejoin_regains_shards_immediately() {
     let (mut p, mut m) = (Client::new("p", "p-1"), Client::new("m", "m-1"));
     settle(&mut fixture, &mut [&mut m]);
     settle(&mut fixture, &mut [&mut p, &mut m]);
-    let claim = p.request(&mut fixture, true).owned(&[0, 1]);
-    fixture.send(claim);
+    let report = p.request(&mut fixture, true).owned(&[0, 1]);
+    fixture.send(report);
     p.epoch = HeartbeatEpoch::JOIN;
     p.owned.clear();
     let response = p.heartbeat(&mut fixture);
@@ -225,8 +225,8 @@ fn unsequenced_rejoin_waits_for_own_hold() {
     let mut fixture = Fixture::new(2);
     let mut p = Client::without_instance("p");
     settle(&mut fixture, &mut [&mut p]);
-    let claim = p.request(&mut fixture, true).owned(&[0, 1, 2]);
-    p.apply(&fixture.send(claim));
+    let report = p.request(&mut fixture, true).owned(&[0, 1, 2]);
+    p.apply(&fixture.send(report));
     let until = fixture.group().holds[0].until;
     let response = p.heartbeat(&mut fixture);
     assert_eq!((response.status, assigned(&response), pending(&response)), (Status::Ok, vec![], vec![0, 1]));
@@ -276,9 +276,9 @@ fn repeated_fencing_keeps_one_hold_per_shard() {
     let mut last_lease_end = None;
     for _ in 0..5 {
         fixture.advance(100);
-        let claim = p.request(&mut fixture, true).owned(&[0, 1, 2, 3]);
+        let report = p.request(&mut fixture, true).owned(&[0, 1, 2, 3]);
         last_lease_end = Some(fixture.group().members["p"].lease.member_lease_expires_at);
-        p.apply(&fixture.send(claim));
+        p.apply(&fixture.send(report));
         assert_eq!(on_hold(&fixture), [0, 1, 2, 3]);
         assert_eq!(p.heartbeat(&mut fixture).status, Status::Ok);
     }
@@ -294,7 +294,7 @@ fn renewed_hold_uses_latest_sequence() {
     settle(&mut fixture, &mut [&mut p]);
     let first = p.request(&mut fixture, true).owned(&[0, 1, 2]);
     p.apply(&fixture.send(first));
-    // p rejoins without a sequence, which keeps its holds, and claims the shards again.
+    // p rejoins without a sequence, which keeps its holds, and reports the shards again.
     let mut join = p.request(&mut fixture, true);
     join.sequence = None;
     p.apply(&fixture.send(join));
@@ -303,7 +303,7 @@ fn renewed_hold_uses_latest_sequence() {
     p.apply(&fixture.send(second));
     assert_eq!(on_hold(&fixture), [0, 1]);
     fixture.send(late.clone());
-    assert_eq!(on_hold(&fixture), [0, 1], "newer than the first claim, older than the second");
+    assert_eq!(on_hold(&fixture), [0, 1], "newer than the first report, older than the second");
     fixture.send(late.instance("p-1", p.sequence + 1));
     assert_eq!(on_hold(&fixture), [0_u32; 0]);
 }

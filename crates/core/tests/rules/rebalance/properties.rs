@@ -1,4 +1,4 @@
-//! Random schedules of message faults, restarts, duplicate ids, false claims and lost writes.
+//! Random schedules of message faults, restarts, duplicate ids, false reports and lost writes.
 //!
 //! After each step, no two processes with a valid lease may read the same shard. After the faults
 //! stop, the group must converge. `rsc-simulation` is the more thorough version of this test.
@@ -217,9 +217,9 @@ enum Action {
         kind: Kind,
     },
     Leave(usize),
-    /// A client claims extra shards. Hiding shards is not modelled, as it looks the same as
+    /// A client reports extra shards. Hiding shards is not modelled, as it looks the same as
     /// stopping.
-    FalseClaim {
+    FalseReport {
         process: usize,
         shards: BTreeSet<u32>,
     },
@@ -246,7 +246,7 @@ fn action() -> impl Strategy<Value = Action> {
         2 => (0_usize..3, kind()).prop_map(|(id, kind)| Action::Second { id, kind }),
         3 => process.clone().prop_map(Action::Leave),
         3 => (process, prop::collection::btree_set(0_u32..SHARDS + 2, 1..4))
-            .prop_map(|(process, shards)| Action::FalseClaim { process, shards }),
+            .prop_map(|(process, shards)| Action::FalseReport { process, shards }),
         2 => any::<bool>().prop_map(Action::MayExpire),
         1 => any::<bool>().prop_map(Action::MayGrant),
         4 => Just(Action::Tick),
@@ -390,23 +390,23 @@ impl World {
                     process.begin_leaving();
                 }
             }
-            Action::FalseClaim { process, shards } => {
+            Action::FalseReport { process, shards } => {
                 let joined =
                     self.processes.get_mut(*process).filter(|process| process.epoch > HeartbeatEpoch::JOIN);
                 if let Some(process) = joined {
                     process.sequence += 1;
                     let draining: Vec<u32> = process.draining.difference(shards).copied().collect();
                     let owned: Vec<u32> = process.reading.union(shards).copied().collect();
-                    let mut claim = self
+                    let mut report = self
                         .fixture
                         .request(process.id)
                         .epoch(process.epoch)
                         .version(process.version)
                         .owned(&owned)
                         .draining(&draining);
-                    claim.instance_id.clone_from(&process.instance);
-                    claim.sequence = process.sends_sequence.then_some(process.sequence);
-                    self.network.push(claim);
+                    report.instance_id.clone_from(&process.instance);
+                    report.sequence = process.sends_sequence.then_some(process.sequence);
+                    self.network.push(report);
                 }
             }
             Action::MayExpire(may_expire) => self.fixture.may_expire = *may_expire,

@@ -88,7 +88,7 @@ fn violator_shards_stay_on_hold_until_lease_end() {
     let mut fixture = Fixture::new(4);
     let (mut p, mut m1) = (Client::new("p", "p-1"), Client::new("m1", "m1-1"));
     settle(&mut fixture, &mut [&mut p, &mut m1]);
-    // p also claims one of m1's shards.
+    // p also reports one of m1's shards.
     p.owned.push(m1.owned[0]);
     let response = p.heartbeat(&mut fixture);
     assert_eq!(response.status, Status::FencedMemberEpoch);
@@ -177,7 +177,7 @@ fn stale_leave_does_not_remove_successor() {
 }
 
 #[test]
-fn delayed_leave_does_not_reclaim_shards() {
+fn delayed_leave_does_not_regain_shards() {
     let mut fixture = Fixture::new(2);
     let (mut p, mut m1) = (Client::without_instance("p"), Client::without_instance("m1"));
     settle(&mut fixture, &mut [&mut p, &mut m1]);

@@ -155,7 +155,8 @@ fn defaults_null_and_absent_fields() {
     let more =
         ["activeConsumerWorkers", "currentAssignment", "grantedAssignment", "revoking", "shardProgress"];
     let times = ["lastHeartbeatAt", "memberLeaseExpiresAt", "memberLeaseTtlMs", "rebalanceTimeoutMs"];
-    let ours = ["rebalanceDeadlineAt", "instanceId", "sequence", "superseded", "joinRequestId", "heard"];
+    let ours =
+        ["rebalanceDeadlineAt", "instanceId", "sequence", "superseded", "joinRequestId", "hasHeartbeat"];
     for field in member_fields.into_iter().chain(more).chain(times).chain(ours) {
         let fixture = edited(|group| group["members"]["a"][field] = Value::Null);
         assert!(fixture.group().members["a"].is_live(), "{field}");
@@ -319,23 +320,86 @@ fn accepts_flat_revoking_entry_and_raises_group_epoch() {
     );
 }
 
-/// These fields have other names in Rust, and a round trip would not notice a change.
-#[test]
-fn keeps_stored_field_names() {
+/// Returns a group in a correction, in which `p` has synchronised but still drains held shards.
+fn group_in_correction() -> Fixture {
     let (mut fixture, mut p, _) = lost_writes::lost_leave();
     p.heartbeat(&mut fixture);
     p.heartbeat_draining(&mut fixture);
-    let lease: Value = serde_json::from_slice(&fixture.fields["live:p"]).unwrap();
-    for field in ["synchronisedAtRound", "answeredAtRound", "answeredVersion", "answeredToken"] {
-        assert!(lease.get(field).is_some(), "{field}");
-    }
-    assert_eq!(snapshot(&fixture)["holds"][0]["moves"], true);
+    fixture
+}
 
+/// Returns a group whose member `p` has twice failed to report its grant.
+fn group_with_unconfirmed_grant() -> Fixture {
     let mut fixture = Fixture::new(1);
     let mut p = Client::new("p", "p-1");
     p.heartbeat(&mut fixture);
     p.owned.clear();
     p.heartbeat(&mut fixture);
+    fixture
+}
+
+/// Replaces a stored field name or value, which must occur, throughout the group's hash.
+fn rename(fixture: &mut Fixture, from: &str, to: &str) {
+    let mut found = false;
+    for value in fixture.fields.values_mut() {
+        let text = String::from_utf8(value.clone()).unwrap();
+        *value = text.replace(&format!("{from:?}"), &format!("{to:?}")).into_bytes();
+        found |= value != text.as_bytes();
+    }
+    assert!(found, "{from} is not stored");
+}
+
+/// Version 0.2.0 would drop or misread these fields under another name. A round trip would not
+/// notice such a change.
+#[test]
+fn writes_the_names_that_the_rules_of_0_2_0_need() {
+    let mut fixture = group_in_correction();
+    let group = fixture.group();
+    for (stored, alias) in [
+        ("moves", "followsLease"),
+        ("LOST_FUTURE", "LOST_WRITES"), // The alias is the HTTP API's name.
+        ("lostClaims", "divergentShards"),
+        ("synchronisedAtRound", "synchronisedInCorrection"),
+        ("correctionStarters", "correctionInitiators"),
+        ("correctionDebtUntil", "correctionPenaltyUntil"),
+    ] {
+        rename(&mut fixture, stored, alias);
+        assert_eq!(fixture.group(), group, "{alias}");
+    }
+}
+
+#[test]
+fn loads_the_former_names_of_0_2_0() {
+    let mut fixture = group_in_correction();
+    let group = fixture.group();
+    rename(&mut fixture, "sentVersion", "answeredVersion");
+    rename(&mut fixture, "sentToken", "answeredToken");
+    rename(&mut fixture, "sentInCorrection", "answeredAtRound");
+    let alias = "holdSetters";
+    rename(&mut fixture, "partiesWithHolds", alias);
+    assert_eq!(fixture.group(), group);
+
+    let mut fixture = group_with_unconfirmed_grant();
+    let group = fixture.group();
+    rename(&mut fixture, "hasHeartbeat", "heard");
+    rename(&mut fixture, "unconfirmedGrants", "unread");
+    rename(&mut fixture, "logged", "told");
+    assert_eq!(fixture.group(), group);
+}
+
+/// Version 0.2.0 keeps a member's unknown fields, and writes its own beside them.
+#[test]
+fn former_name_wins_if_both_are_stored() {
+    let mut fixture = group_with_unconfirmed_grant();
+    let later = Timestamp::from_millis(START + 7);
+    let mut stored = snapshot(&fixture);
+    stored["members"]["p"]["heard"] = json!(false);
+    stored["members"]["p"]["unread"] = json!({ "since": later });
+    fixture.fields.insert("aggregate".to_owned(), stored.to_string().into_bytes());
+
+    Client::new("q", "q-1").heartbeat(&mut fixture);
     let member = &snapshot(&fixture)["members"]["p"];
-    assert_eq!((&member["heard"], &member["unread"]["told"]), (&json!(true), &json!(true)));
+    assert_eq!(member["hasHeartbeat"], false);
+    assert_eq!(member["unconfirmedGrants"], json!({ "since": later }));
+    assert!(member.get("heard").is_none() && member.get("unread").is_none(), "{member}");
 }

@@ -54,7 +54,7 @@ fn large_group_writes_only_changed_member() {
     assert_eq!((layout(&fixture), fields_of_members(&fixture.fields)), (&b"3"[..], vec!["m3"]));
     assert_eq!(fixture.group().members["m3"].revoking.len(), 1);
 
-    // A lease-only write keeps the layout version.
+    // A lease-only write keeps the storage format.
     fixture.advance(1_000);
     report(&mut fixture, "m3", true);
     assert!(fixture.is_lease_only());

@@ -1,4 +1,4 @@
-//! Holds on shards that clients claim on the basis of lost writes.
+//! Holds on shards that clients report on the basis of lost writes.
 
 use rsc_protocol::{HeartbeatEpoch, HeartbeatRequest, ShardSet, Timestamp};
 
@@ -9,19 +9,19 @@ use crate::engine::txn::GroupTxn;
 use crate::model::group::{CorrectionParty, Hold, HoldCause};
 use crate::model::member::Member;
 
-/// Limits correction holds to this many plus four per shard, so that bogus claims cannot grow the
+/// Limits correction holds to this many plus four per shard, so that false reports cannot grow the
 /// metadata indefinitely. No shard is granted during the grace period in any case.
 const MAX_EXTRA_HOLDS: usize = 4_096;
 
-/// Holds the claims of a divergent unknown, terminated or superseded sender for the grace period.
+/// Holds the shards of a divergent unknown, terminated or superseded sender for the grace period.
 ///
 /// The sender's lease predates the loss and is not renewed, so it ends within that period.
-pub(crate) fn hold_non_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
+pub(crate) fn hold_non_member_shards(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) {
     let Some(correction) = &txn.group.metadata_correction else { return };
     let until = txn.group.grace_period_end(correction, &txn.context.settings);
     let is_ahead = request.metadata_version > txn.stored_version && !has_implausible_version(txn, request);
     if is_ahead && until > txn.now && request.member_epoch != HeartbeatEpoch::JOIN {
-        set_holds(txn, request, &ownership::claimed_shards(request), until, false);
+        set_holds(txn, request, &ownership::reported_shards(request), until, false);
     }
 }
 
@@ -39,16 +39,16 @@ fn set_holds(
     let Some(correction) = &txn.group.metadata_correction else {
         return;
     };
-    if shards.is_empty() || correction.hold_setters.contains(&party) {
+    if shards.is_empty() || correction.parties_with_holds.contains(&party) {
         return;
     }
-    // The party's entry in `hold_setters` takes the space of one hold.
+    // The party's entry in `parties_with_holds` takes the space of one hold.
     let Some(room) = txn.group.hold_capacity(&party.member_id, party.instance_id.as_deref()).checked_sub(1)
     else {
         return;
     };
     if let Some(correction) = &mut txn.group.metadata_correction {
-        correction.hold_setters.push(party);
+        correction.parties_with_holds.push(party);
         correction.updated_at = now;
     }
     let sequence = request.instance_id.as_ref().and(request.sequence);
@@ -110,25 +110,25 @@ pub(crate) fn own_holds(txn: &GroupTxn<'_>, id: &str) -> ShardSet {
     own.map(|hold| hold.shard_index).collect()
 }
 
-/// Holds shards that a live member claims but does not own. The holds follow its lease.
-pub(crate) fn hold_member_claims(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, claims: &ShardSet) {
+/// Holds shards that a live member reports but does not own. The holds follow its lease.
+pub(crate) fn hold_member_shards(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest, reported: &ShardSet) {
     let id = &request.member_id;
     let Some(member) = txn.member(id) else { return };
-    let lost = claims.minus(&member.ownership());
+    let lost = reported.minus(&member.ownership());
     let until = member.lease.member_lease_expires_at;
     set_holds(txn, request, &lost, until, true);
-    store_lost_claims(txn, id, &lost);
+    store_divergent_shards(txn, id, &lost);
 }
 
-/// Stores which of the member's correction holds it still claims.
+/// Stores which of the member's correction holds it still reports.
 ///
-/// Claims without a hold are left out, so that the limit on holds also applies here.
-pub(crate) fn store_lost_claims(txn: &mut GroupTxn<'_>, id: &str, claims: &ShardSet) {
-    let held: ShardSet = own_holds(txn, id).iter().filter(|shard| claims.contains(*shard)).collect();
-    if txn.member(id).is_some_and(|member| member.lease.lost_claims != held)
+/// Shards without a hold are left out, so that the limit on holds also applies here.
+pub(crate) fn store_divergent_shards(txn: &mut GroupTxn<'_>, id: &str, reported: &ShardSet) {
+    let held: ShardSet = own_holds(txn, id).iter().filter(|shard| reported.contains(*shard)).collect();
+    if txn.member(id).is_some_and(|member| member.lease.divergent_shards != held)
         && let Some(member) = txn.touch(id)
     {
-        member.lease.lost_claims = held;
+        member.lease.divergent_shards = held;
     }
 }
 
@@ -138,11 +138,11 @@ pub(crate) fn lift_own_holds_on(txn: &mut GroupTxn<'_>, id: &str, shards: &Shard
     lift_own_holds(txn, id, &held.minus(shards));
 }
 
-/// Lifts the member's correction holds, except those on `still_claimed`.
-pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_claimed: &ShardSet) {
+/// Lifts the member's correction holds, except those on `still_reported`.
+pub(crate) fn lift_own_holds(txn: &mut GroupTxn<'_>, id: &str, still_reported: &ShardSet) {
     let kept =
         txn.group.holds.iter().filter(|hold| {
-            !is_own_correction_hold(txn, hold, id) || still_claimed.contains(hold.shard_index)
+            !is_own_correction_hold(txn, hold, id) || still_reported.contains(hold.shard_index)
         });
     if kept.clone().count() < txn.group.holds.len() {
         txn.group.holds = kept.cloned().collect();
