@@ -1,5 +1,5 @@
 -- Appends a batch of messages to a shard (protocol: "Key order across resizes"). The complete script
--- is raise_fence.lua followed by this file. Without messages, it only raises the fence.
+-- is raise_fence.lua followed by this file. Without messages, it only raises the shard fence.
 -- KEYS: 1 shard stream, 2 its fence (omitted for an unordered stream)
 -- ARGV: 1 epoch, 2 shard count, 3 previous shard count, 4 maximum length of the shard or 0. Then,
 -- for each message, a count followed by that many arguments for `XADD key NOMKSTREAM`, such as
@@ -7,7 +7,7 @@
 -- Returns { status, IDs of the messages written, details }. The remaining messages were not written:
 --   OK         there are none
 --   FENCED     the fence is newer; details are its epoch, shard count and previous shard count
---   BAD_FENCE  the fence is not a hash
+--   BAD_FENCE  the shard fence is not a hash
 --   NO_STREAM  the shard does not exist
 --   FULL       details are the shard's length
 --   ERROR      details are the error of the first remaining message

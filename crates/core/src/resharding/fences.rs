@@ -59,7 +59,7 @@ fn stored<'v>(
     groups.iter().filter_map(Group::layout).chain(fences.values().filter_map(|fence| fence.layout))
 }
 
-/// The newest layout of an ordered stream, in any group or fence.
+/// The newest layout of an ordered stream, in any group or shard fence.
 pub(crate) struct NewestLayout {
     pub(crate) layout: ShardLayout,
     /// Whether the metadata neither has the layout nor is about to publish or replace it.
@@ -82,7 +82,7 @@ impl NewestLayout {
         Some(NewestLayout { layout, is_lost, shard_limit })
     }
 
-    /// Returns the action that reads the unknown fences and raises the lower ones.
+    /// Returns the action that reads the unknown shard fences and raises the lower ones.
     pub(crate) fn raise_fences(&self, view: &StreamView<'_>) -> Option<Action> {
         // Even without shards, the first fence can reveal a lost layout.
         let mut shards = ShardSet::from(0..self.shard_limit.max(1));
@@ -95,7 +95,7 @@ impl NewestLayout {
             .then_some(Action::RaiseFences { layout: self.layout, shards })
     }
 
-    /// Returns the steps that store `fenced`. Requires that no fence is left to raise.
+    /// Returns the steps that store `fenced`. Requires that no shard fence is left to raise.
     pub(crate) fn mark_fenced(&self, view: &StreamView<'_>) -> Vec<Action> {
         let unfenced = view.groups.iter().filter(|group| group.ordering.is_some() && !group.is_fenced());
         let step = |group: &Group| {

@@ -218,7 +218,7 @@ impl StreamWorld {
         let drain_checks = std::mem::take(&mut driver.drain_checks);
         let now = driver.now;
         let next = self.plan_next(&groups, now, &drain_checks, &self.coordinators[index].driver.fences);
-        // Only the fences show whether the stream is settled. A rollback does not need to know.
+        // Only the shard fences show whether the stream is settled. A rollback does not need to know.
         let reads_fences = matches!(next.actions.first(), Some(Action::RaiseFences { .. }));
         let requests = &mut self.driver(index).requests;
         let is_due = !reads_fences || matches!(requests.front(), Some(Request::Rollback));

@@ -70,7 +70,7 @@ impl StreamWorld {
         }
     }
 
-    /// Rolls back all groups, and sometimes also the fences that are then ahead of them.
+    /// Rolls back all groups, and sometimes also the shard fences that are then ahead of them.
     pub(crate) fn fail_over(&mut self) {
         if !self.faults_enabled {
             return;

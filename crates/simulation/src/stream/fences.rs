@@ -16,7 +16,7 @@ pub(crate) fn entry_id(id: u64) -> EntryId {
 }
 
 impl Streams {
-    /// Runs `raise_fence.lua`. Returns the fence's layout if it is newer than `layout`.
+    /// Runs `raise_fence.lua`. Returns the shard fence's layout if it is newer than `layout`.
     pub(crate) fn raise_fence(&mut self, shard: u32, layout: ShardLayout) -> Option<ShardLayout> {
         let stream = self.keys.get_mut(&shard)?;
         let fence = &mut stream.fence;
@@ -52,7 +52,7 @@ impl Streams {
         ShardFence { oldest_epoch, ..fence }
     }
 
-    /// Reads a fence without raising it.
+    /// Reads a shard fence without raising it.
     pub(crate) fn fence(&self, shard: u32) -> ShardFence {
         let stored = self.keys.get(&shard).map(|stream| ShardFence { exists: true, ..stream.fence.clone() });
         stored.unwrap_or_default()

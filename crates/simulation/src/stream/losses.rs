@@ -120,7 +120,7 @@ impl StreamWorld {
         self.schedule(self.now + downtime, Event::Restore { group });
     }
 
-    /// Loses the last raise of a fence with the messages after it, or only the fence's key.
+    /// Loses the last raise of a shard fence with the messages after it, or only the fence's key.
     pub(super) fn lose_fence(&mut self) {
         let shard = u32::try_from(self.rng.between(0, MAX_SHARDS.into())).unwrap_or(0);
         if self.rng.chance(0.7) {
@@ -129,7 +129,7 @@ impl StreamWorld {
             let layout = stream.fence.layout;
             stream.fence = rsc_core::ShardFence::default();
             stream.before_raise = None;
-            // Consumers take a stamp above the fence for a copy, and stop waiting.
+            // Consumers take a stamp above the shard fence for a copy, and stop waiting.
             stream.messages.iter().for_each(|id| self.order.exempt(*id));
             self.on_fence_lost(layout);
             self.log(|_| format!("REDIS LOSES THE KEY of fence {shard}"));

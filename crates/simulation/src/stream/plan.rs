@@ -32,7 +32,7 @@ pub enum StreamModelMutant {
     StaleDrainCheckUsed,
     /// The driver ignores a group whose metadata is missing.
     MissingMetadataIgnored,
-    /// The publish script appends although the fence is newer.
+    /// The publish script appends although the shard fence is newer.
     OlderLayoutAppended,
     /// A producer does not raise the fence of a key's previous shard.
     PreviousFenceNotRaised,
@@ -161,7 +161,7 @@ pub(crate) struct Parameters {
     /// The group whose consumers know no epochs, if any.
     pub(crate) plain_group: Option<usize>,
     /// The longest time between two rounds of an actor's tasks. A measurement raises the fences, so
-    /// frequent ones would hide the time in which only some fences are raised.
+    /// frequent ones would hide the time in which only some shard fences are raised.
     pub(crate) task_interval: i64,
 }
 
@@ -172,7 +172,7 @@ impl Parameters {
 
     /// Returns the probability of a fault that tests leases and deadlines.
     ///
-    /// It is `raised` if no fence can hide the effect, and no test of key order needs the time.
+    /// It is `raised` if no shard fence can hide the effect, and no test of key order needs the time.
     pub(crate) fn lease_fault(&self, normal: f64, raised: f64) -> f64 {
         if self.stays_unordered() { raised } else { normal }
     }

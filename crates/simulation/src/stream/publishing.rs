@@ -65,7 +65,7 @@ impl StreamWorld {
         let Some(id) = self.streams.add(shard, stamp) else { return };
         self.ledger.added(id, shard, producer, self.now);
         self.order.added(id, publish_id);
-        // Only a fence that has lost a raise accepts this message.
+        // Only a shard fence that has lost a raise accepts this message.
         let stream = &self.streams.keys[&shard];
         if stream.fence.epoch() < stream.highest_epoch {
             self.order.exempt(id);

@@ -39,9 +39,9 @@ pub struct Counters {
     pub seeks: u64,
     /// Times a group became ordered or unordered.
     pub switches: u64,
-    /// Times Redis lost a fence or its last raise.
+    /// Times Redis lost a shard fence or its last raise.
     pub lost_fences: u64,
-    /// Appends that a fence rejected.
+    /// Appends that a shard fence rejected.
     pub rejected_publishes: u64,
     /// Processed messages whose key order was checked, counted once per group and seek.
     pub order_checked: u64,
@@ -213,7 +213,7 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
         }
     }
     let lost = world.ledger.unacknowledged().find(|(id, message, _)| {
-        // The fences reveal a lost layout, unless they were lost too.
+        // The shard fences reveal a lost layout, unless they were lost too.
         let is_hidden = !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0;
         let is_documented = is_hidden && message.shard >= count && world.ledger.in_lost_activation(message);
         !is_documented

@@ -23,9 +23,9 @@ pub(crate) struct Stream {
     /// By group index.
     pub(crate) groups: BTreeMap<usize, ConsumerGroup>,
     pub(crate) fence: ShardFence,
-    /// The fence and the last message ID before the last raise.
+    /// The shard fence and the last message ID before the last raise.
     pub(crate) before_raise: Option<(ShardFence, u64)>,
-    /// The highest epoch that the fence has had. It is above the fence after a lost write.
+    /// The highest epoch that the shard fence has had. It is above the fence after a lost write.
     pub(crate) highest_epoch: u64,
 }
 

@@ -87,7 +87,7 @@ pub(crate) enum Op {
     ReadRouting {
         group: usize,
     },
-    /// Raises and reads a fence, and finds the oldest unacknowledged message of `group`.
+    /// Raises and reads a shard fence, and finds the oldest unacknowledged message of `group`.
     Fence {
         shard: u32,
         layout: ShardLayout,
