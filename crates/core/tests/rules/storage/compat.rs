@@ -353,19 +353,22 @@ fn rename(fixture: &mut Fixture, from: &str, to: &str) {
 /// notice such a change.
 #[test]
 fn writes_the_names_that_the_rules_of_0_2_0_need() {
-    let mut fixture = group_in_correction();
-    let group = fixture.group();
-    for (stored, alias) in [
-        ("moves", "followsLease"),
-        ("LOST_FUTURE", "LOST_WRITES"), // The alias is the HTTP API's name.
-        ("lostClaims", "divergentShards"),
-        ("synchronisedAtRound", "synchronisedInCorrection"),
-        ("correctionStarters", "correctionInitiators"),
-        ("correctionDebtUntil", "correctionPenaltyUntil"),
-    ] {
-        rename(&mut fixture, stored, alias);
+    let assert_written_as = |fixture: &mut Fixture, stored: &str, alias: &str| {
+        let group = fixture.group();
+        rename(fixture, stored, alias);
         assert_eq!(fixture.group(), group, "{alias}");
-    }
+    };
+    let mut fixture = group_in_correction();
+    assert_written_as(&mut fixture, "moves", "followsLease");
+    assert_written_as(&mut fixture, "lostClaims", "divergentShards");
+    assert_written_as(&mut fixture, "synchronisedAtRound", "synchronisedInCorrection");
+    assert_written_as(&mut fixture, "correctionDebtUntil", "correctionPenaltyUntil");
+    assert_written_as(&mut fixture, "LOST_FUTURE", "LOST_WRITES"); // The alias is the HTTP API's name.
+
+    // An initiator is stored only until it has synchronised.
+    let (mut fixture, mut p, _) = lost_writes::lost_leave();
+    p.heartbeat(&mut fixture);
+    assert_written_as(&mut fixture, "correctionStarters", "correctionInitiators");
 }
 
 #[test]
