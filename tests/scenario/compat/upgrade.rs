@@ -197,7 +197,7 @@ fn renamed_fields_keep_their_values() {
     let correcting = load("correcting");
     let follows_lease: Vec<bool> = correcting.holds.iter().map(|hold| hold.follows_lease).collect();
     assert_eq!(follows_lease, [true, false]);
-    assert_eq!(correcting.metadata_correction.unwrap().hold_setters.len(), 1);
+    assert_eq!(correcting.metadata_correction.unwrap().parties_with_holds.len(), 1);
     assert!(load("unconfirmed").members["a"].unconfirmed.unwrap().logged);
     assert!(!load("joining").members["a"].has_heartbeat);
 }
