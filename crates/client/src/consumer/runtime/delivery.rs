@@ -255,8 +255,8 @@ impl Attempt {
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        let Taken { session, lane, slot, .. } = &self.taken;
-        session.settle(*lane, slot.clone(), self.disposition);
+        let Taken { session, queue, slot, .. } = &self.taken;
+        session.settle(*queue, slot.clone(), self.disposition);
     }
 }
 

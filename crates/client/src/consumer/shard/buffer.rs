@@ -1,7 +1,7 @@
 //! Decides which of a shard's messages may be processed next (protocol: "Message order").
 //!
-//! Messages wait in one *lane* per key, and only the front of a lane is handed out. Messages without
-//! a key share a lane that never exists beside another one, which keeps them in shard order.
+//! Messages wait in one queue per key, and only the front of a queue is handed out. Messages without
+//! a key share a queue that never exists beside another one, which keeps them in shard order.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -19,7 +19,7 @@ use crate::consumer::entries::Entry;
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
 /// A collision only makes two keys wait for each other.
-pub(crate) type LaneId = Option<u64>;
+pub(crate) type QueueId = Option<u64>;
 
 /// A buffered message and its delivery history.
 #[derive(Clone, Debug)]
@@ -65,7 +65,7 @@ pub(crate) enum Disposition {
 }
 
 #[derive(Debug, Default)]
-struct Lane {
+struct KeyQueue {
     slots: VecDeque<Slot>,
     /// One element for each message handed out from the front of `slots`; `None` until settled.
     taken: VecDeque<Option<Disposition>>,
@@ -78,18 +78,18 @@ struct Lane {
 pub(crate) struct Settled {
     /// The messages that left the buffer, in order.
     pub(crate) finished: Vec<(EntryId, Disposition)>,
-    /// If set, the lane is blocked until [`Buffer::retry`] is called after this delay.
+    /// If set, the queue is blocked until [`Buffer::retry`] is called after this delay.
     pub(crate) retry_after: Option<Duration>,
 }
 
 /// The messages of one shard that have been read but not finished.
 #[derive(Debug, Default)]
 pub(crate) struct Buffer {
-    lanes: HashMap<LaneId, Lane>,
-    /// The lanes whose first message can be handed out, oldest message first.
-    ready: BinaryHeap<Reverse<(EntryId, LaneId)>>,
-    /// Messages that cannot enter a lane until the current lanes are empty.
-    waiting: VecDeque<(LaneId, Slot)>,
+    queues: HashMap<QueueId, KeyQueue>,
+    /// The queues whose first message can be handed out, oldest message first.
+    ready: BinaryHeap<Reverse<(EntryId, QueueId)>>,
+    /// Messages that cannot enter a queue until the current queues are empty.
+    waiting: VecDeque<(QueueId, Slot)>,
     bytes: usize,
     hasher: RandomState,
 }
@@ -103,40 +103,40 @@ impl Buffer {
     }
 
     fn admit(&mut self) {
-        while let Some((lane_id, _)) = self.waiting.front() {
-            if !self.lanes.is_empty() && lane_id.is_none() != self.lanes.contains_key(&None) {
+        while let Some((queue_id, _)) = self.waiting.front() {
+            if !self.queues.is_empty() && queue_id.is_none() != self.queues.contains_key(&None) {
                 return;
             }
-            let Some((lane_id, slot)) = self.waiting.pop_front() else { return };
-            let lane = self.lanes.entry(lane_id).or_default();
-            if lane.slots.is_empty() {
-                self.ready.push(Reverse((slot.entry.position, lane_id)));
+            let Some((queue_id, slot)) = self.waiting.pop_front() else { return };
+            let queue = self.queues.entry(queue_id).or_default();
+            if queue.slots.is_empty() {
+                self.ready.push(Reverse((slot.entry.position, queue_id)));
             }
-            lane.slots.push_back(slot);
+            queue.slots.push_back(slot);
         }
     }
 
     /// Returns the message that [`Self::take`] would hand out first.
     pub(crate) fn peek(&self) -> Option<&Slot> {
-        let Reverse((_, lane_id)) = self.ready.peek()?;
-        self.lanes.get(lane_id)?.slots.front()
+        let Reverse((_, queue_id)) = self.ready.peek()?;
+        self.queues.get(queue_id)?.slots.front()
     }
 
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// Passes up to `max` consecutive messages of the oldest ready lane to `hand_out`.
-    pub(crate) fn take(&mut self, max: usize, now: Duration, mut hand_out: impl FnMut(LaneId, Slot)) {
-        let Some(Reverse((_, lane_id))) = self.ready.pop() else { return };
-        let Some(lane) = self.lanes.get_mut(&lane_id) else { return };
-        lane.taken_at = Some(now);
-        for slot in lane.slots.iter_mut().take(max) {
-            if slot.is_isolated && !lane.taken.is_empty() {
+    /// Passes up to `max` consecutive messages of the oldest ready queue to `hand_out`.
+    pub(crate) fn take(&mut self, max: usize, now: Duration, mut hand_out: impl FnMut(QueueId, Slot)) {
+        let Some(Reverse((_, queue_id))) = self.ready.pop() else { return };
+        let Some(queue) = self.queues.get_mut(&queue_id) else { return };
+        queue.taken_at = Some(now);
+        for slot in queue.slots.iter_mut().take(max) {
+            if slot.is_isolated && !queue.taken.is_empty() {
                 break;
             }
-            hand_out(lane_id, slot.clone());
-            lane.taken.push_back(None);
+            hand_out(queue_id, slot.clone());
+            queue.taken.push_back(None);
             if slot.is_isolated {
                 break;
             }
@@ -145,33 +145,33 @@ impl Buffer {
 
     /// Records the result for a message from [`Self::take`]. `slot` replaces its history.
     ///
-    /// A message leaves the buffer only after all earlier ones of its lane. If one of those is
+    /// A message leaves the buffer only after all earlier ones of its queue. If one of those is
     /// retried, the message is handed out again after it, whatever its own result was.
-    pub(crate) fn settle(&mut self, lane_id: LaneId, slot: Slot, disposition: Disposition) -> Settled {
+    pub(crate) fn settle(&mut self, queue_id: QueueId, slot: Slot, disposition: Disposition) -> Settled {
         let mut settled = Settled::default();
-        let Some(lane) = self.lanes.get_mut(&lane_id) else { return settled };
-        let mut taken = lane.slots.iter_mut().zip(&mut lane.taken);
+        let Some(queue) = self.queues.get_mut(&queue_id) else { return settled };
+        let mut taken = queue.slots.iter_mut().zip(&mut queue.taken);
         if let Some((stored, result)) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)
         {
             (*stored, *result) = (slot, Some(disposition));
         }
-        while let Some(&Some(result @ (Disposition::Ack | Disposition::LeavePending))) = lane.taken.front()
-            && let Some(slot) = lane.slots.pop_front()
+        while let Some(&Some(result @ (Disposition::Ack | Disposition::LeavePending))) = queue.taken.front()
+            && let Some(slot) = queue.slots.pop_front()
         {
-            lane.taken.pop_front();
+            queue.taken.pop_front();
             self.bytes -= slot.entry.size;
             settled.finished.push((slot.entry.position, result));
         }
-        if lane.taken.contains(&None) {
+        if queue.taken.contains(&None) {
             return settled;
         }
-        lane.taken_at = None;
-        let first_result = lane.taken.drain(..).next().flatten();
-        match (first_result, lane.slots.front()) {
+        queue.taken_at = None;
+        let first_result = queue.taken.drain(..).next().flatten();
+        match (first_result, queue.slots.front()) {
             (Some(Disposition::Retry(delay)), _) if !delay.is_zero() => settled.retry_after = Some(delay),
-            (_, Some(next)) => self.ready.push(Reverse((next.entry.position, lane_id))),
+            (_, Some(next)) => self.ready.push(Reverse((next.entry.position, queue_id))),
             (_, None) => {
-                self.lanes.remove(&lane_id);
+                self.queues.remove(&queue_id);
                 self.admit();
             }
         }
@@ -179,15 +179,15 @@ impl Buffer {
     }
 
     /// Ends the delay that [`Self::settle`] requested.
-    pub(crate) fn retry(&mut self, lane_id: LaneId) {
-        if let Some(next) = self.lanes.get(&lane_id).and_then(|lane| lane.slots.front()) {
-            self.ready.push(Reverse((next.entry.position, lane_id)));
+    pub(crate) fn retry(&mut self, queue_id: QueueId) {
+        if let Some(next) = self.queues.get(&queue_id).and_then(|queue| queue.slots.front()) {
+            self.ready.push(Reverse((next.entry.position, queue_id)));
         }
     }
 
     /// Returns whether every key is busy, so that only further reading can find work.
     pub(crate) fn is_blocked_by_keys(&self) -> bool {
-        self.ready.is_empty() && self.waiting.is_empty() && !self.lanes.contains_key(&None)
+        self.ready.is_empty() && self.waiting.is_empty() && !self.queues.contains_key(&None)
     }
 
     /// Returns the memory that the messages use, in bytes.
@@ -197,23 +197,23 @@ impl Buffer {
 
     /// Returns the messages that were handed out by `deadline` and are still unsettled, each once.
     pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<EntryId> {
-        let slow = |lane: &mut Lane| {
-            lane.taken_at.take_if(|taken_at| *taken_at <= deadline)?;
-            Some(lane.slots.front()?.entry.position)
+        let slow = |queue: &mut KeyQueue| {
+            queue.taken_at.take_if(|taken_at| *taken_at <= deadline)?;
+            Some(queue.slots.front()?.entry.position)
         };
-        self.lanes.values_mut().filter_map(slow).collect()
+        self.queues.values_mut().filter_map(slow).collect()
     }
 
-    /// Returns the oldest message that has failed and blocks its lane.
+    /// Returns the oldest message that has failed and blocks its queue.
     pub(crate) fn oldest_failure(&self) -> Option<&Slot> {
-        let fronts = self.lanes.values().filter_map(|lane| lane.slots.front());
+        let fronts = self.queues.values().filter_map(|queue| queue.slots.front());
         fronts.filter(|slot| slot.failure.is_some()).min_by_key(|slot| slot.entry.position)
     }
 
     /// Returns all messages, in no particular order.
     pub(crate) fn into_slots(self) -> impl Iterator<Item = Slot> {
         let waiting = self.waiting.into_iter().map(|(_, slot)| slot);
-        self.lanes.into_values().flat_map(|lane| lane.slots).chain(waiting)
+        self.queues.into_values().flat_map(|queue| queue.slots).chain(waiting)
     }
 }
 
@@ -240,18 +240,18 @@ mod tests {
     }
 
     /// Takes everything that is ready, at most `per_key` messages of each key.
-    fn take(buffer: &mut Buffer, per_key: usize, expected: &[u64]) -> Vec<(LaneId, Slot)> {
+    fn take(buffer: &mut Buffer, per_key: usize, expected: &[u64]) -> Vec<(QueueId, Slot)> {
         let mut taken = Vec::new();
         while buffer.has_ready() {
-            buffer.take(per_key, Duration::ZERO, |lane, slot| taken.push((lane, slot)));
+            buffer.take(per_key, Duration::ZERO, |queue, slot| taken.push((queue, slot)));
         }
         let ids: Vec<&str> = taken.iter().map(|(_, slot)| slot.entry.id.trim_end_matches("-0")).collect();
         assert_eq!(ids, expected.iter().map(u64::to_string).collect::<Vec<_>>());
         taken
     }
 
-    fn settle(buffer: &mut Buffer, (lane, slot): &(LaneId, Slot), disposition: Disposition) -> Settled {
-        buffer.settle(*lane, slot.clone(), disposition)
+    fn settle(buffer: &mut Buffer, (queue, slot): &(QueueId, Slot), disposition: Disposition) -> Settled {
+        buffer.settle(*queue, slot.clone(), disposition)
     }
 
     #[test]

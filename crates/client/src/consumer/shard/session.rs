@@ -11,7 +11,7 @@ use rsc_protocol::{AssignedShard, envelope};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
-use super::buffer::{Buffer, Disposition, LaneId, Settled, Slot};
+use super::buffer::{Buffer, Disposition, QueueId, Settled, Slot};
 use super::fence::Owner;
 use super::ready::{BatchLimits, ReadyQueue};
 use crate::consumer::context::Context;
@@ -26,9 +26,9 @@ const MAX_TRACKED_FAILURES: usize = 10_000;
 /// A message that was handed out. It must be passed to [`ShardSession::settle`].
 pub(crate) struct Taken {
     pub(crate) session: Arc<ShardSession>,
-    pub(crate) lane: LaneId,
+    pub(crate) queue: QueueId,
     pub(crate) slot: Slot,
-    /// Whether no earlier message of the lane was handed out with it.
+    /// Whether no earlier message of the queue was handed out with it.
     pub(crate) is_first: bool,
 }
 
@@ -262,11 +262,11 @@ impl ShardSession {
                 break;
             }
             let first = batch.len();
-            buffer.take(limits.per_key.min(limits.messages - batch.len()), now, |lane, slot| {
+            buffer.take(limits.per_key.min(limits.messages - batch.len()), now, |queue, slot| {
                 progress.running += 1;
                 progress.handled_at = now;
                 progress.last_delivered = progress.last_delivered.max(Some(slot.entry.position));
-                batch.push(Taken { session: Arc::clone(self), lane, slot, is_first: batch.len() == first });
+                batch.push(Taken { session: Arc::clone(self), queue, slot, is_first: batch.len() == first });
             });
         }
         *is_queued = is_reading && buffer.has_ready();
@@ -277,12 +277,12 @@ impl ShardSession {
     }
 
     /// Records the result for a message from [`Self::take`].
-    pub(crate) fn settle(&self, lane: LaneId, slot: Slot, disposition: Disposition) {
+    pub(crate) fn settle(&self, queue: QueueId, slot: Slot, disposition: Disposition) {
         let now = self.context.clock.now();
         let (retry_after, generation, wake_acks) = self.update(|state| {
             state.progress.running -= 1;
             state.progress.handled_at = now;
-            let Settled { finished, retry_after } = state.buffer.settle(lane, slot, disposition);
+            let Settled { finished, retry_after } = state.buffer.settle(queue, slot, disposition);
             for (id, _) in finished.iter().filter(|(_, result)| *result == Disposition::LeavePending) {
                 state.back_off(*id, now, self.context.options.redeliver_after);
             }
@@ -300,7 +300,7 @@ impl ShardSession {
             self.context.background.spawn(async move {
                 tokio::time::sleep(delay).await;
                 let Some(session) = session.upgrade() else { return };
-                session.update(|state| (state.generation == generation).then(|| state.buffer.retry(lane)));
+                session.update(|state| (state.generation == generation).then(|| state.buffer.retry(queue)));
             });
         }
     }
