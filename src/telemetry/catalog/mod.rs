@@ -250,6 +250,8 @@ const CLIENT: &[Metric] = define! {
         "Time since the first failure of the message that has blocked its key the longest.";
     Gauge rsc_client_buffered_bytes(member)
         "Memory used by messages that are read ahead or being processed.";
+    Gauge rsc_client_parked_messages(member)
+        "Messages that wait in Redis for their turn, mostly behind a blocked key.";
     Counter rsc_client_messages_handled_total(outcome)
         "Handler results: `done`, `failed`, `panicked`, `undecodable`, `timed_out`, `cancelled`.";
     Histogram rsc_client_handler_seconds() "Duration of a handler call.";

@@ -7,6 +7,7 @@ mod long_poll;
 mod network;
 mod ordering;
 mod outage;
+mod parking;
 mod pull;
 mod races;
 mod reading;

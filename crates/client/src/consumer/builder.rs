@@ -170,7 +170,7 @@ impl ConsumerBuilder {
     /// Sets the maximum number of messages read ahead per shard, from 1 to 10000.
     ///
     /// By default a shard reads 128 messages ahead, and up to 10000 while handlers are idle because
-    /// all buffered keys are busy.
+    /// all buffered keys are busy. Messages behind a blocked key stay in Redis and do not count.
     pub fn batch(mut self, messages: usize) -> Self {
         (self.options.batch, self.options.max_buffered) = (messages, messages);
         self
@@ -180,6 +180,9 @@ impl ConsumerBuilder {
     ///
     /// The shards share it equally. A message that exceeds its shard's share is read on its own.
     /// Redis cannot limit a reply by size, so a sudden increase in message size briefly exceeds it.
+    ///
+    /// Messages behind a blocked key stay in Redis. The consumer keeps about 100 bytes for each of up to
+    /// a million of them, in addition to this limit.
     pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
         self.options.max_buffer_bytes = bytes;
         self

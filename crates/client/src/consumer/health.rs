@@ -10,6 +10,7 @@ use super::entries;
 use super::lease::Phase;
 use super::runtime::member::Member;
 use super::shard::session::ShardSession;
+use super::shard::slot::FailedMessage;
 
 /// The health of a consumer's membership and shards.
 #[derive(Clone, Debug)]
@@ -51,8 +52,12 @@ pub struct ShardHealth {
     pub since_read: Duration,
     /// Time since a handler last started or finished.
     pub since_handled: Duration,
-    /// The number of messages read but not yet acknowledged.
+    /// The number of messages read but not yet acknowledged, without the parked ones.
     pub in_flight: u64,
+    /// The number of messages that wait in Redis for their turn, mostly behind a blocked key.
+    pub parked: u64,
+    /// Whether the shard is not read because the consumer has reached its limit on parked messages.
+    pub is_at_parked_limit: bool,
     /// Whether the shard has a backlog and has been neither read nor handled for `stalled_after`.
     pub is_stalled: bool,
     /// The oldest message that is being retried, once it has been failing for `stalled_after`.
@@ -74,12 +79,16 @@ pub struct FailingMessage {
 }
 
 impl Health {
-    /// Returns whether the member has a lease, and no shard is unreachable, stalled or blocked by a
-    /// failing message.
+    /// Returns whether the member has a lease, and no shard is unreachable, stalled, at the limit on
+    /// parked messages or has a failing message.
     #[must_use]
     pub fn is_ok(&self) -> bool {
-        let is_ok =
-            |shard: &ShardHealth| !shard.is_stalled && shard.failing.is_none() && shard.last_error.is_none();
+        let is_ok = |shard: &ShardHealth| {
+            !shard.is_stalled
+                && !shard.is_at_parked_limit
+                && shard.failing.is_none()
+                && shard.last_error.is_none()
+        };
         !self.member.lease_remaining.is_zero() && self.shards.iter().all(is_ok)
     }
 }
@@ -97,6 +106,13 @@ impl fmt::Display for Health {
             lines.push(format!("{}: no lease: {reason}", member.member_id));
         }
         for shard in &self.shards {
+            if shard.is_at_parked_limit {
+                let parked = pluralize(shard.parked, "message");
+                lines.push(format!(
+                    "{}: not read: the limit is reached with {parked} behind blocked keys",
+                    shard.stream_key
+                ));
+            }
             if let Some(last_error) = &shard.last_error {
                 lines.push(format!("{}: {last_error}", shard.stream_key));
             } else if let Some(FailingMessage { id, deliveries, error }) = &shard.failing {
@@ -140,14 +156,12 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
     let (now, progress) = (context.clock.now(), session.progress());
     let since_read = now.saturating_sub(progress.read_at);
     let since_handled = now.saturating_sub(progress.handled_at);
-    let failing = session.oldest_failure().and_then(|slot| {
-        let failure =
-            slot.failure.filter(|it| now.saturating_sub(it.since) >= context.options.stalled_after)?;
-        Some(FailingMessage {
-            id: slot.entry.id.clone(),
-            deliveries: slot.attempts,
-            error: failure.error.to_string(),
-        })
+    let is_lasting =
+        |failed: &FailedMessage| now.saturating_sub(failed.failure.since) >= context.options.stalled_after;
+    let failing = session.oldest_failure().filter(is_lasting).map(|failed| FailingMessage {
+        id: failed.id.to_string(),
+        deliveries: failed.attempts,
+        error: failed.failure.error.to_string(),
     });
     ShardHealth {
         stream_key: session.key().to_owned(),
@@ -155,6 +169,8 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
         since_read,
         since_handled,
         in_flight: session.in_flight(),
+        parked: session.parked(),
+        is_at_parked_limit: session.is_at_parked_limit(),
         is_stalled: session.lease.phase() == Phase::Reading
             && since_read.min(since_handled) >= context.options.stalled_after
             && lag.is_some_and(|count| count > 0),

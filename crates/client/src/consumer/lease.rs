@@ -21,8 +21,6 @@ pub(crate) struct MemberLease {
     expires_at_micros: AtomicU64,
     duration_ms: AtomicU64,
     rebalance_timeout_ms: AtomicU64,
-    /// The highest `rsc-epoch` that may be processed.
-    watermark: watch::Sender<u64>,
     /// The epoch of the last message that was above the watermark.
     pub(crate) awaited_epoch: watch::Sender<u64>,
 }
@@ -35,7 +33,6 @@ impl MemberLease {
             expires_at_micros: 0.into(),
             duration_ms: DEFAULT_DURATION_MS.into(),
             rebalance_timeout_ms: u64::MAX.into(),
-            watermark: watch::Sender::new(u64::MAX),
             awaited_epoch: watch::Sender::new(0),
         }
     }
@@ -67,20 +64,6 @@ impl MemberLease {
     pub(crate) fn set_expiry(&self, expiry: Option<Duration>) {
         let micros = u64::try_from(expiry.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.expires_at_micros.store(micros, Ordering::Release);
-    }
-
-    /// Sets the watermark. `None` means that no message waits.
-    pub(crate) fn set_watermark(&self, watermark: Option<u64>) {
-        let watermark = watermark.unwrap_or(u64::MAX);
-        self.watermark.send_if_modified(|stored| std::mem::replace(stored, watermark) != watermark);
-    }
-
-    pub(crate) fn watermark(&self) -> u64 {
-        *self.watermark.borrow()
-    }
-
-    pub(crate) async fn watermark_reached(&self, epoch: u64) {
-        let _ = self.watermark.subscribe().wait_for(|watermark| *watermark >= epoch).await;
     }
 
     pub(crate) fn remaining(&self) -> Duration {
@@ -191,6 +174,16 @@ impl ShardLease {
     /// Waits until the phase is no longer `phase`.
     pub(crate) async fn left_phase(&self, phase: Phase) {
         self.wait_for(|state| state.phase != phase).await;
+    }
+
+    /// Awaits `future`, or returns `None` as soon as the shard is revoked or lost.
+    pub(crate) async fn while_reading<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let result = tokio::select! {
+            biased;
+            output = future => Some(output),
+            () = self.left_phase(Phase::Reading) => None,
+        };
+        result.filter(|_| self.phase() == Phase::Reading)
     }
 
     pub(crate) async fn lost(&self) {

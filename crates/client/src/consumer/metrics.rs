@@ -51,8 +51,9 @@ impl Metrics {
         gauge!("rsc_client_shards", with(&self.member, "state", state)).set(count as f64);
     }
 
-    pub(crate) fn buffer(&self, bytes: usize, failing_for: Duration) {
+    pub(crate) fn buffer(&self, bytes: usize, parked: u64, failing_for: Duration) {
         gauge!("rsc_client_buffered_bytes", self.member.iter()).set(bytes as f64);
+        gauge!("rsc_client_parked_messages", self.member.iter()).set(parked as f64);
         gauge!("rsc_client_retrying_seconds", self.member.iter()).set(failing_for);
     }
 

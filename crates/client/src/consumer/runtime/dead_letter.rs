@@ -10,7 +10,7 @@ use super::callbacks::{error_chain, run_while_owned};
 use super::delivery::Attempt;
 use crate::consumer::context::{Context, DeadLetterSink};
 use crate::consumer::message::{BoxError, Message};
-use crate::consumer::shard::buffer::Disposition;
+use crate::consumer::shard::key_queue::Disposition;
 
 /// The maximum number of characters of an error that a dead letter stores.
 const MAX_ERROR_LENGTH: usize = 1_024;

@@ -16,9 +16,10 @@ use super::dead_letter;
 use crate::consumer::message::{BoxError, Declined, DecodeError, Message, Permanent};
 use crate::consumer::metrics::HandlerOutcome;
 use crate::consumer::options::{FailureMode, Options};
-use crate::consumer::shard::buffer::{Disposition, Failure, Slot, StoredCount};
+use crate::consumer::shard::key_queue::Disposition;
 use crate::consumer::shard::ready::{BatchLimits, ReadyQueue};
 use crate::consumer::shard::session::Taken;
+use crate::consumer::shard::slot::{Failure, Slot, StoredCount};
 use crate::consumer::shard::{acks, claims};
 
 /// The delay before a message is delivered again after an attempt that did not fail.

@@ -258,9 +258,8 @@ impl<'a> HeartbeatLoop<'a> {
         // Publish the lease first, so that the actions below run under it.
         self.member.lease.set_expiry(self.state.lease_until());
         if is_response {
-            self.adopt_fencing_tokens();
+            self.adopt_tokens_and_watermarks();
         }
-        self.member.lease.set_watermark(self.state.watermark());
         // A receiver may have gone idle if it saw the old lease expire just before this renewal.
         self.member.ready.wake();
         self.log_assignment(&actions);
@@ -293,10 +292,14 @@ impl<'a> HeartbeatLoop<'a> {
         }
     }
 
-    fn adopt_fencing_tokens(&self) {
+    /// Passes the last response on to the shards that it assigns.
+    ///
+    /// Any other shard gets no new token, so it must not start a message under the new watermarks.
+    fn adopt_tokens_and_watermarks(&self) {
         for shard in self.state.assigned_shards() {
             if let Some(session) = self.member.session(shard.shard_index) {
                 session.lease.raise_fencing_token(shard.fencing_token);
+                session.set_watermarks(self.state.watermarks());
             }
         }
     }
@@ -344,6 +347,7 @@ impl<'a> HeartbeatLoop<'a> {
             ShardLease::new(Arc::clone(&member.lease), key, shard),
             Arc::clone(&member.budget),
             Arc::clone(&member.ready),
+            self.state.watermarks().clone(),
         );
         member.add_session(&session);
         self.context.background.spawn(lifecycle::run(Arc::clone(member), session, previous));
@@ -389,7 +393,7 @@ fn shard_progress(session: &ShardSession) -> Option<ShardProgress> {
         stream_key: session.key().to_owned(),
         last_delivered_id: progress.last_delivered.map(|id| id.to_string()),
         last_acked_id: progress.last_acknowledged.map(|id| id.to_string()),
-        pending_count: session.in_flight(),
+        pending_count: session.in_flight() + session.parked(),
         updated_at: Some(Timestamp::from_millis(i64::try_from(wall_millis()).unwrap_or_default())),
     })
 }

@@ -1,4 +1,4 @@
-//! Reports slow handlers, and takes the member out of its group while it cannot use Redis.
+//! Looks after slow handlers, and takes the member out of its group while it cannot use Redis.
 //!
 //! Heartbeats do not depend on Redis, so without this a consumer that has lost its password or its
 //! route to Redis, or that uses the wrong database, would keep shards that it cannot read.
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::member::{Command, Member};
 use crate::consumer::context::Context;
-use crate::consumer::shard::buffer::Disposition;
+use crate::consumer::shard::key_queue::Disposition;
 use crate::consumer::shard::{acks, claims, reader};
 
 /// Redis is probed after a failed command, or when none has succeeded for this share of the lease.
@@ -57,18 +57,21 @@ async fn watch_handlers(member: &Member) {
         sleep((threshold / 4).clamp(Duration::from_millis(10), MAX_INTERVAL)).await;
         let now = context.clock.now();
         let mut failing_since = now;
+        let mut parked = 0;
         for session in member.all_sessions() {
+            session.block_stuck_keys();
+            parked += session.parked();
             for id in
                 now.checked_sub(threshold).map(|deadline| session.take_slow(deadline)).unwrap_or_default()
             {
                 let (stream, threshold_ms) = (session.key(), threshold.as_millis());
                 tracing::warn!(stream, %id, threshold_ms, "handler is still running; its key is blocked");
             }
-            if let Some(failure) = session.oldest_failure().and_then(|slot| slot.failure) {
-                failing_since = failing_since.min(failure.since);
+            if let Some(failed) = session.oldest_failure() {
+                failing_since = failing_since.min(failed.failure.since);
             }
         }
-        context.metrics.buffer(member.budget.used(), now - failing_since);
+        context.metrics.buffer(member.budget.used(), parked, now - failing_since);
     }
 }
 

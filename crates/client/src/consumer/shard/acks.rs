@@ -13,9 +13,9 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_redis::CommandError;
 use tokio::time::{sleep, timeout};
 
-use super::buffer::Disposition;
 use super::claims::{self, describe_failure, is_shard_missing};
 use super::fence;
+use super::key_queue::Disposition;
 use super::session::ShardSession;
 use crate::consumer::context::Context;
 use crate::consumer::options::{AckMode, FailureMode};

@@ -1,294 +1,490 @@
 //! Decides which of a shard's messages may be processed next (protocol: "Message order").
 //!
 //! Messages wait in one queue per key, and only the front of a queue is handed out. Messages without
-//! a key share a queue that never exists beside another one, which keeps them in shard order.
+//! a key share a queue that takes turns with all others, which keeps them in shard order.
+//!
+//! A message whose turn is far away is *parked*: it stays pending in Redis, and the buffer keeps only
+//! its ID until the [fetcher](super::fetcher) loads it again (ADR 0032). That happens if
+//!
+//! - its key is *blocked*: the first message waits for a retry or for the watermark, or its handler
+//!   does not return. The reader then goes on, to find other keys.
+//! - its whole shard waits, or it does not fit into the shard's share of the budget. The reader then
+//!   stops, because it could only park more.
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 use std::collections::{BinaryHeap, VecDeque};
 use std::hash::BuildHasher;
-use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
-
 use rsc_protocol::monitoring::EntryId;
 
-use crate::consumer::entries::Entry;
+use super::key_queue::{Disposition, KeyQueue, Status};
+use super::slot::{FailedMessage, Ledger, Parked, Slot};
+use crate::state::{Admission, Watermarks};
+
+/// A queue with parked messages needs about as much memory as this many of them.
+const QUEUE_WEIGHT: usize = 10;
 
 /// The hash of a partition key, or `None` for messages that are processed in shard order.
 ///
 /// A collision only makes two keys wait for each other.
 pub(crate) type QueueId = Option<u64>;
 
-/// A buffered message and its delivery history.
-#[derive(Clone, Debug)]
-pub(crate) struct Slot {
-    pub(crate) entry: Arc<Entry>,
-    /// The number of attempts that have ended.
-    pub(crate) attempts: u64,
-    pub(crate) stored_count: StoredCount,
-    pub(crate) failure: Option<Arc<Failure>>,
-    /// Whether the message must be delivered in a batch of its own.
-    pub(crate) is_isolated: bool,
-}
-
-/// How the delivery count in Redis relates to [`Slot::attempts`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StoredCount {
-    /// It covers only the attempts that have ended.
-    Exact,
-    /// It already includes the next attempt.
-    Ahead,
-    /// It may include an attempt that does not count.
-    Unknown,
-}
-
-/// The last error of a message.
+/// A message that has not entered its queue yet.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    pub(crate) error: Arc<str>,
-    pub(crate) is_permanent: bool,
-    /// The time of the message's first failure in this session.
-    pub(crate) since: Duration,
+enum Arrival {
+    Loaded(Slot),
+    Parked(Parked),
 }
 
-/// The next step for a message that was handed out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Disposition {
-    /// Acknowledge it.
-    Ack,
-    /// Remove it from the buffer but leave it pending, so that its key continues.
-    LeavePending,
-    /// Hand it out again after this delay. Its key waits.
-    Retry(Duration),
-}
-
+/// The parked messages to fetch next, from [`Buffer::plan_fetch`].
 #[derive(Debug, Default)]
-struct KeyQueue {
-    slots: VecDeque<Slot>,
-    /// One element for each message handed out from the front of `slots`; `None` until settled.
-    taken: VecDeque<Option<Disposition>>,
-    /// When the messages were handed out. Cleared once they have been reported as slow.
-    taken_at: Option<Duration>,
+pub(super) struct FetchPlan {
+    pub(super) messages: Vec<FetchRequest>,
+    pub(super) bytes: usize,
+    /// How many queues from the front of `Buffer::to_fetch` the plan has dealt with.
+    queues: usize,
 }
 
-/// The result of [`Buffer::settle`].
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Settled {
-    /// The messages that left the buffer, in order.
-    pub(crate) finished: Vec<(EntryId, Disposition)>,
-    /// If set, the queue is blocked until [`Buffer::retry`] is called after this delay.
-    pub(crate) retry_after: Option<Duration>,
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FetchRequest {
+    queue_id: QueueId,
+    pub(super) id: EntryId,
+    pub(super) attempts: u64,
 }
 
 /// The messages of one shard that have been read but not finished.
-#[derive(Debug, Default)]
-pub(crate) struct Buffer {
+#[derive(Debug)]
+pub(super) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
     /// The queues whose first message can be handed out, oldest message first.
     ready: BinaryHeap<Reverse<(EntryId, QueueId)>>,
-    /// Messages that cannot enter a queue until the current queues are empty.
-    waiting: VecDeque<(QueueId, Slot)>,
-    bytes: usize,
+    /// The queues that wait for a retry, earliest first.
+    delayed: BinaryHeap<Reverse<(Duration, QueueId)>>,
+    /// The queues that need parked messages, in the order they asked.
+    to_fetch: VecDeque<QueueId>,
+    /// Messages that cannot enter their queue until the current queues are empty or the watermark
+    /// rises. They are either all loaded or all parked.
+    waiting: VecDeque<(QueueId, Arrival)>,
+    watermarks: Watermarks,
+    ledger: Ledger,
+    /// The number of queues that have parked messages.
+    parked_queues: usize,
+    /// The number of those whose key is not blocked.
+    overflowing_queues: usize,
+    /// The most messages of one key that fetching keeps in memory.
+    max_window: usize,
     hasher: RandomState,
 }
 
 impl Buffer {
-    /// Appends a message that is ordered by `key`, or by its position in the shard if there is none.
-    pub(crate) fn push(&mut self, key: Option<&[u8]>, slot: Slot) {
-        self.bytes += slot.entry.size;
-        self.waiting.push_back((key.map(|key| self.hasher.hash_one(key)), slot));
-        self.admit();
-    }
-
-    fn admit(&mut self) {
-        while let Some((queue_id, _)) = self.waiting.front() {
-            if !self.queues.is_empty() && queue_id.is_none() != self.queues.contains_key(&None) {
-                return;
-            }
-            let Some((queue_id, slot)) = self.waiting.pop_front() else { return };
-            let queue = self.queues.entry(queue_id).or_default();
-            if queue.slots.is_empty() {
-                self.ready.push(Reverse((slot.entry.position, queue_id)));
-            }
-            queue.slots.push_back(slot);
+    pub(super) fn new(watermarks: Watermarks, max_window: usize) -> Self {
+        Buffer {
+            queues: HashMap::default(),
+            ready: BinaryHeap::new(),
+            delayed: BinaryHeap::new(),
+            to_fetch: VecDeque::new(),
+            waiting: VecDeque::new(),
+            watermarks,
+            ledger: Ledger::default(),
+            parked_queues: 0,
+            overflowing_queues: 0,
+            max_window,
+            hasher: RandomState::default(),
         }
     }
 
+    /// Appends a message that is ordered by `key`, or by its position in the shard if there is none.
+    ///
+    /// Parks the message if it would take the buffer beyond `share` bytes.
+    pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot, share: usize) {
+        let queue_id = key.map(|key| self.hasher.hash_one(key));
+        let id = slot.entry.position;
+        let fits = self.ledger.read.bytes == 0 || self.bytes() + slot.entry.size <= share;
+        let is_waiting_parked = matches!(self.waiting.front(), Some((_, Arrival::Parked(_))));
+        // A redelivered message passes the newer ones, which may be waiting for it.
+        let index = self.waiting.partition_point(|(_, other)| other.id() < id);
+        self.ledger.add(&slot);
+        let arrival = if fits && (index == 0 || !is_waiting_parked) {
+            Arrival::Loaded(slot)
+        } else {
+            self.park_waiting();
+            Arrival::Parked(self.ledger.park(&slot))
+        };
+        self.waiting.insert(index, (queue_id, arrival));
+        self.admit();
+    }
+
+    /// Moves waiting messages to their queues, and parks the rest if their wait may be long.
+    fn admit(&mut self) {
+        while let Some((queue_id, arrival)) = self.waiting.front() {
+            let shard_waits = arrival.admission(&self.watermarks) == Admission::ShardWaits;
+            if shard_waits || !self.may_enter(*queue_id, arrival.id()) {
+                if shard_waits || self.ledger.parked > 0 {
+                    self.park_waiting();
+                }
+                return;
+            }
+            let Some((queue_id, arrival)) = self.waiting.pop_front() else { return };
+            self.update_queue(queue_id, |queue, watermarks, ledger| match arrival {
+                Arrival::Loaded(slot) => queue.push(slot, watermarks, ledger),
+                Arrival::Parked(parked) => queue.push_parked(parked, watermarks),
+            });
+        }
+    }
+
+    /// Returns whether a message can enter its queue without mixing messages with and without a key.
+    fn may_enter(&self, queue_id: QueueId, id: EntryId) -> bool {
+        let has_keyless_queue = self.queues.contains_key(&None);
+        if queue_id.is_some() {
+            return !has_keyless_queue;
+        }
+        if self.queues.len() == usize::from(has_keyless_queue) {
+            return true;
+        }
+        // A redelivered message must not wait for newer ones that the watermark holds because of it.
+        let is_newer_and_held = |queue: &KeyQueue| {
+            queue.status == Status::Held && queue.parked.front().is_some_and(|parked| parked.id > id)
+        };
+        self.parked_queues == self.queues.len() && self.queues.values().all(is_newer_and_held)
+    }
+
+    fn park_waiting(&mut self) {
+        for (_, arrival) in &mut self.waiting {
+            let Arrival::Loaded(slot) = arrival else { return };
+            *arrival = Arrival::Parked(self.ledger.park(slot));
+        }
+    }
+
+    /// Applies a change to a queue, and then schedules the next step of that queue.
+    ///
+    /// The queue is created if it is missing, and removed if it ends up empty.
+    fn update_queue<T>(
+        &mut self,
+        queue_id: QueueId,
+        change: impl FnOnce(&mut KeyQueue, &Watermarks, &mut Ledger) -> T,
+    ) -> T {
+        let mut entry = match self.queues.entry(queue_id) {
+            Entry::Occupied(entry) => entry,
+            Entry::Vacant(entry) => entry.insert_entry(KeyQueue::new()),
+        };
+        let queue = entry.get_mut();
+        self.parked_queues -= usize::from(!queue.parked.is_empty());
+        self.overflowing_queues -= usize::from(queue.is_overflowing());
+
+        let result = change(queue, &self.watermarks, &mut self.ledger);
+
+        if matches!(queue.status, Status::Fetching | Status::Held) {
+            match (queue.admission(&self.watermarks), queue.slots.front()) {
+                (None, _) => {
+                    entry.remove();
+                    return result;
+                }
+                (Some(Admission::Start), Some(slot)) => {
+                    self.ready.push(Reverse((slot.entry.position, queue_id)));
+                    queue.status = Status::Ready;
+                }
+                (Some(Admission::Start), None) => queue.status = Status::Fetching,
+                (Some(Admission::KeyHeld | Admission::ShardWaits), _) => {
+                    queue.status = Status::Held;
+                    queue.block(&mut self.ledger);
+                }
+            }
+        }
+        if !queue.parked.is_empty() {
+            self.parked_queues += 1;
+            self.overflowing_queues += usize::from(queue.is_overflowing());
+            if !queue.is_listed && queue.next_to_fetch(self.max_window, &self.watermarks).next().is_some() {
+                queue.is_listed = true;
+                self.to_fetch.push_back(queue_id);
+            }
+        }
+        result
+    }
+
+    /// Applies `change` to each queue that `filter` selects.
+    fn update_queues(
+        &mut self,
+        filter: impl Fn(QueueId, &KeyQueue) -> bool,
+        change: impl Fn(&mut KeyQueue, &mut Ledger),
+    ) {
+        let selected = self.queues.iter().filter(|(queue_id, queue)| filter(**queue_id, queue));
+        let queue_ids: Vec<QueueId> = selected.map(|(queue_id, _)| *queue_id).collect();
+        for queue_id in queue_ids {
+            self.update_queue(queue_id, |queue, _, ledger| change(queue, ledger));
+        }
+        self.admit();
+    }
+
+    pub(super) fn watermarks(&self) -> &Watermarks {
+        &self.watermarks
+    }
+
+    /// Replaces the watermarks. Lower ones also apply to the messages that are already buffered.
+    pub(super) fn set_watermarks(&mut self, watermarks: &Watermarks) {
+        self.watermarks = watermarks.clone();
+        self.ready.clear();
+        self.update_queues(
+            |_, queue| matches!(queue.status, Status::Fetching | Status::Ready | Status::Held),
+            |queue, _| queue.status = Status::Fetching,
+        );
+    }
+
     /// Returns the message that [`Self::take`] would hand out first.
-    pub(crate) fn peek(&self) -> Option<&Slot> {
+    pub(super) fn peek(&self) -> Option<&Slot> {
         let Reverse((_, queue_id)) = self.ready.peek()?;
         self.queues.get(queue_id)?.slots.front()
     }
 
-    pub(crate) fn has_ready(&self) -> bool {
+    pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
     /// Passes up to `max` consecutive messages of the oldest ready queue to `hand_out`.
-    pub(crate) fn take(&mut self, max: usize, now: Duration, mut hand_out: impl FnMut(QueueId, Slot)) {
+    pub(super) fn take(&mut self, max: usize, now: Duration, mut hand_out: impl FnMut(QueueId, Slot)) {
         let Some(Reverse((_, queue_id))) = self.ready.pop() else { return };
         let Some(queue) = self.queues.get_mut(&queue_id) else { return };
-        queue.taken_at = Some(now);
-        for slot in queue.slots.iter_mut().take(max) {
-            if slot.is_isolated && !queue.taken.is_empty() {
-                break;
-            }
-            hand_out(queue_id, slot.clone());
-            queue.taken.push_back(None);
-            if slot.is_isolated {
-                break;
-            }
+        queue.take(max, now, &self.watermarks, |slot| hand_out(queue_id, slot));
+    }
+
+    /// Records the result for a message from [`Self::take`]. See [`KeyQueue::settle`].
+    pub(super) fn settle(
+        &mut self,
+        queue_id: QueueId,
+        slot: Slot,
+        disposition: Disposition,
+        now: Duration,
+        finished: &mut Vec<(EntryId, Disposition)>,
+    ) {
+        let delay =
+            self.update_queue(queue_id, |queue, _, ledger| queue.settle(slot, disposition, ledger, finished));
+        if let Some(delay) = delay {
+            self.delayed.push(Reverse((now.saturating_add(delay), queue_id)));
+        }
+        self.admit();
+    }
+
+    /// Returns the time of the earliest retry.
+    pub(super) fn next_retry(&self) -> Option<Duration> {
+        self.delayed.peek().map(|Reverse((due, _))| *due)
+    }
+
+    /// Ends the delay of each queue whose retry is due.
+    pub(super) fn start_retries(&mut self, now: Duration) {
+        while self.next_retry().is_some_and(|due| due <= now)
+            && let Some(Reverse((_, queue_id))) = self.delayed.pop()
+        {
+            self.update_queue(queue_id, |queue, _, _| queue.status = Status::Fetching);
         }
     }
 
-    /// Records the result for a message from [`Self::take`]. `slot` replaces its history.
+    /// Blocks the keys whose handlers have been running since `deadline` or earlier.
+    pub(super) fn block_stuck_keys(&mut self, deadline: Duration) {
+        let is_stuck = |queue_id: QueueId, queue: &KeyQueue| {
+            queue_id.is_some() && matches!(queue.status, Status::Running { since, .. } if since <= deadline)
+        };
+        self.update_queues(is_stuck, KeyQueue::block_behind_handler);
+    }
+
+    /// Returns whether a queue needs parked messages.
+    pub(super) fn needs_fetch(&self) -> bool {
+        !self.to_fetch.is_empty()
+    }
+
+    /// Selects up to `max` parked messages whose turn has come and that fit into `share` bytes.
     ///
-    /// A message leaves the buffer only after all earlier ones of its queue. If one of those is
-    /// retried, the message is handed out again after it, whatever its own result was.
-    pub(crate) fn settle(&mut self, queue_id: QueueId, slot: Slot, disposition: Disposition) -> Settled {
-        let mut settled = Settled::default();
-        let Some(queue) = self.queues.get_mut(&queue_id) else { return settled };
-        let mut taken = queue.slots.iter_mut().zip(&mut queue.taken);
-        if let Some((stored, result)) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)
-        {
-            (*stored, *result) = (slot, Some(disposition));
-        }
-        while let Some(&Some(result @ (Disposition::Ack | Disposition::LeavePending))) = queue.taken.front()
-            && let Some(slot) = queue.slots.pop_front()
-        {
-            queue.taken.pop_front();
-            self.bytes -= slot.entry.size;
-            settled.finished.push((slot.entry.position, result));
-        }
-        if queue.taken.contains(&None) {
-            return settled;
-        }
-        queue.taken_at = None;
-        let first_result = queue.taken.drain(..).next().flatten();
-        match (first_result, queue.slots.front()) {
-            (Some(Disposition::Retry(delay)), _) if !delay.is_zero() => settled.retry_after = Some(delay),
-            (_, Some(next)) => self.ready.push(Reverse((next.entry.position, queue_id))),
-            (_, None) => {
-                self.queues.remove(&queue_id);
-                self.admit();
+    /// Changes nothing, so a fetch that fails or is cancelled is planned again.
+    pub(super) fn plan_fetch(&self, max: usize, share: usize) -> FetchPlan {
+        let mut plan = FetchPlan::default();
+        for queue_id in &self.to_fetch {
+            if let Some(queue) = self.queues.get(queue_id) {
+                for (index, parked) in queue.next_to_fetch(self.max_window, &self.watermarks).enumerate() {
+                    let is_needed_first = index == 0 && queue.slots.is_empty();
+                    let fits = self.fits_fetched(queue, plan.bytes + parked.size(), share)
+                        || (is_needed_first && plan.messages.is_empty() && self.may_exceed_share(queue));
+                    if fits && plan.messages.len() < max {
+                        plan.add(*queue_id, parked);
+                    } else if is_needed_first {
+                        // The queue keeps its place, so that smaller messages cannot starve it.
+                        return plan;
+                    } else {
+                        break;
+                    }
+                }
             }
+            plan.queues += 1;
         }
-        settled
+        plan
     }
 
-    /// Ends the delay that [`Self::settle`] requested.
-    pub(crate) fn retry(&mut self, queue_id: QueueId) {
-        if let Some(next) = self.queues.get(&queue_id).and_then(|queue| queue.slots.front()) {
-            self.ready.push(Reverse((next.entry.position, queue_id)));
+    /// Returns whether `bytes` more may be fetched. Blocked keys leave half of the share to the others.
+    fn fits_fetched(&self, queue: &KeyQueue, bytes: usize, share: usize) -> bool {
+        self.bytes() + bytes <= share && (!queue.is_blocked || self.ledger.fetched.bytes + bytes <= share / 2)
+    }
+
+    /// Returns whether to fetch one message for `queue` although it does not fit.
+    fn may_exceed_share(&self, queue: &KeyQueue) -> bool {
+        // A retry does not wait for the read-ahead of other keys, which may take long to finish.
+        self.ledger.fetched.bytes == 0 && (queue.is_blocked || self.ledger.read.bytes == 0)
+    }
+
+    /// Takes in the result of a fetch, in the order of `plan`. Returns the messages that it lacks,
+    /// which were deleted or acknowledged by another client, and which the buffer forgets.
+    pub(super) fn finish_fetch(&mut self, plan: &FetchPlan, fetched: Vec<Slot>) -> Vec<EntryId> {
+        let mut fetched = fetched.into_iter().peekable();
+        let mut removed = Vec::new();
+        for FetchRequest { queue_id, id, .. } in &plan.messages {
+            let slot = fetched.next_if(|slot| slot.entry.position == *id);
+            self.update_queue(*queue_id, |queue, _, ledger| match slot {
+                Some(slot) => queue.load(slot, ledger),
+                None => removed.extend(queue.remove_parked(*id, ledger).then_some(*id)),
+            });
         }
+        for _ in 0..plan.queues {
+            let Some(queue_id) = self.to_fetch.pop_front() else { break };
+            self.update_queue(queue_id, |queue, _, _| queue.is_listed = false);
+        }
+        self.admit();
+        removed
+    }
+
+    /// Returns whether a parked message has a delivery count in Redis that is too high.
+    pub(super) fn has_miscounted(&self) -> bool {
+        !self.ledger.miscounted.is_empty()
+    }
+
+    /// Removes and returns the attempts of those messages.
+    pub(super) fn take_miscounted(&mut self) -> Vec<(EntryId, u64)> {
+        std::mem::take(&mut self.ledger.miscounted)
+    }
+
+    /// Returns how many more messages of `size` bytes may be read.
+    pub(super) fn room_for(&self, size: usize, share: usize) -> usize {
+        if self.overflowing_queues > 0 {
+            return 0;
+        }
+        let mut room = share.saturating_sub(self.bytes());
+        if self.needs_fetch() || self.ledger.fetched.messages > 0 {
+            room = room.min((share / 2).saturating_sub(self.ledger.read.bytes));
+        }
+        (room / size).max(usize::from(self.ledger.read.bytes == 0))
     }
 
     /// Returns whether every key is busy, so that only further reading can find work.
-    pub(crate) fn is_blocked_by_keys(&self) -> bool {
+    pub(super) fn is_blocked_by_keys(&self) -> bool {
         self.ready.is_empty() && self.waiting.is_empty() && !self.queues.contains_key(&None)
     }
 
-    /// Returns the memory that the messages use, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns whether every new message would have to wait for a parked one, whatever its key.
+    pub(super) fn is_shard_blocked(&self) -> bool {
+        self.ledger.parked > 0
+            && (!self.waiting.is_empty()
+                || self.queues.get(&None).is_some_and(|queue| !queue.parked.is_empty()))
+    }
+
+    /// Returns the ID and epoch of the message with which the shard waits for the watermark.
+    pub(super) fn awaited(&self) -> Option<(EntryId, u64)> {
+        let Some((_, Arrival::Parked(parked))) = self.waiting.front() else { return None };
+        (parked.admission(&self.watermarks) == Admission::ShardWaits).then_some((parked.id, parked.epoch))
+    }
+
+    /// Lets the [awaited](Self::awaited) message pass every watermark, if it still is `id`.
+    pub(super) fn stop_awaiting(&mut self, id: EntryId) {
+        if let Some((_, Arrival::Parked(parked))) = self.waiting.front_mut()
+            && parked.id == id
+        {
+            parked.epoch = 0;
+            self.admit();
+        }
+    }
+
+    /// Forgets the [awaited](Self::awaited) message if it still is `id`, and returns whether it did.
+    pub(super) fn remove_awaited(&mut self, id: EntryId) -> bool {
+        if self.awaited().is_none_or(|(awaited, _)| awaited != id) {
+            return false;
+        }
+        self.waiting.pop_front();
+        self.ledger.parked -= 1;
+        self.admit();
+        true
+    }
+
+    /// Returns the memory that the loaded messages use, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.ledger.bytes()
+    }
+
+    /// Returns the number of parked messages.
+    pub(super) fn parked(&self) -> usize {
+        self.ledger.parked
+    }
+
+    /// Returns the number of messages that are in memory because they were fetched.
+    pub(super) fn fetched(&self) -> usize {
+        self.ledger.fetched.messages
+    }
+
+    /// Returns what the buffer counts towards the consumer's limit on parked messages.
+    pub(super) fn parked_weight(&self) -> usize {
+        self.ledger.parked + self.parked_queues * QUEUE_WEIGHT
     }
 
     /// Returns the messages that were handed out by `deadline` and are still unsettled, each once.
-    pub(crate) fn take_slow(&mut self, deadline: Duration) -> Vec<EntryId> {
-        let slow = |queue: &mut KeyQueue| {
-            queue.taken_at.take_if(|taken_at| *taken_at <= deadline)?;
-            Some(queue.slots.front()?.entry.position)
-        };
-        self.queues.values_mut().filter_map(slow).collect()
+    pub(super) fn take_slow(&mut self, deadline: Duration) -> Vec<EntryId> {
+        let mut slow = Vec::new();
+        for queue in self.queues.values_mut() {
+            if let Status::Running { since, is_reported } = &mut queue.status
+                && *since <= deadline
+                && !*is_reported
+            {
+                *is_reported = true;
+                slow.extend(queue.slots.front().map(|slot| slot.entry.position));
+            }
+        }
+        slow
     }
 
     /// Returns the oldest message that has failed and blocks its queue.
-    pub(crate) fn oldest_failure(&self) -> Option<&Slot> {
-        let fronts = self.queues.values().filter_map(|queue| queue.slots.front());
-        fronts.filter(|slot| slot.failure.is_some()).min_by_key(|slot| slot.entry.position)
+    pub(super) fn oldest_failure(&self) -> Option<FailedMessage> {
+        self.queues.values().filter_map(KeyQueue::failed).min_by_key(|failed| failed.id)
     }
 
-    /// Returns all messages, in no particular order.
-    pub(crate) fn into_slots(self) -> impl Iterator<Item = Slot> {
-        let waiting = self.waiting.into_iter().map(|(_, slot)| slot);
-        self.queues.into_values().flat_map(|queue| queue.slots).chain(waiting)
+    /// Removes all messages. Returns the attempts of those whose delivery count in Redis is too high.
+    pub(super) fn clear(&mut self) -> Vec<(EntryId, u64)> {
+        self.park_waiting();
+        let mut miscounted = self.take_miscounted();
+        miscounted.extend(self.queues.values().flat_map(|queue| &queue.slots).filter_map(Slot::miscount));
+        *self = Buffer::new(self.watermarks.clone(), self.max_window);
+        miscounted
+    }
+}
+
+impl Arrival {
+    fn id(&self) -> EntryId {
+        match self {
+            Arrival::Loaded(slot) => slot.entry.position,
+            Arrival::Parked(parked) => parked.id,
+        }
+    }
+
+    fn admission(&self, watermarks: &Watermarks) -> Admission {
+        match self {
+            Arrival::Loaded(slot) => slot.admission(watermarks),
+            Arrival::Parked(parked) => parked.admission(watermarks),
+        }
+    }
+}
+
+impl FetchPlan {
+    fn add(&mut self, queue_id: QueueId, parked: &Parked) {
+        self.messages.push(FetchRequest { queue_id, id: parked.id, attempts: parked.attempts() });
+        self.bytes += parked.size();
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DELAY: Duration = Duration::from_secs(1);
-
-    /// Buffers one message per character, numbered from 0. `-` has no key.
-    fn buffer(keys: &str) -> Buffer {
-        let mut buffer = Buffer::default();
-        for (number, key) in keys.bytes().enumerate() {
-            let slot = Slot {
-                entry: Arc::new(Entry::new(EntryId { milliseconds: number as u64, sequence: 0 }, Vec::new())),
-                attempts: 0,
-                stored_count: StoredCount::Exact,
-                failure: None,
-                is_isolated: false,
-            };
-            buffer.push((key != b'-').then_some(&[key][..]), slot);
-        }
-        buffer
-    }
-
-    /// Takes everything that is ready, at most `per_key` messages of each key.
-    fn take(buffer: &mut Buffer, per_key: usize, expected: &[u64]) -> Vec<(QueueId, Slot)> {
-        let mut taken = Vec::new();
-        while buffer.has_ready() {
-            buffer.take(per_key, Duration::ZERO, |queue, slot| taken.push((queue, slot)));
-        }
-        let ids: Vec<&str> = taken.iter().map(|(_, slot)| slot.entry.id.trim_end_matches("-0")).collect();
-        assert_eq!(ids, expected.iter().map(u64::to_string).collect::<Vec<_>>());
-        taken
-    }
-
-    fn settle(buffer: &mut Buffer, (queue, slot): &(QueueId, Slot), disposition: Disposition) -> Settled {
-        buffer.settle(*queue, slot.clone(), disposition)
-    }
-
-    #[test]
-    fn retry_blocks_only_its_key() {
-        let mut buffer = buffer("abab");
-        let first = take(&mut buffer, 1, &[0, 1]);
-        assert_eq!(settle(&mut buffer, &first[0], Disposition::Retry(DELAY)).retry_after, Some(DELAY));
-        settle(&mut buffer, &first[1], Disposition::Ack);
-        take(&mut buffer, 1, &[3]);
-        assert!(buffer.is_blocked_by_keys());
-        buffer.retry(first[0].0);
-        take(&mut buffer, 1, &[0]);
-        settle(&mut buffer, &first[0], Disposition::Ack);
-        take(&mut buffer, 1, &[2]);
-    }
-
-    #[test]
-    fn message_without_key_runs_alone_in_shard_order() {
-        let mut buffer = buffer("ab--cd");
-        for expected in [&[0, 1][..], &[2], &[3], &[4, 5]] {
-            for message in take(&mut buffer, 1, expected) {
-                take(&mut buffer, 1, &[]);
-                settle(&mut buffer, &message, Disposition::Ack);
-            }
-        }
-        assert_eq!(buffer.bytes(), 0);
-    }
-
-    #[test]
-    fn repeats_messages_acknowledged_after_a_failed_one_of_their_key() {
-        let mut buffer = buffer("aaaa");
-        let run = take(&mut buffer, 3, &[0, 1, 2]);
-        assert_eq!(settle(&mut buffer, &run[2], Disposition::Ack), Settled::default());
-        assert_eq!(settle(&mut buffer, &run[1], Disposition::Retry(Duration::ZERO)), Settled::default());
-        take(&mut buffer, 3, &[]);
-        let settled = settle(&mut buffer, &run[0], Disposition::Ack);
-        assert_eq!(settled.finished, [(EntryId::MIN, Disposition::Ack)]);
-        take(&mut buffer, 3, &[1, 2, 3]);
-    }
-}
+#[path = "buffer_tests.rs"]
+mod tests;

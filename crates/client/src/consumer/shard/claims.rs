@@ -9,21 +9,23 @@
 //! Without a limit, the 1 stands for the first attempt, which saves a round trip.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
 use std::time::Duration;
 
 use ::redis::{Cmd, Value};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
-use super::buffer::{Slot, StoredCount};
+use super::buffer::FetchRequest;
 use super::session::ShardSession;
+use super::slot::{Slot, StoredCount};
 use crate::consumer::context::Context;
 use crate::consumer::entries::{self, Entry, PendingEntry};
 use crate::consumer::options::FailureMode;
 
 /// The number of rows per `XPENDING` call.
 const PAGE_SIZE: usize = 128;
+/// The most delivery counts that one round trip resets.
+const MAX_RELEASE_SIZE: usize = 1_024;
 /// The delay before the first removal of idle consumer names, and the minimum between two.
 const CLEANUP_DELAY: Duration = Duration::from_secs(1);
 
@@ -39,33 +41,34 @@ return 1";
 pub(super) struct PendingScan {
     /// The last ID that the scan has covered.
     pub(super) after: EntryId,
+    /// The number of rows that it has passed without claiming them.
+    pub(super) skipped: usize,
     min_idle: Duration,
 }
 
 impl PendingScan {
     /// Scans all pending messages.
     pub(super) fn full() -> Self {
-        Self::idle(Duration::ZERO)
+        Self::idle(Duration::ZERO, EntryId::MIN)
     }
 
-    /// Scans messages that have been idle for at least `min_idle`.
-    pub(super) fn idle(min_idle: Duration) -> Self {
-        PendingScan { after: EntryId::MIN, min_idle }
+    /// Scans the messages after `after` that have been idle for at least `min_idle`.
+    pub(super) fn idle(min_idle: Duration, after: EntryId) -> Self {
+        PendingScan { after, skipped: 0, min_idle }
     }
 
-    /// A full scan must complete before new messages are read, to preserve shard order.
-    pub(super) fn is_full(&self) -> bool {
+    fn is_full(&self) -> bool {
         self.min_idle.is_zero()
     }
 
     /// Advances by one page. Returns up to `max` rows to claim, and whether the scan is complete.
     ///
-    /// The scan ends before the ID `before`, if given.
+    /// The scan ends with the ID `last`.
     pub(super) async fn advance(
         &mut self,
         session: &ShardSession,
         max: usize,
-        before: Option<EntryId>,
+        last: EntryId,
     ) -> Result<(Vec<PendingEntry>, bool), CommandError> {
         let min_idle_ms = i64::try_from(self.min_idle.as_millis()).unwrap_or(i64::MAX);
         let mut query = command("XPENDING", &session.context, session.key());
@@ -73,12 +76,10 @@ impl PendingScan {
         if !self.is_full() && session.context.options.failure_mode != FailureMode::Xnack {
             query.arg("IDLE").arg(min_idle_ms);
         }
-        query
-            .arg(entries::range_after(self.after))
-            .arg(before.map_or("+".to_owned(), |id| format!("({id}")))
-            .arg(PAGE_SIZE);
+        query.arg(entries::range_after(self.after)).arg(last).arg(PAGE_SIZE);
         let rows = entries::parse_pending(send(session, &query).await?).map_err(CommandError::Unknown)?;
-        let (is_last_page, mut candidates) = (rows.len() < PAGE_SIZE, Vec::new());
+        let is_last_page = rows.len() < PAGE_SIZE;
+        let mut candidates = Vec::new();
         for row in rows {
             // The idle time is negative after `XNACK` or if the Redis clock went back.
             let is_idle = self.is_full() || row.idle >= min_idle_ms || row.consumer.is_empty();
@@ -87,7 +88,11 @@ impl PendingScan {
                 return Ok((candidates, false));
             }
             self.after = row.id;
-            candidates.extend(is_candidate.then_some(row));
+            if is_candidate {
+                candidates.push(row);
+            } else {
+                self.skipped += 1;
+            }
         }
         Ok((candidates, is_last_page))
     }
@@ -100,53 +105,99 @@ pub(super) fn new_slot(context: &Context, entry: Entry) -> Slot {
 
 /// Wraps a message that had the delivery count `count` before we read or claimed it.
 fn claimed_slot(context: &Context, entry: Entry, count: u64) -> Slot {
-    let (attempts, has_limit) =
-        (count.saturating_sub(count_offset(context)), context.options.max_deliveries.is_some());
+    let attempts = count.saturating_sub(count_offset(context));
+    let has_limit = context.options.max_deliveries.is_some();
     // Reading or claiming has raised a count of 0 to 1.
-    let is_first_attempt_stored = count == 0 && !has_limit;
-    Slot {
-        entry: Arc::new(entry),
-        attempts,
-        stored_count: if is_first_attempt_stored { StoredCount::Ahead } else { StoredCount::Exact },
-        failure: None,
-        // It may have crashed its previous owner, and must not use up the attempts of others.
-        is_isolated: has_limit && attempts > 0,
-    }
+    let stored_count = if count == 0 && !has_limit { StoredCount::Ahead } else { StoredCount::Exact };
+    let mut slot = Slot::new(entry, attempts, stored_count);
+    // It may have crashed its previous owner, and must not use up the attempts of others.
+    slot.is_isolated = has_limit && attempts > 0;
+    slot
 }
 
 fn count_offset(context: &Context) -> u64 {
     u64::from(context.options.max_deliveries.is_some())
 }
 
+/// Returns the rows of those `ids` that are pending and may be claimed.
+pub(super) async fn look_up(
+    session: &ShardSession,
+    ids: &[EntryId],
+) -> Result<Vec<PendingEntry>, CommandError> {
+    let queries: Vec<Cmd> = ids.iter().map(|id| pending_query(session, *id)).collect();
+    let mut rows = Vec::new();
+    for reply in pipeline(session, ConnectionRole::Default, &queries).await {
+        rows.extend(entries::parse_pending(reply?).map_err(CommandError::Unknown)?);
+    }
+    rows.retain(|row| session.may_claim(row.id));
+    Ok(rows)
+}
+
+fn pending_query(session: &ShardSession, id: EntryId) -> Cmd {
+    let mut query = command("XPENDING", &session.context, session.key());
+    query.arg(id).arg(id).arg(1);
+    query
+}
+
 /// Claims the messages of `rows` and returns those that still exist, in order.
 pub(super) async fn claim(session: &ShardSession, rows: &[PendingEntry]) -> Result<Vec<Slot>, CommandError> {
     let context = &session.context;
+    let counts: Vec<(EntryId, u64)> = rows.iter().map(|row| (row.id, row.count)).collect();
+    let slots = claim_with_counts(session, &counts).await?;
+    // Both lists are in ID order.
+    let is_foreign = |slot: &&Slot| {
+        let index = rows.binary_search_by_key(&slot.entry.position, |row| row.id);
+        index.is_ok_and(|index| rows[index].consumer != context.consumer_name)
+    };
+    let foreign = slots.iter().filter(is_foreign).count();
+    context.metrics.claimed(foreign, slots.len() - foreign);
+    Ok(slots)
+}
+
+/// Claims parked messages and returns those that are still pending, in the order of `requests`.
+pub(super) async fn fetch(
+    session: &ShardSession,
+    requests: &[FetchRequest],
+) -> Result<Vec<Slot>, CommandError> {
+    let offset = count_offset(&session.context);
+    let counts: Vec<(EntryId, u64)> =
+        requests.iter().map(|request| (request.id, request.attempts.saturating_add(offset))).collect();
+    let slots = claim_with_counts(session, &counts).await?;
+    session.context.metrics.claimed(0, slots.len());
+    Ok(slots)
+}
+
+/// Claims messages, given with their delivery counts, and returns those that still exist, in order.
+async fn claim_with_counts(
+    session: &ShardSession,
+    counts: &[(EntryId, u64)],
+) -> Result<Vec<Slot>, CommandError> {
+    let context = &session.context;
     // Keep each message's count. Otherwise a message that repeatedly crashes the process would also
     // push the prefetched messages behind it to the delivery limit.
-    let claims = claim_commands(context, session.key(), rows.iter().map(|row| (row.id, row.count.max(1))));
+    let claims =
+        claim_commands(context, session.key(), counts.iter().map(|(id, count)| (*id, (*count).max(1))));
     let mut claimed = HashMap::new();
     for reply in pipeline(session, ConnectionRole::Bulk, &claims).await {
         let entries = entries::parse_entries(reply?).map_err(CommandError::Unknown)?;
         claimed.extend(entries.into_iter().map(|entry| (entry.position, entry)));
     }
-    let (mut slots, mut missing, mut foreign) = (Vec::new(), Vec::new(), 0);
-    for row in rows {
-        if let Some(entry) = claimed.remove(&row.id) {
-            foreign += usize::from(row.consumer != context.consumer_name);
-            slots.push(claimed_slot(context, entry, row.count));
-        } else {
-            missing.push(row.id);
+    let mut slots = Vec::new();
+    let mut missing = Vec::new();
+    for (id, count) in counts {
+        match claimed.remove(id) {
+            Some(entry) => slots.push(claimed_slot(context, entry, *count)),
+            None => missing.push(*id),
         }
     }
     ack_deleted(session, &missing).await?;
-    context.metrics.claimed(foreign, slots.len() - foreign);
     Ok(slots)
 }
 
 /// Acknowledges pending entries whose messages were deleted. Redis 7 does this itself.
 ///
 /// Each deletion is confirmed with `XRANGE`, because `XCLAIM` can omit a message for other reasons.
-async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> Result<(), CommandError> {
+pub(super) async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> Result<(), CommandError> {
     let query = |id: &EntryId| ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let queries: Vec<Cmd> = missing.iter().map(query).collect();
     let mut deleted = Vec::new();
@@ -169,7 +220,7 @@ async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> Result<(), 
 
 /// Returns whether Redis confirms that a message was deleted or is not pending.
 pub(super) async fn is_no_longer_pending(session: &ShardSession, id: EntryId) -> bool {
-    let pending = command("XPENDING", &session.context, session.key()).arg(id).arg(id).arg(1).clone();
+    let pending = pending_query(session, id);
     let message = ::redis::cmd("XRANGE").arg(session.key()).arg(id).arg(id).clone();
     let replies = pipeline(session, ConnectionRole::Bulk, &[pending, message]).await;
     replies.iter().any(|reply| matches!(reply, Ok(Value::Array(rows)) if rows.is_empty()))
@@ -194,14 +245,14 @@ pub(crate) async fn store_attempts(
         .try_for_each(|reply| reply.map(|_| ()))
 }
 
-/// Leaves messages pending, counting only the attempts that they really had.
-pub(super) async fn release(session: &ShardSession, slots: Vec<Slot>) {
-    let inexact = slots.into_iter().filter(|slot| slot.stored_count != StoredCount::Exact);
-    if let Err(failure) =
-        store_attempts(session, inexact.map(|slot| (slot.entry.position, slot.attempts))).await
-    {
-        let error = failure.into_error();
-        tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
+/// Leaves messages pending with the number of attempts that they really had.
+pub(super) async fn release(session: &ShardSession, attempts: &[(EntryId, u64)]) {
+    for chunk in attempts.chunks(MAX_RELEASE_SIZE) {
+        if let Err(failure) = store_attempts(session, chunk.iter().copied()).await {
+            let error = failure.into_error();
+            tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
+            return;
+        }
     }
 }
 

@@ -1,15 +1,20 @@
 //! Reads, buffers and acknowledges the messages of the assigned shards.
 //!
 //! Each shard has a [`session`], which a [`reader`] fills and [`acks`] empties. Its [`buffer`]
-//! decides which messages may be processed next. All sessions share one byte [`budget`], one
-//! [`ready`] queue and the [`arrivals`] watcher.
+//! decides which messages may be processed next, and parks the others for the [`fetcher`]. All sessions
+//! share one [`budget`], one [`ready`] queue and the [`arrivals`] watcher.
 
 pub(crate) mod acks;
 pub(crate) mod arrivals;
 pub(crate) mod budget;
 pub(crate) mod buffer;
 pub(crate) mod claims;
+mod epochs;
 mod fence;
+mod fetcher;
+pub(crate) mod key_queue;
 pub(crate) mod reader;
 pub(crate) mod ready;
+mod redelivery;
 pub(crate) mod session;
+pub(crate) mod slot;

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use ::redis::{Cmd, Value};
+use ::redis::Cmd;
+use futures_util::future::join;
 use rsc_protocol::backoff::{Backoff, jitter};
-use rsc_protocol::keys::fence_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole};
 
 use super::arrivals::{Arrivals, Subscription};
-use super::buffer::Slot;
 use super::claims::{self, PendingScan};
-use super::fence;
+use super::redelivery::Redelivery;
 use super::session::ShardSession;
+use super::slot::Slot;
+use super::{epochs, fence, fetcher};
 use crate::consumer::context::Context;
 use crate::consumer::entries;
 use crate::consumer::lease::Phase;
@@ -22,14 +23,14 @@ use crate::consumer::lease::Phase;
 const LEASE_MARGIN: Duration = Duration::from_millis(250);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// The delay between redelivery scans, unless `redeliver_after` is shorter.
-const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// An idle shard that is not being watched is polled at an interval that grows within this range.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval for checking conditions that wake no reader.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_IDLE: Duration = Duration::from_secs(1);
+/// The minimum time between two warnings about the limit on parked messages.
+const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The way a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,8 +46,9 @@ pub(crate) struct Reader<'a> {
     arrivals: Subscription,
     /// Whether the shard's fence rejects the acknowledgements of former owners.
     has_taken_over: bool,
-    /// The scan in progress, if any.
+    /// A scan of all pending messages. It must complete before new ones are read, to keep their order.
     scan: Option<PendingScan>,
+    redelivery: Redelivery,
     backoff: Backoff,
     poll_interval: Backoff,
     /// The maximum read size. It starts small because the size of the messages is unknown, and is
@@ -58,14 +60,13 @@ pub(crate) struct Reader<'a> {
     expects_messages: bool,
     /// Used to log repeated failures only once.
     last_error_kind: Option<String>,
-    /// The time of the next redelivery scan.
-    redeliver_at: Duration,
     /// All pending messages up to this ID were read by us or seen in a full scan.
     known_up_to: EntryId,
     cursor: Cursor,
-    /// The first message that waits for the watermark, and its epoch. It and all later messages stay
-    /// in Redis, where they use no buffer space (protocol: "Ordered streams").
-    waiting: Option<(EntryId, u64)>,
+    /// When to check again that the message which waits for the watermark still exists.
+    check_awaited_at: Duration,
+    /// The earliest time for the next warning about the limit on parked messages.
+    warn_at: Duration,
 }
 
 /// The group's last delivered ID, after which new messages arrive.
@@ -91,10 +92,11 @@ impl<'a> Reader<'a> {
             growth: 4,
             expects_messages: true,
             last_error_kind: None,
-            redeliver_at: context.clock.now().saturating_add(context.options.redeliver_after),
+            redelivery: Redelivery::new(context),
             known_up_to: EntryId::MIN,
             cursor: Cursor::Unknown,
-            waiting: None,
+            check_awaited_at: Duration::ZERO,
+            warn_at: Duration::ZERO,
         }
     }
 
@@ -129,13 +131,13 @@ impl<'a> Reader<'a> {
             }
         };
         tokio::select! {
-            () = reading => {}
+            _ = join(reading, fetcher::run(session)) => {}
             // The next owner treats an unanswered read like any other late read.
             () = session.lease.drain_timed_out() => {}
         }
         session.set_reading(false);
         // If the shard is granted back, the drain may have released messages.
-        (self.scan, self.waiting) = (Some(PendingScan::full()), None);
+        self.scan = Some(PendingScan::full());
     }
 
     /// Claims one page of pending messages if a scan is due, then reads new messages.
@@ -146,12 +148,18 @@ impl<'a> Reader<'a> {
         let has_lease = session.lease.remaining() > LEASE_MARGIN;
         if capacity == 0 || !has_lease {
             let max = if !has_lease || session.needs_other_keys() { RECHECK_INTERVAL } else { MAX_IDLE };
-            self.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
+            self.session.lease.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
             return Ok(());
         }
         if !self.has_taken_over {
             fence::take_over(session).await?;
             self.has_taken_over = true;
+            return Ok(());
+        }
+        let may_read = self.may_read();
+        let is_redelivery_due = self.redelivery.until_due(context).is_zero();
+        if !may_read && !is_redelivery_due {
+            self.wait_until_unblocked().await;
             return Ok(());
         }
         let count = capacity.min(self.batch_size).min(session.budget.max_read_size());
@@ -161,50 +169,66 @@ impl<'a> Reader<'a> {
         let reserving = session
             .budget
             .reserve(max_bytes.min(count * message_size), || session.ready.has_idle_receivers());
-        let Some(reservation) = self.while_reading(reserving).await else { return Ok(()) };
-        if self.scan.is_none() && context.clock.now() >= self.redeliver_at {
-            self.redeliver_at = context.clock.now().saturating_add(context.options.redeliver_after);
-            self.scan = Some(PendingScan::idle(context.options.redeliver_after));
+        let Some(reservation) = self.session.lease.while_reading(reserving).await else { return Ok(()) };
+        if may_read && let Some(scan) = self.scan {
+            return self.claim(scan, count).await;
         }
-        if let Some(scan) = self.scan {
-            self.claim(scan, count).await?;
-            // New messages are read between the pages of a redelivery scan, so that neither starves.
-            if scan.is_full() || self.scan.is_some_and(|scan| scan.is_full()) {
-                return Ok(());
-            }
+        // Redelivery goes on while the shard is blocked, because it may be what the shard waits for.
+        if is_redelivery_due {
+            let slots = self.redelivery.claim(session, count, self.known_up_to).await?;
+            self.push(slots).await;
         }
-        if let Some((id, epoch)) = self.waiting {
-            drop(reservation);
-            self.wait_for_watermark(id, epoch).await;
-            return Ok(());
-        }
-        let is_caught_up = self.read_new(count).await?;
+        // New messages are read between the pages of a redelivery scan, so that neither starves.
+        let is_caught_up = may_read && self.read_new(count).await?;
         drop(reservation);
-        if is_caught_up && self.scan.is_none() {
+        if is_caught_up && !self.redelivery.until_due(context).is_zero() {
             self.wait_for_message().await?;
         }
         Ok(())
     }
 
+    /// Returns whether later messages could be of use, and there is room to park them.
+    fn may_read(&mut self) -> bool {
+        let session = self.session;
+        if session.is_at_parked_limit() {
+            let now = session.context.clock.now();
+            if now >= self.warn_at {
+                self.warn_at = now + LIMIT_WARNING_INTERVAL;
+                tracing::warn!(
+                    stream = session.key(),
+                    parked = session.parked(),
+                    "too many messages behind blocked keys; the shard waits"
+                );
+            }
+            return false;
+        }
+        !session.is_shard_blocked()
+    }
+
+    /// Waits for a change of the buffer, or until a check or a redelivery is due.
+    async fn wait_until_unblocked(&mut self) {
+        let session = self.session;
+        let context = &session.context;
+        if context.clock.now() >= self.check_awaited_at {
+            if epochs::check_awaited(session).await {
+                return;
+            }
+            self.check_awaited_at = context.clock.now() + MAX_IDLE;
+        }
+        let max = self.redelivery.until_due(context).min(MAX_IDLE);
+        self.session.lease.while_reading(tokio::time::timeout(max, session.wake_reader.notified())).await;
+    }
+
     /// Claims up to `count` messages from the next page of `scan`.
     async fn claim(&mut self, mut scan: PendingScan, count: usize) -> Result<(), CommandError> {
-        let context = &self.session.context;
-        let (rows, is_complete) = scan.advance(self.session, count, self.waiting.map(|(id, _)| id)).await?;
+        let (rows, is_complete) = scan.advance(self.session, count, EntryId::MAX).await?;
         let slots = claims::claim(self.session, &rows).await?;
         self.scan = (!is_complete).then_some(scan);
-        self.expects_messages = scan.is_full();
-        if scan.is_full() {
-            self.known_up_to = self.known_up_to.max(scan.after);
-        }
-        if is_complete {
-            // Measure from the end of the scan, so that slow scans do not run back to back.
-            let interval = context.options.redeliver_after.min(MIN_SCAN_INTERVAL);
-            self.redeliver_at = self.redeliver_at.max(context.clock.now().saturating_add(interval));
-        }
-        if !rows.is_empty() {
-            self.grow_batch(rows.len());
-            self.push(slots).await;
-        }
+        self.expects_messages = true;
+        self.known_up_to = self.known_up_to.max(scan.after);
+        // Deleted messages count too, so that a trimmed backlog is passed quickly.
+        self.grow_batch(rows.len());
+        self.push(slots).await;
         Ok(())
     }
 
@@ -236,7 +260,8 @@ impl<'a> Reader<'a> {
             tracing::debug!(stream, "late read detected; claiming its messages first");
             context.metrics.late_read();
             self.scan = Some(PendingScan::full());
-            claims::release(session, slots).await;
+            let miscounted: Vec<_> = slots.iter().filter_map(Slot::miscount).collect();
+            claims::release(session, &miscounted).await;
             return Ok(false);
         }
         let Some(last) = slots.last().map(|slot| slot.entry.position) else {
@@ -248,97 +273,18 @@ impl<'a> Reader<'a> {
         self.poll_interval.reset();
         let messages = slots.len();
         context.metrics.read(messages);
-        self.grow_batch(messages);
         self.push(slots).await;
         Ok(messages < count)
     }
 
-    /// Buffers messages. Those that are above the watermark or larger than expected are left for a
-    /// later claim.
     async fn push(&mut self, mut slots: Vec<Slot>) {
+        if slots.is_empty() {
+            return;
+        }
         self.expects_messages = true;
-        let waiting = self.split_at_watermark(&mut slots).await;
-        let mut excess = self.session.push(slots);
-        excess.extend(waiting);
-        if !excess.is_empty() {
-            self.scan = Some(PendingScan::full());
-            claims::release(self.session, excess).await;
-        }
-    }
-
-    /// Removes and returns the first message that must wait for the watermark, and all after it.
-    async fn split_at_watermark(&mut self, slots: &mut Vec<Slot>) -> Vec<Slot> {
-        let watermark = self.session.lease.member.watermark();
-        if watermark == 0 && !slots.is_empty() && self.follows_removed_shards().await {
-            return self.start_waiting(std::mem::take(slots), 1);
-        }
-        if slots.iter().all(|slot| slot.entry.epoch() <= watermark) {
-            return Vec::new();
-        }
-        let fence = self.fence_epoch().await.unwrap_or(0);
-        let Some(first) = slots.iter().position(|slot| (watermark + 1..=fence).contains(&slot.entry.epoch()))
-        else {
-            return Vec::new();
-        };
-        let epoch = slots[first].entry.epoch();
-        self.start_waiting(slots.split_off(first), epoch)
-    }
-
-    /// Notes that the first of `slots` waits for `epoch`, and returns them.
-    fn start_waiting(&mut self, slots: Vec<Slot>, epoch: u64) -> Vec<Slot> {
-        self.waiting = slots.first().map(|slot| (slot.entry.position, epoch));
-        self.session.lease.member.awaited_epoch.send_replace(epoch);
-        slots
-    }
-
-    /// Returns whether the shard's messages from before the stream became ordered have epoch 1. They
-    /// then wait for those in the shards that had been removed by that time.
-    async fn follows_removed_shards(&self) -> bool {
-        let fence = fence_key(self.session.context.group.stream_prefix(), self.session.lease.index);
-        let boundary = claims::send(self.session, ::redis::cmd("HGET").arg(fence).arg("after:1")).await;
-        matches!(boundary, Ok(Value::BulkString(_)))
-    }
-
-    /// Waits until the watermark reaches `epoch`, or a redelivery scan is due.
-    ///
-    /// Stops waiting if message `id` was deleted or is no longer pending. The watermark then follows
-    /// another message of the shard, which may have a lower epoch.
-    async fn wait_for_watermark(&mut self, id: EntryId, epoch: u64) {
-        let session = self.session;
-        let until_scan = self.redeliver_at.saturating_sub(session.context.clock.now());
-        let max = if self.scan.is_some() { Duration::ZERO } else { until_scan.min(MAX_IDLE) };
-        let reached = tokio::time::timeout(max, session.lease.member.watermark_reached(epoch));
-        let Some(reached) = self.while_reading(reached).await else { return };
-        // A fence that has disappeared since will be restored, so it does not end the wait.
-        if reached.is_ok()
-            || self.fence_epoch().await.is_some_and(|fence| fence < epoch)
-            || claims::is_no_longer_pending(session, id).await
-        {
-            (self.scan, self.waiting) = (Some(PendingScan::full()), None);
-        }
-    }
-
-    /// Returns the epoch of the shard's fence: `None` if it has none, `u64::MAX` if it cannot be read.
-    ///
-    /// A higher `rsc-epoch` was copied from another stream, and the watermark may never reach it.
-    async fn fence_epoch(&self) -> Option<u64> {
-        let (session, context) = (self.session, &self.session.context);
-        let fence = fence_key(context.group.stream_prefix(), session.lease.index);
-        match claims::send(session, ::redis::cmd("HGET").arg(fence).arg("epoch")).await {
-            Ok(reply) => {
-                context.redis_activity.record_success();
-                session.record_empty_read();
-                rsc_redis::text(reply).ok().and_then(|epoch| epoch.parse().ok())
-            }
-            Err(CommandError::Rejected(error)) if error.is_command_unavailable() => {
-                session.record_empty_read();
-                Some(u64::MAX)
-            }
-            Err(_) => {
-                context.redis_activity.record_failure();
-                Some(u64::MAX)
-            }
-        }
+        self.grow_batch(slots.len());
+        epochs::assign(self.session, &mut slots).await;
+        self.session.push(slots);
     }
 
     /// Raises the read size, up to the configured limit, after a reply with this many messages.
@@ -354,13 +300,13 @@ impl<'a> Reader<'a> {
         }
         let poll = self.poll_interval.next_delay();
         // Reading regularly also detects a moved cursor and an unreachable Redis.
-        let until_scan = self.redeliver_at.saturating_sub(context.clock.now());
+        let until_scan = self.redelivery.until_due(context);
         let max = context.options.block.min(until_scan).min(self.session.lease.member.duration() / 2);
         let Cursor::At(after) = self.cursor else {
-            self.while_reading(tokio::time::sleep(poll.min(max))).await;
+            self.session.lease.while_reading(tokio::time::sleep(poll.min(max))).await;
             return Ok(());
         };
-        if self.while_reading(self.arrivals.wait(after, poll, max)).await == Some(true) {
+        if self.session.lease.while_reading(self.arrivals.wait(after, poll, max)).await == Some(true) {
             // The next read sets the cursor again, unless another client has moved it.
             self.cursor = Cursor::Unknown;
         }
@@ -380,16 +326,6 @@ impl<'a> Reader<'a> {
         Ok(group
             .map_err(CommandError::Unknown)?
             .map_or(Cursor::Unknown, |group| Cursor::At(group.last_delivered)))
-    }
-
-    /// Awaits `future`, or returns `None` as soon as the shard is revoked or lost.
-    async fn while_reading<T>(&self, future: impl Future<Output = T>) -> Option<T> {
-        let result = tokio::select! {
-            biased;
-            output = future => Some(output),
-            () = self.session.lease.left_phase(Phase::Reading) => None,
-        };
-        result.filter(|_| self.session.lease.phase() == Phase::Reading)
     }
 
     /// Backs off after a failure. If the command may have run, schedules a full scan.
@@ -421,7 +357,7 @@ impl<'a> Reader<'a> {
         }
         self.last_error_kind = Some(kind);
         let backoff = jitter(self.backoff.next_delay(), rand::random());
-        self.while_reading(tokio::time::sleep(backoff)).await;
+        self.session.lease.while_reading(tokio::time::sleep(backoff)).await;
     }
 
     /// Waits for the running handlers, releases the other messages and waits for acknowledgements.
@@ -435,9 +371,9 @@ impl<'a> Reader<'a> {
         while lease.phase() == Phase::Draining {
             let progress = session.progress();
             if progress.running == 0 && !std::mem::replace(&mut is_released, true) {
-                let unhandled = session.clear_buffer();
+                let miscounted = session.clear_buffer();
                 if context.redis_activity.error().is_none() {
-                    claims::release(session, unhandled).await;
+                    claims::release(session, &miscounted).await;
                 }
             }
             let has_timed_out = lease.has_drain_timed_out();

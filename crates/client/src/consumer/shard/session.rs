@@ -1,4 +1,4 @@
-//! The state of one shard, shared by its reader, its ack task and the receivers.
+//! The state of one shard, shared by its reader, its fetcher, its ack task and the receivers.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Once, Weak};
@@ -11,17 +11,25 @@ use rsc_protocol::{AssignedShard, envelope};
 use tokio::sync::{Notify, watch};
 
 use super::budget::Budget;
-use super::buffer::{Buffer, Disposition, QueueId, Settled, Slot};
+use super::buffer::{Buffer, FetchPlan, QueueId};
 use super::fence::Owner;
+use super::key_queue::Disposition;
 use super::ready::{BatchLimits, ReadyQueue};
+use super::slot::{FailedMessage, Slot};
 use crate::consumer::context::Context;
+use crate::consumer::entries::Entry;
 use crate::consumer::lease::{Phase, ShardLease};
 use crate::consumer::options::Order;
+use crate::state::Watermarks;
 
 /// The message size assumed before the first read, in bytes.
 const INITIAL_MESSAGE_SIZE: usize = 1 << 20;
 /// Beyond this many messages left pending, redelivery relies only on the idle time in Redis.
 const MAX_TRACKED_FAILURES: usize = 10_000;
+/// A handler that has run this long blocks its key, if the key's backlog keeps other keys waiting.
+const STUCK_AFTER: Duration = Duration::from_secs(2);
+/// The set of IDs gives up unused memory only if it has room for more than this many.
+const MIN_SHRINK_CAPACITY: usize = 1 << 16;
 
 /// A message that was handed out. It must be passed to [`ShardSession::settle`].
 pub(crate) struct Taken {
@@ -32,17 +40,15 @@ pub(crate) struct Taken {
     pub(crate) is_first: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     buffer: Buffer,
-    /// Changes when the buffer is emptied, which invalidates its retry timers.
-    generation: u64,
     /// Whether the session is in the ready queue.
     is_queued: bool,
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<(EntryId, Disposition)>,
-    /// All messages in `buffer` and `finished`.
-    in_flight: HashSet<EntryId>,
+    /// All messages in `buffer`, including the parked ones, and in `finished`.
+    held_ids: HashSet<EntryId>,
     /// The earliest redelivery time of each message that was left pending.
     retry_at: HashMap<EntryId, Duration>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
@@ -80,6 +86,7 @@ pub(crate) struct ShardSession {
     state: Mutex<State>,
     /// Signals free buffer space or the progress of a drain.
     pub(super) wake_reader: Notify,
+    pub(super) wake_fetcher: Notify,
     pub(super) wake_acks: Notify,
     is_finished: watch::Sender<bool>,
     this: Weak<Self>,
@@ -91,9 +98,19 @@ impl ShardSession {
         lease: ShardLease,
         budget: Arc<Budget>,
         ready: Arc<ReadyQueue>,
+        watermarks: Watermarks,
     ) -> Arc<Self> {
         let now = context.clock.now();
         let progress = Progress { read_at: now, handled_at: now, ..Progress::default() };
+        let state = State {
+            buffer: Buffer::new(watermarks, context.options.batch),
+            is_queued: false,
+            finished: Vec::new(),
+            held_ids: HashSet::default(),
+            retry_at: HashMap::default(),
+            message_size: INITIAL_MESSAGE_SIZE,
+            progress,
+        };
         budget.add_shard();
         Arc::new_cyclic(|this| ShardSession {
             context,
@@ -103,8 +120,9 @@ impl ShardSession {
             owner: Owner::new(),
             budget,
             ready,
-            state: Mutex::new(State { progress, message_size: INITIAL_MESSAGE_SIZE, ..State::default() }),
+            state: Mutex::new(state),
             wake_reader: Notify::new(),
+            wake_fetcher: Notify::new(),
             wake_acks: Notify::new(),
             is_finished: watch::Sender::new(false),
             this: Weak::clone(this),
@@ -119,8 +137,14 @@ impl ShardSession {
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state.lock();
         let bytes = state.buffer.bytes();
+        let parked_weight = state.buffer.parked_weight();
+        let next_retry = state.buffer.next_retry();
         let result = change(&mut state);
         self.budget.resize(bytes, state.buffer.bytes());
+        self.budget.resize_parked(parked_weight, state.buffer.parked_weight());
+        let wake_fetcher = state.buffer.needs_fetch()
+            || state.buffer.has_miscounted()
+            || state.buffer.next_retry() != next_retry;
         let enqueue = state.buffer.has_ready() && !std::mem::replace(&mut state.is_queued, true);
         let wake_reader = self.capacity_of(&state) > 0
             || (state.progress.running == 0 && self.lease.phase() == Phase::Draining);
@@ -131,7 +155,21 @@ impl ShardSession {
         if wake_reader {
             self.wake_reader.notify_one();
         }
+        if wake_fetcher {
+            self.wake_fetcher.notify_one();
+        }
         result
+    }
+
+    /// Adopts new watermarks. The lease must already have the fencing token that came with them.
+    pub(crate) fn set_watermarks(&self, watermarks: &Watermarks) {
+        if self.watermarks() != *watermarks {
+            self.update(|state| state.buffer.set_watermarks(watermarks));
+        }
+    }
+
+    pub(super) fn watermarks(&self) -> Watermarks {
+        self.state.lock().buffer.watermarks().clone()
     }
 
     pub(crate) fn start_draining(&self) {
@@ -175,7 +213,7 @@ impl ShardSession {
 
     fn capacity_of(&self, state: &State) -> usize {
         let options = &self.context.options;
-        let buffered = state.in_flight.len().saturating_sub(state.progress.running);
+        let buffered = state.in_flight().saturating_sub(state.progress.running + state.buffer.fetched());
         // Wait until half a batch is free, to keep reads large. Read past it only to find other
         // keys for idle receivers.
         let messages = if buffered <= options.batch / 2 {
@@ -185,9 +223,7 @@ impl ShardSession {
         } else {
             return 0;
         };
-        let bytes = state.buffer.bytes();
-        let fitting = self.budget.share().saturating_sub(bytes) / state.message_size;
-        messages.min(fitting.max(usize::from(bytes == 0)))
+        messages.min(state.buffer.room_for(state.message_size, self.budget.share()))
     }
 
     /// Returns whether all buffered keys are busy and acknowledgements are keeping up.
@@ -200,20 +236,22 @@ impl ShardSession {
         self.needs_other_keys_in(&self.state.lock())
     }
 
-    /// Buffers the result of a read or claim, and returns the messages that exceed the shard's share
-    /// of the budget.
-    pub(super) fn push(&self, slots: Vec<Slot>) -> Vec<Slot> {
+    /// See [`Buffer::is_shard_blocked`].
+    pub(super) fn is_shard_blocked(&self) -> bool {
+        self.state.lock().buffer.is_shard_blocked()
+    }
+
+    /// Buffers the result of a read or claim.
+    pub(super) fn push(&self, slots: Vec<Slot>) {
         let context = &self.context;
         let largest = slots.iter().map(|slot| slot.entry.size).max().unwrap_or(1);
-        let mut slots = slots.into_iter().peekable();
+        let share = self.budget.share();
         self.update(|state| {
             state.progress.read_at = context.clock.now();
             state.message_size = largest.max(state.message_size / 8);
-            let share = self.budget.share();
-            let fits = |used: usize, slot: &Slot| used == 0 || used + slot.entry.size <= share;
-            while let Some(slot) = slots.next_if(|slot| fits(state.buffer.bytes(), slot)) {
+            for slot in slots {
                 let entry = Arc::clone(&slot.entry);
-                if !state.in_flight.insert(entry.position) {
+                if !state.held_ids.insert(entry.position) {
                     continue;
                 }
                 state.retry_at.remove(&entry.position);
@@ -222,31 +260,104 @@ impl ShardSession {
                     state.finished.push((entry.position, Disposition::Ack));
                     self.wake_acks.notify_one();
                 } else {
-                    let key = entry.reserved(envelope::KEY).filter(|_| context.options.order == Order::Key);
-                    if key.is_none() && context.options.order == Order::Key && context.options.concurrency > 1
-                    {
-                        context.keyless_notice.call_once(|| {
-                            tracing::info!(
-                                stream = self.key(),
-                                "messages without a key run one at a time per shard"
-                            );
-                        });
-                    }
-                    state.buffer.push(key, slot);
+                    state.buffer.push(self.ordering_key(&entry), slot, share);
                 }
             }
         });
-        slots.collect()
+    }
+
+    /// Returns the key that orders a message, or `None` if it is processed in shard order.
+    fn ordering_key<'a>(&self, entry: &'a Entry) -> Option<&'a [u8]> {
+        let options = &self.context.options;
+        if options.order == Order::Shard {
+            return None;
+        }
+        let key = entry.reserved(envelope::KEY);
+        if key.is_none() && options.concurrency > 1 {
+            self.context.keyless_notice.call_once(|| {
+                tracing::info!(stream = self.key(), "messages without a key run one at a time per shard");
+            });
+        }
+        key
+    }
+
+    /// Blocks the keys whose handlers do not return, if their messages keep idle receivers from work.
+    pub(crate) fn block_stuck_keys(&self) {
+        let Some(deadline) = self.context.clock.now().checked_sub(STUCK_AFTER) else { return };
+        self.update(|state| {
+            let is_full = self.capacity_of(state) == 0 || state.buffer.needs_fetch();
+            if is_full && self.ready.has_idle_receivers() {
+                state.buffer.block_stuck_keys(deadline);
+            }
+        });
+    }
+
+    /// Starts the retries that are due. Returns the attempts to store in Redis first, and then up to
+    /// `max` messages to fetch.
+    pub(super) fn plan_fetch(&self, max: usize) -> (Vec<(EntryId, u64)>, FetchPlan) {
+        // This changes no totals, and `update` would wake the fetcher itself.
+        let mut state = self.state.lock();
+        state.buffer.start_retries(self.context.clock.now());
+        // Handlers must not get far ahead of the acknowledgements.
+        let max = if state.finished.len() > self.context.options.batch { 0 } else { max };
+        let plan = state.buffer.plan_fetch(max, self.budget.share());
+        if plan.messages.is_empty() {
+            state.buffer.finish_fetch(&plan, Vec::new());
+        }
+        (state.buffer.take_miscounted(), plan)
+    }
+
+    /// See [`Buffer::finish_fetch`].
+    pub(super) fn finish_fetch(&self, plan: &FetchPlan, fetched: Vec<Slot>) {
+        self.update(|state| {
+            for id in state.buffer.finish_fetch(plan, fetched) {
+                state.held_ids.remove(&id);
+            }
+        });
+    }
+
+    /// See [`Buffer::next_retry`].
+    pub(super) fn next_retry(&self) -> Option<Duration> {
+        self.state.lock().buffer.next_retry()
+    }
+
+    /// See [`Buffer::awaited`].
+    pub(super) fn awaited(&self) -> Option<(EntryId, u64)> {
+        self.state.lock().buffer.awaited()
+    }
+
+    /// See [`Buffer::stop_awaiting`].
+    pub(super) fn stop_awaiting(&self, id: EntryId) {
+        self.update(|state| state.buffer.stop_awaiting(id));
+    }
+
+    /// See [`Buffer::remove_awaited`].
+    pub(super) fn remove_awaited(&self, id: EntryId) {
+        self.update(|state| {
+            if state.buffer.remove_awaited(id) {
+                state.held_ids.remove(&id);
+            }
+        });
+    }
+
+    /// Returns the messages that were left pending and are due again, in ID order and each once.
+    pub(super) fn take_due_redeliveries(&self) -> Vec<EntryId> {
+        let now = self.context.clock.now();
+        let mut state = self.state.lock();
+        let mut due: Vec<EntryId> =
+            state.retry_at.extract_if(|_, until| now >= *until).map(|(id, _)| id).collect();
+        due.sort_unstable();
+        due
     }
 
     pub(super) fn record_empty_read(&self) {
         self.state.lock().progress.read_at = self.context.clock.now();
     }
 
-    /// Returns whether a pending message is neither in flight nor waiting for `redeliver_after`.
+    /// Returns whether a pending message is neither in flight, parked nor waiting for `redeliver_after`.
     pub(super) fn may_claim(&self, id: EntryId) -> bool {
         let (state, now) = (self.state.lock(), self.context.clock.now());
-        !state.in_flight.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
+        !state.held_ids.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
     }
 
     /// Adds ready messages to `batch`. Returns whether the session stays in the ready queue.
@@ -279,38 +390,28 @@ impl ShardSession {
     /// Records the result for a message from [`Self::take`].
     pub(crate) fn settle(&self, queue: QueueId, slot: Slot, disposition: Disposition) {
         let now = self.context.clock.now();
-        let (retry_after, generation, wake_acks) = self.update(|state| {
+        let wake_acks = self.update(|state| {
             state.progress.running -= 1;
             state.progress.handled_at = now;
-            let Settled { finished, retry_after } = state.buffer.settle(queue, slot, disposition);
-            for (id, _) in finished.iter().filter(|(_, result)| *result == Disposition::LeavePending) {
-                state.back_off(*id, now, self.context.options.redeliver_after);
+            let finished_before = state.finished.len();
+            state.buffer.settle(queue, slot, disposition, now, &mut state.finished);
+            for index in finished_before..state.finished.len() {
+                if let (id, Disposition::LeavePending) = state.finished[index] {
+                    state.back_off(id, now, self.context.options.redeliver_after);
+                }
             }
-            let was_empty = state.finished.is_empty();
-            state.finished.extend(finished);
-            (retry_after, state.generation, was_empty || self.is_ack_due_in(state))
+            finished_before == 0 || self.is_ack_due_in(state)
         });
         if wake_acks {
             self.wake_acks.notify_one();
         }
-        if let Some(delay) = retry_after {
-            // The receiver may be about to become idle.
-            self.wake_reader.notify_one();
-            let session = Weak::clone(&self.this);
-            self.context.background.spawn(async move {
-                tokio::time::sleep(delay).await;
-                let Some(session) = session.upgrade() else { return };
-                session.update(|state| (state.generation == generation).then(|| state.buffer.retry(queue)));
-            });
-        }
     }
 
-    /// Removes and returns all buffered messages.
-    pub(super) fn clear_buffer(&self) -> Vec<Slot> {
+    /// See [`Buffer::clear`].
+    pub(super) fn clear_buffer(&self) -> Vec<(EntryId, u64)> {
         self.update(|state| {
-            state.generation += 1;
-            state.in_flight = state.finished.iter().map(|(id, _)| *id).collect();
-            std::mem::take(&mut state.buffer).into_slots().collect()
+            state.held_ids = state.finished.iter().map(|(id, _)| *id).collect();
+            state.buffer.clear()
         })
     }
 
@@ -332,7 +433,10 @@ impl ShardSession {
     pub(super) fn acknowledged(&self, count: usize, last: Option<EntryId>) {
         self.update(|state| {
             for (id, _) in state.finished.drain(..count) {
-                state.in_flight.remove(&id);
+                state.held_ids.remove(&id);
+            }
+            if state.held_ids.capacity() > MIN_SHRINK_CAPACITY.max(state.held_ids.len() * 8) {
+                state.held_ids.shrink_to_fit();
             }
             state.progress.last_acknowledged = state.progress.last_acknowledged.max(last);
         });
@@ -340,7 +444,17 @@ impl ShardSession {
 
     /// Returns the number of messages that are buffered, being processed or being acknowledged.
     pub(crate) fn in_flight(&self) -> u64 {
-        self.state.lock().in_flight.len() as u64
+        self.state.lock().in_flight() as u64
+    }
+
+    /// Returns the number of parked messages, which do not count as in flight.
+    pub(crate) fn parked(&self) -> u64 {
+        self.state.lock().buffer.parked() as u64
+    }
+
+    /// Returns whether the shard is not read because the consumer may park no more of its messages.
+    pub(crate) fn is_at_parked_limit(&self) -> bool {
+        !self.budget.may_park(self.state.lock().buffer.parked_weight())
     }
 
     pub(crate) fn progress(&self) -> Progress {
@@ -353,12 +467,16 @@ impl ShardSession {
     }
 
     /// See [`Buffer::oldest_failure`].
-    pub(crate) fn oldest_failure(&self) -> Option<Slot> {
-        self.state.lock().buffer.oldest_failure().cloned()
+    pub(crate) fn oldest_failure(&self) -> Option<FailedMessage> {
+        self.state.lock().buffer.oldest_failure()
     }
 }
 
 impl State {
+    fn in_flight(&self) -> usize {
+        self.held_ids.len() - self.buffer.parked()
+    }
+
     /// Delays the redelivery of a message that is left pending.
     fn back_off(&mut self, id: EntryId, now: Duration, delay: Duration) {
         if self.retry_at.len() >= MAX_TRACKED_FAILURES {

@@ -1,0 +1,184 @@
+use rsc_protocol::envelope;
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::ordering::{HeldKey, KeyWatermark};
+
+use super::*;
+use crate::consumer::entries;
+use crate::consumer::shard::slot::StoredCount;
+
+const DELAY: Duration = Duration::from_secs(1);
+const SHARE: usize = 1 << 20;
+
+/// A buffer with the shard that it reads from.
+struct Shard {
+    buffer: Buffer,
+    messages: Vec<Slot>,
+    fetches: usize,
+}
+
+impl Shard {
+    /// Buffers one message per character, numbered from 0. `-` has no key. A digit sets the epoch of
+    /// the messages after it.
+    fn new(keys: &str, watermarks: Watermarks) -> Self {
+        let mut shard = Shard { buffer: Buffer::new(watermarks, 128), messages: Vec::new(), fetches: 0 };
+        let mut epoch = 0;
+        for key in keys.bytes() {
+            if key.is_ascii_digit() {
+                epoch = u64::from(key - b'0');
+                continue;
+            }
+            let number = shard.messages.len();
+            let id = EntryId { milliseconds: number as u64, sequence: 0 };
+            let fields = if key == b'-' { vec![] } else { vec![(envelope::KEY.into(), vec![key])] };
+            let mut slot = Slot::new(entries::Entry::new(id, fields), 0, StoredCount::Exact);
+            slot.epoch = epoch;
+            shard.messages.push(slot);
+            shard.push(number);
+        }
+        shard
+    }
+
+    fn push(&mut self, number: usize) {
+        let slot = &self.messages[number];
+        self.buffer.push(slot.entry.reserved(envelope::KEY), slot.clone(), SHARE);
+    }
+
+    /// Fetches what is due, and takes everything that is ready, at most `per_key` of each key.
+    #[track_caller]
+    fn take(&mut self, per_key: usize, expected: &[u64]) -> Vec<(QueueId, Slot)> {
+        let plan = self.buffer.plan_fetch(128, SHARE);
+        let message = |request: &FetchRequest| self.messages[request.id.milliseconds as usize].clone();
+        self.buffer.finish_fetch(&plan, plan.messages.iter().map(message).collect());
+        self.fetches += plan.messages.len();
+        let mut taken = Vec::new();
+        while self.buffer.has_ready() {
+            self.buffer.take(per_key, Duration::ZERO, |queue_id, slot| taken.push((queue_id, slot)));
+        }
+        let numbers: Vec<u64> = taken.iter().map(|(_, slot)| slot.entry.position.milliseconds).collect();
+        assert_eq!(numbers, expected);
+        taken
+    }
+
+    /// Returns the number of messages that finished.
+    fn settle(&mut self, (queue_id, slot): &(QueueId, Slot), disposition: Disposition) -> usize {
+        let mut finished = Vec::new();
+        self.buffer.settle(*queue_id, slot.clone(), disposition, Duration::ZERO, &mut finished);
+        finished.len()
+    }
+
+    /// Takes the expected messages and settles them.
+    #[track_caller]
+    fn handle(&mut self, expected: &[u64], disposition: Disposition) {
+        for message in self.take(1, expected) {
+            self.settle(&message, disposition);
+        }
+    }
+}
+
+/// Returns the watermark 1, and the key watermark `epoch` that holds the key `a` at 1.
+fn holding_a(epoch: u64) -> Watermarks {
+    let held_keys = vec![HeldKey { key_hash: key_hash(b"a"), epoch: 1 }];
+    Watermarks::new(Some(1), Some(KeyWatermark { epoch, held_keys }))
+}
+
+#[test]
+fn retry_parks_only_its_key() {
+    let mut shard = Shard::new("abab", Watermarks::default());
+    let first = shard.take(1, &[0, 1]);
+    shard.settle(&first[0], Disposition::Retry(DELAY));
+    shard.settle(&first[1], Disposition::Ack);
+    shard.handle(&[3], Disposition::Ack);
+    assert_eq!((shard.buffer.parked(), shard.buffer.bytes()), (2, 0));
+    assert!(shard.buffer.is_blocked_by_keys() && !shard.buffer.is_shard_blocked());
+    shard.buffer.start_retries(DELAY / 2);
+    shard.take(1, &[]);
+    shard.buffer.start_retries(DELAY);
+    shard.handle(&[0], Disposition::Ack);
+    shard.handle(&[2], Disposition::Ack);
+    assert_eq!(shard.buffer.parked_weight(), 0);
+}
+
+#[test]
+fn rate_limited_key_fetches_each_message_only_a_few_times() {
+    let mut shard = Shard::new(&"a".repeat(200), Watermarks::default());
+    for number in 0..200 {
+        shard.handle(&[number], Disposition::Retry(DELAY));
+        shard.buffer.start_retries(DELAY);
+        shard.handle(&[number], Disposition::Ack);
+    }
+    assert!(shard.fetches <= 3 * 200, "{}", shard.fetches);
+}
+
+#[test]
+fn message_without_key_runs_alone_in_shard_order() {
+    let mut shard = Shard::new("ab--cd", Watermarks::default());
+    for expected in [&[0, 1][..], &[2], &[3], &[4, 5]] {
+        for message in shard.take(1, expected) {
+            shard.take(1, &[]);
+            shard.settle(&message, Disposition::Ack);
+        }
+    }
+    assert_eq!((shard.buffer.bytes(), shard.fetches), (0, 0));
+}
+
+#[test]
+fn message_without_key_waits_for_parked_messages_and_stops_reading() {
+    let mut shard = Shard::new("aa-b", Watermarks::default());
+    shard.handle(&[0], Disposition::Retry(DELAY));
+    assert!(shard.buffer.is_shard_blocked());
+    assert_eq!(shard.buffer.bytes(), 0);
+    shard.take(1, &[]);
+    shard.buffer.start_retries(DELAY);
+    for number in 0..4 {
+        shard.handle(&[number], Disposition::Ack);
+    }
+}
+
+#[test]
+fn repeats_messages_acknowledged_after_a_failed_one_of_their_key() {
+    let mut shard = Shard::new("aaaa", Watermarks::default());
+    let run = shard.take(3, &[0, 1, 2]);
+    assert_eq!(shard.settle(&run[2], Disposition::Ack), 0);
+    assert_eq!(shard.settle(&run[1], Disposition::Retry(Duration::ZERO)), 0);
+    shard.take(3, &[]);
+    assert_eq!(shard.settle(&run[0], Disposition::Ack), 1);
+    shard.take(3, &[1, 2, 3]);
+}
+
+#[test]
+fn held_key_waits_alone_and_a_higher_epoch_stops_the_shard() {
+    let mut shard = Shard::new("1a2ab3cb", holding_a(2));
+    let batch = shard.take(10, &[0, 2]);
+    shard.settle(&batch[0], Disposition::Ack);
+    shard.settle(&batch[1], Disposition::Ack);
+    shard.take(10, &[]);
+    assert_eq!(shard.buffer.awaited().map(|(_, epoch)| epoch), Some(3));
+    shard.buffer.set_watermarks(&holding_a(3));
+    shard.handle(&[3, 4], Disposition::Ack);
+    assert!(!shard.buffer.is_shard_blocked() && shard.buffer.room_for(1, SHARE) > 0);
+    shard.buffer.set_watermarks(&Watermarks::new(Some(3), None));
+    shard.handle(&[1], Disposition::Ack);
+}
+
+#[test]
+fn withdrawn_key_watermark_stops_buffered_messages() {
+    let mut shard = Shard::new("1b2bc", holding_a(2));
+    shard.buffer.set_watermarks(&Watermarks::new(Some(1), None));
+    let batch = shard.take(10, &[0]);
+    shard.settle(&batch[0], Disposition::Ack);
+    shard.take(10, &[]);
+    shard.buffer.set_watermarks(&holding_a(2));
+    shard.take(10, &[1, 2]);
+}
+
+#[test]
+fn redelivered_message_passes_the_messages_that_wait_for_it() {
+    for keys in ["1a2a", "1a2a-", "1a3b", "1-2a"] {
+        let mut shard = Shard::new(keys, holding_a(2));
+        shard.handle(&[0], Disposition::LeavePending);
+        shard.take(1, &[]);
+        shard.push(0);
+        shard.handle(&[0], Disposition::Ack);
+        shard.take(1, &[]);
+    }
+}

@@ -1,0 +1,70 @@
+//! Loads parked messages again when their turn comes.
+//!
+//! The fetcher runs beside the shard's reader, so that a retry does not wait for a new message. It also
+//! corrects the delivery counts of messages that were just parked. Doing both in one task keeps a
+//! correction from overwriting the count of a later attempt.
+
+use std::time::Duration;
+
+use rsc_protocol::backoff::{Backoff, jitter};
+use rsc_redis::CommandError;
+use tokio::time::{sleep, timeout};
+
+use super::buffer::FetchPlan;
+use super::claims;
+use super::session::ShardSession;
+use crate::consumer::lease::Phase;
+
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// A shard's share of the budget can grow without waking the fetcher.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Fetches messages until the shard is revoked or lost.
+pub(super) async fn run(session: &ShardSession) {
+    let context = &session.context;
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let mut max_messages = context.options.batch;
+    while session.lease.phase() == Phase::Reading {
+        let (miscounted, plan) = session.plan_fetch(max_messages);
+        claims::release(session, &miscounted).await;
+        if plan.messages.is_empty() {
+            wait_for_work(session).await;
+            continue;
+        }
+        let Err(failure) = fetch(session, &plan).await else {
+            backoff.reset();
+            max_messages = (max_messages * 2).min(context.options.batch);
+            continue;
+        };
+        // The reply may have been too large to arrive within the timeout.
+        if matches!(failure, CommandError::Unknown(_)) {
+            max_messages = plan.messages.len().div_ceil(2);
+        }
+        context.metrics.read_failed();
+        if !claims::is_shard_missing(&failure) {
+            context.redis_activity.record_failure();
+        }
+        if backoff.retries() == 0 && session.lease.is_valid() {
+            let error = claims::describe_failure(session, failure);
+            tracing::warn!(stream = session.key(), error, "failed to fetch parked messages; retrying");
+        }
+        session.lease.while_reading(sleep(jitter(backoff.next_delay(), rand::random()))).await;
+    }
+}
+
+async fn fetch(session: &ShardSession, plan: &FetchPlan) -> Result<(), CommandError> {
+    let reserving = session.budget.reserve(plan.bytes, || session.ready.has_idle_receivers());
+    let Some(_reservation) = session.lease.while_reading(reserving).await else { return Ok(()) };
+    let fetched = claims::fetch(session, &plan.messages).await?;
+    session.context.redis_activity.record_success();
+    session.finish_fetch(plan, fetched);
+    Ok(())
+}
+
+async fn wait_for_work(session: &ShardSession) {
+    let now = session.context.clock.now();
+    let until_retry = session.next_retry().map_or(Duration::MAX, |due| due.saturating_sub(now));
+    let woken = timeout(until_retry.min(RECHECK_INTERVAL), session.wake_fetcher.notified());
+    session.lease.while_reading(woken).await;
+}

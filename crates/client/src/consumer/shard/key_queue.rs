@@ -1,0 +1,243 @@
+//! The unfinished messages of one key: first those in memory, then the parked ones.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rsc_protocol::monitoring::EntryId;
+
+use super::slot::{FailedMessage, Ledger, Parked, Pool, Slot};
+use crate::state::{Admission, Watermarks};
+
+/// The next step for a message that was handed out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disposition {
+    /// Acknowledge it.
+    Ack,
+    /// Remove it from the buffer but leave it pending, so that its key continues.
+    LeavePending,
+    /// Hand it out again after this delay. Its key waits.
+    Retry(Duration),
+}
+
+/// What the first message of a queue is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    /// It is parked, and waits to be fetched. A queue also has this status until it is scheduled.
+    Fetching,
+    /// It waits for a receiver.
+    Ready,
+    /// It was handed out at this time, and waits for its result.
+    Running { since: Duration, is_reported: bool },
+    /// It waits for the time of its retry.
+    Delayed,
+    /// It waits for the watermark.
+    Held,
+}
+
+#[derive(Debug)]
+pub(super) struct KeyQueue {
+    pub(super) status: Status,
+    /// Whether the queue is in the buffer's list of queues to fetch for.
+    pub(super) is_listed: bool,
+    /// Whether the key is blocked, or is still catching up after that. Otherwise, only a lack of
+    /// memory has parked its messages.
+    pub(super) is_blocked: bool,
+    pub(super) slots: VecDeque<Slot>,
+    /// The later messages, in ID order.
+    pub(super) parked: VecDeque<Parked>,
+    /// One element for each message handed out from the front of `slots`; `None` until settled.
+    taken: VecDeque<Option<Disposition>>,
+    /// How many messages fetching may bring into memory. It restarts at 1 when the key is blocked and
+    /// grows with each finished message, so that a key that is soon blocked again wastes few fetches.
+    window: usize,
+}
+
+impl KeyQueue {
+    pub(super) fn new() -> Self {
+        KeyQueue {
+            status: Status::Fetching,
+            is_listed: false,
+            is_blocked: false,
+            slots: VecDeque::new(),
+            parked: VecDeque::new(),
+            taken: VecDeque::new(),
+            window: usize::MAX,
+        }
+    }
+
+    /// Appends a message, and parks it unless its turn can come soon.
+    pub(super) fn push(&mut self, slot: Slot, watermarks: &Watermarks, ledger: &mut Ledger) {
+        self.is_blocked |= slot.admission(watermarks) != Admission::Start;
+        if self.is_blocked || !self.parked.is_empty() {
+            self.insert_parked(ledger.park(&slot));
+        } else {
+            self.slots.push_back(slot);
+        }
+    }
+
+    /// Appends a message that is already parked.
+    pub(super) fn push_parked(&mut self, parked: Parked, watermarks: &Watermarks) {
+        self.is_blocked |= parked.admission(watermarks) != Admission::Start;
+        self.insert_parked(parked);
+    }
+
+    /// Adds a parked message. One that was left pending goes before the newer ones, which the
+    /// watermark may be holding because of it.
+    fn insert_parked(&mut self, parked: Parked) {
+        let index = self.parked.partition_point(|other| other.id < parked.id);
+        self.parked.insert(index, parked);
+    }
+
+    /// Marks the key as blocked, and parks every message that is not handed out.
+    pub(super) fn block(&mut self, ledger: &mut Ledger) {
+        self.is_blocked = true;
+        self.window = 1;
+        while self.slots.len() > self.taken.len()
+            && let Some(slot) = self.slots.pop_back()
+        {
+            self.insert_parked(ledger.park(&slot));
+        }
+        self.slots.shrink_to_fit();
+    }
+
+    /// Blocks a key whose handler does not return.
+    pub(super) fn block_behind_handler(&mut self, ledger: &mut Ledger) {
+        self.block(ledger);
+        for slot in &mut self.slots {
+            ledger.remove(slot);
+            slot.pool = Pool::Stuck;
+            ledger.add(slot);
+        }
+    }
+
+    /// Passes up to `max` consecutive messages to `hand_out`. The queue must be ready.
+    pub(super) fn take(
+        &mut self,
+        max: usize,
+        now: Duration,
+        watermarks: &Watermarks,
+        mut hand_out: impl FnMut(Slot),
+    ) {
+        self.status = Status::Running { since: now, is_reported: false };
+        for slot in self.slots.iter().take(max) {
+            let is_first = self.taken.is_empty();
+            if !is_first && (slot.is_isolated || slot.admission(watermarks) != Admission::Start) {
+                break;
+            }
+            hand_out(slot.clone());
+            self.taken.push_back(None);
+            if slot.is_isolated {
+                break;
+            }
+        }
+    }
+
+    /// Records the result for a message from [`Self::take`]. `slot` replaces its history.
+    ///
+    /// A message moves to `finished` only after all earlier ones. If one of those is retried, the
+    /// message is handed out again after it, whatever its own result was.
+    ///
+    /// Returns the delay before the first message is retried, if this result starts one.
+    pub(super) fn settle(
+        &mut self,
+        slot: Slot,
+        disposition: Disposition,
+        ledger: &mut Ledger,
+        finished: &mut Vec<(EntryId, Disposition)>,
+    ) -> Option<Duration> {
+        let mut taken = self.slots.iter_mut().zip(&mut self.taken);
+        let (stored, result) = taken.find(|(stored, _)| stored.entry.position == slot.entry.position)?;
+        *stored = Slot { pool: stored.pool, ..slot };
+        *result = Some(disposition);
+        while let Some(&Some(result @ (Disposition::Ack | Disposition::LeavePending))) = self.taken.front()
+            && let Some(slot) = self.slots.pop_front()
+        {
+            self.taken.pop_front();
+            ledger.remove(&slot);
+            finished.push((slot.entry.position, result));
+            self.record_progress();
+        }
+        if self.taken.contains(&None) {
+            return None;
+        }
+        let first_result = self.taken.drain(..).next().flatten();
+        match first_result {
+            Some(Disposition::Retry(delay)) if !delay.is_zero() => {
+                self.status = Status::Delayed;
+                self.block(ledger);
+                Some(delay)
+            }
+            _ => {
+                self.status = Status::Fetching;
+                None
+            }
+        }
+    }
+
+    /// Returns the parked messages that should be fetched now, to have at most `max` in memory.
+    pub(super) fn next_to_fetch<'a>(
+        &'a self,
+        max: usize,
+        watermarks: &'a Watermarks,
+    ) -> impl Iterator<Item = &'a Parked> {
+        let window = self.window.min(max);
+        // Wait until half of the window is free, to keep fetches large.
+        let is_due = self.status != Status::Delayed && self.slots.len() <= window / 2;
+        let count = if is_due { window - self.slots.len() } else { 0 };
+        self.parked.iter().take(count).take_while(|parked| parked.admission(watermarks) == Admission::Start)
+    }
+
+    /// Takes a fetched message into memory, unless the key has been blocked since it was requested.
+    pub(super) fn load(&mut self, slot: Slot, ledger: &mut Ledger) {
+        let is_next = self.parked.front().is_some_and(|parked| parked.id == slot.entry.position);
+        let is_wanted = is_next && self.status != Status::Delayed && self.slots.len() < self.window;
+        if is_wanted && let Some(parked) = self.parked.pop_front() {
+            self.slots.push_back(ledger.unpark(parked, slot));
+            self.check_caught_up();
+        } else {
+            ledger.miscounted.extend(slot.miscount());
+        }
+    }
+
+    /// Forgets a parked message that is no longer pending, and returns whether it was parked.
+    pub(super) fn remove_parked(&mut self, id: EntryId, ledger: &mut Ledger) -> bool {
+        let Ok(index) = self.parked.binary_search_by_key(&id, |parked| parked.id) else { return false };
+        self.parked.remove(index);
+        ledger.parked -= 1;
+        self.record_progress();
+        true
+    }
+
+    fn record_progress(&mut self) {
+        self.window = self.window.saturating_add(1);
+        self.check_caught_up();
+    }
+
+    fn check_caught_up(&mut self) {
+        if self.is_blocked && self.parked.is_empty() && self.window > 1 {
+            self.is_blocked = false;
+            self.parked.shrink_to_fit();
+        }
+    }
+
+    /// Returns whether messages are parked although the key is not blocked.
+    pub(super) fn is_overflowing(&self) -> bool {
+        !self.is_blocked && !self.parked.is_empty()
+    }
+
+    /// Returns whether the watermarks let the first message start, or `None` if the queue is empty.
+    pub(super) fn admission(&self, watermarks: &Watermarks) -> Option<Admission> {
+        match self.slots.front() {
+            Some(slot) => Some(slot.admission(watermarks)),
+            None => Some(self.parked.front()?.admission(watermarks)),
+        }
+    }
+
+    /// Returns the first message, if it has failed.
+    pub(super) fn failed(&self) -> Option<FailedMessage> {
+        match self.slots.front() {
+            Some(slot) => slot.failed(),
+            None => self.parked.front()?.failed(),
+        }
+    }
+}

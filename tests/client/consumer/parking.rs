@@ -1,0 +1,226 @@
+//! A blocked key delays only itself: its messages are parked in Redis, and the others continue.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use rsc_client::consumer::{BoxError, Consumer, Declined, FailureMode, Message};
+use rsc_testkit::{RedisServer, wait_until};
+
+use crate::support::{
+    EventLog, add_keyed, consumer_builder, ms, number, pending_entries, recording_handler, setup, setup_with,
+    wait_for_heartbeats, wait_until_acked,
+};
+
+/// The first number of the messages whose key is not blocked.
+const OTHER: u64 = 10_000_000;
+
+/// How the handler treats a message whose key starts with `blocked`.
+#[derive(Clone, Copy, Debug)]
+enum Block {
+    Fail,
+    Decline,
+    Hang,
+}
+
+/// A handler that blocks some keys until it is told otherwise. It logs only successful deliveries.
+#[derive(Clone, Default)]
+struct Blocker {
+    handled: EventLog,
+    is_unblocked: Arc<AtomicBool>,
+}
+
+impl Blocker {
+    fn handler(&self, block: Block) -> impl Fn(Message) -> BoxFuture<'static, Result<(), BoxError>> + use<> {
+        let this = self.clone();
+        move |message| Box::pin(this.clone().handle(block, message))
+    }
+
+    async fn handle(self, block: Block, message: Message) -> Result<(), BoxError> {
+        let has_blocked_key = message.key().is_some_and(|key| key.starts_with(b"blocked"));
+        while has_blocked_key && !self.is_unblocked.load(Ordering::Relaxed) {
+            match block {
+                Block::Fail => return Err("out of stock".into()),
+                Block::Decline => return Err(Declined::after(ms(200)).into()),
+                Block::Hang => tokio::time::sleep(ms(10)).await,
+            }
+        }
+        self.handled.record_delivery(&message);
+        Ok(())
+    }
+
+    fn unblock(&self) {
+        self.is_unblocked.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Appends one message of `size` bytes per number to shard 0.
+fn add(redis: &RedisServer, key: &str, numbers: Range<u64>, size: usize) {
+    let script = "local payload = string.rep('x', ARGV[4])
+        for number = tonumber(ARGV[2]), ARGV[3] - 1 do
+          redis.call('XADD', KEYS[1], '*', 'rsc-key', ARGV[1], 'number', number, 'payload', payload)
+        end";
+    let [start, end, size] = [numbers.start, numbers.end, size as u64].map(|value| value.to_string());
+    redis.exec(&["EVAL", script, "1", "orders:0", key, &start, &end, &size]);
+}
+
+/// Returns the number of messages that the consumer has in memory.
+async fn in_flight(consumer: &Consumer) -> u64 {
+    consumer.health().await.shards.iter().map(|shard| shard.in_flight).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_keys_pass_more_blocked_bytes_than_the_shard_may_buffer() {
+    for block in [Block::Fail, Block::Decline, Block::Hang] {
+        let (redis, daemon, _stream, log) = setup(12).await;
+        add(&redis, "blocked", 0..700, 10_000);
+        add(&redis, "other", OTHER..OTHER + 10, 10_000);
+        let blocker = Blocker::default();
+        let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(2).redeliver_after(ms(300));
+        let consumer = builder.start(blocker.handler(block)).await.unwrap();
+        blocker.handled.wait_for_messages(10).await;
+        wait_until("the blocked messages are parked", async || in_flight(&consumer).await <= 1).await;
+        blocker.unblock();
+        blocker.handled.wait_for_messages(710).await;
+        let expected: Vec<u64> = (OTHER..OTHER + 10).chain(0..700).collect();
+        assert_eq!(blocker.handled.numbers(), expected, "{block:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_keys_pass_100_000_messages_also_after_a_handoff() {
+    const BACKLOG: u64 = 100_000;
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add(&redis, "blocked", 0..BACKLOG, 0);
+    let blocker = Blocker::default();
+    let start = async |id, number| {
+        add(&redis, "other", number..number + 1, 0);
+        let started = Instant::now();
+        let builder = consumer_builder(&daemon, &redis, &log, id).redeliver_after(ms(200));
+        let consumer = builder.start(blocker.handler(Block::Fail)).await.unwrap();
+        wait_until("the other key is handled", async || blocker.handled.numbers().contains(&number)).await;
+        eprintln!("{id} passed the backlog in {:?}", started.elapsed());
+        consumer
+    };
+    let first = start("a", OTHER).await;
+    assert_eq!(first.stop().await.drained, [0]);
+    let second = start("b", OTHER + 1).await;
+    assert!(in_flight(&second).await <= 2);
+
+    // One pass over the pending messages would take 782 calls.
+    let calls = redis.call_count("xpending");
+    let reads = redis.call_count("xreadgroup");
+    wait_until("several redelivery scans were due", async || redis.call_count("xreadgroup") > reads + 20)
+        .await;
+    assert!(redis.call_count("xpending") - calls < 300);
+
+    let started = Instant::now();
+    blocker.unblock();
+    wait_until_acked(&redis, 1).await;
+    eprintln!("the backlog drained in {:?}", started.elapsed());
+    let deliveries = blocker.handled.deliveries();
+    assert!(deliveries[3..].iter().copied().eq((1..BACKLOG).map(|number| (number, 1))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_keys_pass_blocked_keys_whose_first_messages_exceed_the_budget() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add(&redis, "blocked-large", 0..2, 300_000);
+    for key in 1..=100 {
+        add(&redis, &format!("blocked-{key}"), key * 2..key * 2 + 2, 10_000);
+    }
+    add(&redis, "other", OTHER..OTHER + 10, 10_000);
+    let blocker = Blocker::default();
+    let builder = consumer_builder(&daemon, &redis, &log, "a").max_buffer_bytes(100_000).batch(4);
+    let builder = builder.retry_delay(ms(1)).redeliver_after(ms(20));
+    let _consumer = builder.start(blocker.handler(Block::Fail)).await.unwrap();
+    blocker.handled.wait_for_messages(10).await;
+    blocker.unblock();
+    blocker.handled.wait_for_messages(212).await;
+    let numbers = blocker.handled.numbers();
+    let position = |wanted| numbers.iter().position(|number| *number == wanted).unwrap();
+    assert!((0..=100).all(|key| position(key * 2) < position(key * 2 + 1)), "{numbers:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crashes_count_no_delivery_for_parked_or_declined_messages() {
+    let (redis, daemon, _stream, log) = setup_with(1, |daemon| daemon.lease(1_000, 2_000)).await;
+    add_keyed(&redis, ["a"; 3]).await;
+    let builder = |id| consumer_builder(&daemon, &redis, &log, id).max_deliveries(1);
+    for id in ["a", "b"] {
+        let receiver = builder(id).subscribe().await.unwrap();
+        receiver.receive(1).await.unwrap().remove(0).fail(Declined::after(Duration::MAX));
+        wait_until("the delivery is no longer counted", async || {
+            let pending = pending_entries(&redis, 0).await;
+            pending.len() == 3 && pending.iter().all(|(_, _, count)| *count == 1)
+        })
+        .await;
+    }
+    let _consumer = builder("c").start(recording_handler(&log)).await.unwrap();
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(log.deliveries(), [(0, 1), (1, 1), (2, 1)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_continues_after_its_parked_messages_were_removed_by_hand() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    let ids = add_keyed(&redis, ["blocked"; 6]).await;
+    let blocker = Blocker::default();
+    let builder = consumer_builder(&daemon, &redis, &log, "a").redeliver_after(ms(50));
+    let consumer = builder.stalled_after(ms(1)).start(blocker.handler(Block::Fail)).await.unwrap();
+    let wait_for_failure = async |id: &str| {
+        wait_until("the message fails", async || consumer.health().await.to_string().contains(id)).await;
+    };
+    wait_for_failure(&ids[0]).await;
+    wait_until("all messages are read", async || pending_entries(&redis, 0).await.len() == 6).await;
+    redis.exec(&["XDEL", "orders:0", &ids[4]]);
+    redis.exec(&["XACK", "orders:0", "g", &ids[2]]);
+    redis.exec(&["XTRIM", "orders:0", "MINID", &ids[2]]);
+    wait_for_failure(&ids[3]).await;
+    blocker.unblock();
+    wait_until_acked(&redis, 1).await;
+    assert_eq!(blocker.handled.numbers(), [3, 5]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn message_left_pending_behind_many_parked_ones_is_redelivered() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add(&redis, "blocked", 0..20_000, 0);
+    add(&redis, "other", OTHER..OTHER + 1, 0);
+    let seen = log.clone();
+    let handler = move |message: Message| {
+        if number(&message) != OTHER {
+            return std::future::ready(Err::<(), BoxError>(Declined::after(Duration::MAX).into()));
+        }
+        seen.record_delivery(&message);
+        std::future::ready(Err("out of stock".into()))
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
+    let _consumer = builder.redeliver_after(ms(200)).start(handler).await.unwrap();
+    log.wait_for_messages(1).await;
+    let calls = redis.call_count("xpending");
+    log.wait_for_messages(4).await;
+    assert!(redis.call_count("xpending") - calls < 150, "a scan of all pending messages takes 157 calls");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backlog_of_a_slow_handler_is_read_once_and_not_ahead_of_the_budget() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add(&redis, "slow", 0..1_000, 10_000);
+    let seen = log.clone();
+    let handler = move |message: Message| {
+        seen.record_delivery(&message);
+        async {
+            tokio::time::sleep(ms(100)).await;
+            Ok::<(), BoxError>(())
+        }
+    };
+    let builder = consumer_builder(&daemon, &redis, &log, "a").concurrency(4).max_buffer_bytes(1_000_000);
+    let consumer = builder.start(handler).await.unwrap();
+    log.wait_for_messages(30).await;
+    wait_for_heartbeats(&consumer, 1).await;
+    assert!(pending_entries(&redis, 0).await.len() <= 100);
+    assert_eq!(redis.call_count("xclaim"), 0);
+}
