@@ -78,6 +78,9 @@ pub struct ConsumeArguments {
     /// Fail every Nth message on its first delivery [default: none]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     fail_every: Option<u64>,
+    /// Fail every delivery of the messages with this key [default: none]
+    #[arg(long, value_name = "KEY")]
+    fail_key: Option<String>,
     /// Delay before the first retry of a failed message; it doubles with each attempt
     #[arg(long, value_name = "DURATION", default_value = "250ms", value_parser = humantime::parse_duration)]
     retry_delay: Duration,
@@ -214,6 +217,7 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         log: Arc::clone(&log),
         delay: arguments.handler_delay,
         fail_every: arguments.fail_every,
+        fail_key: arguments.fail_key.clone(),
         count: arguments.count,
         attempts: AtomicU64::new(0),
         started: AtomicU64::new(0),
@@ -265,6 +269,7 @@ struct Handler {
     log: Arc<DeliveryLog>,
     delay: Duration,
     fail_every: Option<u64>,
+    fail_key: Option<String>,
     count: Option<u64>,
     attempts: AtomicU64,
     started: AtomicU64,
@@ -299,6 +304,10 @@ impl Handler {
         self.log.write(&LogLine::for_message("delivered", message)).await?;
         if !self.delay.is_zero() {
             tokio::time::sleep(self.delay).await;
+        }
+        if self.fail_key.as_ref().is_some_and(|key| message.key() == Some(key.as_bytes())) {
+            self.log.write(&LogLine::for_message("failed", message)).await?;
+            return Err(BoxError::from("--fail-key"));
         }
         let attempt = self.attempts.fetch_add(1, Ordering::Relaxed) + 1;
         if message.delivery_count() == 1 && self.fail_every.is_some_and(|every| attempt.is_multiple_of(every))
