@@ -1,6 +1,7 @@
 //! Benchmarks of the coordinator and the client library. See `docs/internals/performance.md`.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "prints benchmark results")]
 
+mod blocked_keys;
 mod deployment;
 mod growth;
 mod http;
@@ -64,6 +65,8 @@ enum Command {
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(2..=120))]
         seconds: u64,
     },
+    /// Check that blocked keys leave the other keys their rate, before and after a resize.
+    BlockedKeys(Program),
     /// Compare the consumer and the producer with plain Redis loops.
     Messages {
         #[command(flatten)]
@@ -110,6 +113,7 @@ fn main() -> anyhow::Result<()> {
         Command::Idle { program, groups } => idle::run(&program, groups),
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
+        Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::Messages { program, messages } => messages::run(&program, messages),
     }
 }
