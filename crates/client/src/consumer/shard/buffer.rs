@@ -33,6 +33,17 @@ const QUEUE_WEIGHT: usize = 10;
 /// A collision only makes two keys wait for each other.
 pub(crate) type QueueId = Option<u64>;
 
+/// A place in the order of the ready queues.
+///
+/// The oldest message goes first. A retry goes after everything that is buffered by then, so that blocked
+/// keys cannot occupy all handlers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    id: EntryId,
+    /// Orders the retries that follow the same message.
+    retry: u64,
+}
+
 /// A message that has not entered its queue yet.
 #[derive(Debug)]
 enum Arrival {
@@ -60,8 +71,10 @@ pub(super) struct FetchRequest {
 #[derive(Debug)]
 pub(super) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
-    /// The queues whose first message can be handed out, oldest message first.
-    ready: BinaryHeap<Reverse<(EntryId, QueueId)>>,
+    /// The queues whose first message can be handed out.
+    ready: BinaryHeap<Reverse<(Turn, QueueId)>>,
+    /// The turn after those of all buffered messages and all retries so far.
+    last_turn: Turn,
     /// The queues that wait for a retry, earliest first.
     delayed: BinaryHeap<Reverse<(Duration, QueueId)>>,
     /// The queues that need parked messages, in the order they asked.
@@ -85,6 +98,7 @@ impl Buffer {
         Buffer {
             queues: HashMap::default(),
             ready: BinaryHeap::new(),
+            last_turn: Turn { id: EntryId::MIN, retry: 0 },
             delayed: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -103,6 +117,7 @@ impl Buffer {
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot, share: usize) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
+        self.last_turn.id = self.last_turn.id.max(id);
         let fits = self.ledger.read.bytes == 0 || self.bytes() + slot.entry.size <= share;
         let is_waiting_parked = matches!(self.waiting.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
@@ -184,7 +199,13 @@ impl Buffer {
                     return result;
                 }
                 (Some(Admission::Start), Some(slot)) => {
-                    self.ready.push(Reverse((slot.entry.position, queue_id)));
+                    let turn = if queue.is_retrying() {
+                        self.last_turn.retry += 1;
+                        self.last_turn
+                    } else {
+                        Turn { id: slot.entry.position, retry: 0 }
+                    };
+                    self.ready.push(Reverse((turn, queue_id)));
                     queue.status = Status::Ready;
                 }
                 (Some(Admission::Start), None) => queue.status = Status::Fetching,
@@ -243,7 +264,7 @@ impl Buffer {
         !self.ready.is_empty()
     }
 
-    /// Passes up to `max` consecutive messages of the oldest ready queue to `hand_out`.
+    /// Passes up to `max` consecutive messages of the next ready queue to `hand_out`.
     pub(super) fn take(&mut self, max: usize, now: Duration, mut hand_out: impl FnMut(QueueId, Slot)) {
         let Some(Reverse((_, queue_id))) = self.ready.pop() else { return };
         let Some(queue) = self.queues.get_mut(&queue_id) else { return };

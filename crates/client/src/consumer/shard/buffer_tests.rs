@@ -99,6 +99,16 @@ fn retry_parks_only_its_key() {
 }
 
 #[test]
+fn retry_goes_after_the_buffered_messages_of_other_keys() {
+    let mut shard = Shard::new("abb", Watermarks::default());
+    let first = shard.take(1, &[0, 1]);
+    shard.settle(&first[0], Disposition::Retry(DELAY));
+    shard.settle(&first[1], Disposition::Ack);
+    shard.buffer.start_retries(DELAY);
+    shard.take(1, &[2, 0]);
+}
+
+#[test]
 fn rate_limited_key_fetches_each_message_only_a_few_times() {
     let mut shard = Shard::new(&"a".repeat(200), Watermarks::default());
     for number in 0..200 {
@@ -168,7 +178,8 @@ fn withdrawn_key_watermark_stops_buffered_messages() {
     shard.settle(&batch[0], Disposition::Ack);
     shard.take(10, &[]);
     shard.buffer.set_watermarks(&holding_a(2));
-    shard.take(10, &[1, 2]);
+    let released = shard.buffer.plan_fetch(128, SHARE);
+    assert_eq!(released.messages.len(), 2);
 }
 
 #[test]

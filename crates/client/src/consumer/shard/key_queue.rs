@@ -19,7 +19,7 @@ pub(crate) enum Disposition {
     Retry(Duration),
 }
 
-/// What the first message of a queue is waiting for.
+/// The state of a queue's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
     /// It is parked, and waits to be fetched. A queue also has this status until it is scheduled.
@@ -218,6 +218,11 @@ impl KeyQueue {
             self.is_blocked = false;
             self.parked.shrink_to_fit();
         }
+    }
+
+    /// Returns whether no message has finished since the key was blocked.
+    pub(super) fn is_retrying(&self) -> bool {
+        self.is_blocked && self.window == 1
     }
 
     /// Returns whether messages are parked although the key is not blocked.
