@@ -19,8 +19,10 @@ use rsc_client::consumer::{BoxError, Consumer, Message, Shard};
 async fn main() -> Result<(), BoxError> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
-    let (stream, group) = (argument("orders"), argument("billing"));
-    let (coordinator, redis) = (argument("http://127.0.0.1:8080"), argument("redis://127.0.0.1:6379"));
+    let stream = argument("orders");
+    let group = argument("billing");
+    let coordinator = argument("http://127.0.0.1:8080");
+    let redis = argument("redis://127.0.0.1:6379");
     let consumer = Consumer::builder()
         .coordinator(coordinator)
         .redis(redis)

@@ -16,7 +16,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let mut argument = |default: &str| arguments.next().unwrap_or_else(|| default.to_owned());
     let stream = argument("orders");
-    let (coordinator, redis) = (argument("http://127.0.0.1:8080"), argument("redis://127.0.0.1:6379"));
+    let coordinator = argument("http://127.0.0.1:8080");
+    let redis = argument("redis://127.0.0.1:6379");
     let producer = Producer::builder().coordinator(coordinator).redis(redis).stream(stream).start().await?;
     for number in 0..100_u32 {
         let key = format!("customer-{}", number % 10);

@@ -25,7 +25,7 @@ enum Block {
     Hang,
 }
 
-/// A handler that blocks some keys until it is told otherwise. It logs only successful deliveries.
+/// A handler that blocks some keys until `unblock` is called. It logs only successful deliveries.
 #[derive(Clone, Default)]
 struct Blocker {
     handled: EventLog,

@@ -172,7 +172,8 @@ impl ConsumerBuilder {
     /// By default a shard reads 128 messages ahead, and up to 10000 while handlers are idle because
     /// all buffered keys are busy. Messages behind a blocked key stay in Redis and do not count.
     pub fn batch(mut self, messages: usize) -> Self {
-        (self.options.batch, self.options.max_buffered) = (messages, messages);
+        self.options.batch = messages;
+        self.options.max_buffered = messages;
         self
     }
 
@@ -386,7 +387,8 @@ impl ConsumerBuilder {
         R: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError>,
     {
-        let (handler, Receiver(consumer)) = (boxed_handler(handler), self.subscribe().await?);
+        let handler = boxed_handler(handler);
+        let Receiver(consumer) = self.subscribe().await?;
         for _ in 0..consumer.member().context.options.concurrency {
             tokio::spawn(worker::run(Arc::clone(consumer.member()), Arc::clone(&handler)));
         }
@@ -410,7 +412,8 @@ impl ConsumerBuilder {
         if max == 0 {
             return Err(StartError::invalid_setting("start_batched", "the batch size must be at least 1"));
         }
-        let (handler, Receiver(consumer)) = (boxed_handler(handler), self.subscribe().await?);
+        let handler = boxed_handler(handler);
+        let Receiver(consumer) = self.subscribe().await?;
         for _ in 0..consumer.member().context.options.concurrency {
             tokio::spawn(worker::run_batches(Arc::clone(consumer.member()), max, Arc::clone(&handler)));
         }

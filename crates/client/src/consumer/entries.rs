@@ -154,7 +154,8 @@ pub(crate) fn parse_consumers(reply: Value) -> Result<Vec<ConsumerInfo>, RedisCl
 /// Returns the row for `group` from an `XINFO GROUPS` reply.
 pub(crate) fn parse_group(reply: Value, group: &str) -> Result<Option<GroupInfo>, RedisClientError> {
     for row in sequence(reply)? {
-        let (mut name, mut found) = (String::new(), GroupInfo::default());
+        let mut name = String::new();
+        let mut found = GroupInfo::default();
         for (field, value) in pairs(row)? {
             match field.as_str() {
                 "name" => name = text(value)?,

@@ -216,7 +216,8 @@ impl Consumer {
         self.begin_stop();
         // Use the background runtime, whose timers fire even if every application thread is
         // blocked. The set aborts the task if this future is dropped.
-        let (mut task, inner) = (JoinSet::new(), Arc::clone(&self.0));
+        let mut task = JoinSet::new();
+        let inner = Arc::clone(&self.0);
         task.spawn_on(async move { inner.shut_down().await }, &self.member().context.background);
         task.join_next().await.and_then(Result::ok).unwrap_or_else(|| self.0.report())
     }
@@ -226,12 +227,15 @@ impl Consumer {
     /// # Errors
     /// Fails if the coordinator has permanently rejected the member.
     pub async fn terminated(&self) -> Result<(), MemberRejected> {
-        let (member, member_id) = (self.member(), self.member_id().to_owned());
+        let member = self.member();
+        let member_id = self.member_id().to_owned();
         if let Termination::Rejected { status, reason } = member.terminated().await {
             return Err(MemberRejected::Protocol { member_id, status, reason });
         }
-        let cause = member.status.lock().fatal_error.clone();
-        cause.map_or(Ok(()), |cause| Err(MemberRejected::Credentials { member_id, cause }))
+        match member.status.lock().fatal_error.clone() {
+            Some(cause) => Err(MemberRejected::Credentials { member_id, cause }),
+            None => Ok(()),
+        }
     }
 
     /// Runs until the process receives SIGTERM or SIGINT, then stops.

@@ -153,7 +153,8 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
         Err(error) if error.is_command_unavailable() => (None, None),
         Err(error) => (None, Some(error)),
     };
-    let (now, progress) = (context.clock.now(), session.progress());
+    let now = context.clock.now();
+    let progress = session.progress();
     let since_read = now.saturating_sub(progress.read_at);
     let since_handled = now.saturating_sub(progress.handled_at);
     let is_lasting =
@@ -182,9 +183,11 @@ pub(super) async fn shard(session: &ShardSession) -> ShardHealth {
 /// Queries the number of undelivered messages in the shard.
 async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
     let context = &session.context;
-    let (key, group) = (session.key(), context.group.consumer_group());
+    let key = session.key();
+    let group = context.group.consumer_group();
     let query = async |command| context.redis.command(key, command).await.map_err(CommandError::into_error);
-    let (mut groups, mut last) = (::redis::cmd("XINFO"), ::redis::cmd("XREVRANGE"));
+    let mut groups = ::redis::cmd("XINFO");
+    let mut last = ::redis::cmd("XREVRANGE");
     groups.arg("GROUPS").arg(key);
     last.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
     let Some(group) = entries::parse_group(query(&groups).await?, group)? else { return Ok(None) };

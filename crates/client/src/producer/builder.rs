@@ -179,9 +179,12 @@ impl ProducerBuilder {
     /// Fails if a setting is invalid, Redis rejects the configuration (wrong mode or password), or
     /// the coordinator rejects the request (unknown stream or missing permission).
     pub async fn start(self) -> Result<Producer, StartError> {
-        let (stream, group) = (self.stream.as_str(), self.group.as_deref());
+        let stream = self.stream.as_str();
+        let group = self.group.as_deref();
         check_stream_prefix(stream)?;
-        group.map(|group| GroupKey::new(stream, group)).transpose()?;
+        if let Some(group) = group {
+            GroupKey::new(stream, group)?;
+        }
         let Some(redis) = &self.redis else {
             return Err(StartError::invalid_setting("redis", "a Redis URL is required"));
         };

@@ -25,7 +25,8 @@ pub(super) struct Call {
 
 /// Publishes messages and returns their outcomes in the same order.
 pub(super) async fn publish(shared: &Shared, messages: Vec<Message>) -> Vec<Outcome> {
-    let (started, count) = (Instant::now(), messages.len());
+    let started = Instant::now();
+    let count = messages.len();
     let (reply, outcomes) = oneshot::channel();
     let outcomes = if shared.inbox.send(Input::Publish(Call { messages, reply })).is_err() {
         vec![Err(PublishError::Closed); count]

@@ -46,7 +46,8 @@ pub(super) async fn run(
         events: Vec::new(),
         requests: Vec::new(),
     };
-    let (mut inputs, mut in_flight) = (Vec::new(), FuturesUnordered::new());
+    let mut inputs = Vec::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut timer = pin!(sleep(Duration::ZERO));
     let mut is_open = true;
     while is_open || !sender.calls.is_empty() {
@@ -114,7 +115,8 @@ struct Sender<'a> {
 impl Sender<'_> {
     /// Registers a call and adds its valid messages to `submissions`.
     fn admit(&mut self, call: Call, submissions: &mut Vec<Submission>) {
-        let (first_id, before) = (self.next_publish_id, submissions.len());
+        let first_id = self.next_publish_id;
+        let before = submissions.len();
         self.next_publish_id += call.messages.len() as u64;
         let outcomes = (first_id..).zip(&call.messages).map(|(publish_id, message)| {
             self.shared.xadd.check(message)?;

@@ -93,7 +93,8 @@ impl Shared {
     /// Builds the error for a message that needed new routing. `missing` is the key that did not
     /// exist.
     pub(super) fn routing_error(&self, missing: Option<String>) -> PublishError {
-        let (state, stream) = (self.state.lock(), self.stream.clone());
+        let state = self.state.lock();
+        let stream = self.stream.clone();
         match (missing, state.refresh_error.clone().map(Box::new)) {
             _ if state.is_closed => PublishError::Closed,
             (Some(stream_key), cause) => PublishError::StaleRoute { stream_key, cause },

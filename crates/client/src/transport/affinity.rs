@@ -32,7 +32,8 @@ impl Affinity {
     /// Ranks `urls`, which must not be empty.
     pub(super) fn new(mut urls: Vec<Url>, stream: &str, group: Option<&str>, now: Instant) -> Self {
         urls.sort_by_cached_key(|url| {
-            let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default());
+            let host = url.host_str().unwrap_or_default();
+            let port = url.port_or_known_default();
             Reverse(affinity_score(host, port.unwrap_or_default(), stream, group.unwrap_or_default()))
         });
         let state = State { current: 0, next_check: now, foreign_statuses: vec![None; urls.len()] };

@@ -117,7 +117,8 @@ impl CoordinatorClient {
         timeout: Duration,
     ) -> Result<RoutingResponse, RequestError> {
         self.check_preferred_instances(timeout);
-        let (started, mut tried) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut tried = Vec::new();
         loop {
             tried.push(self.affinity.current());
             let result = self.routing_once(etag, timeout.saturating_sub(started.elapsed())).await;
@@ -153,7 +154,8 @@ impl CoordinatorClient {
         if !self.affinity.take_due_check(Instant::now()) {
             return;
         }
-        let (client, affinity) = (self.client.clone(), Arc::clone(&self.affinity));
+        let client = self.client.clone();
+        let affinity = Arc::clone(&self.affinity);
         tokio::spawn(async move {
             for instance in 0..affinity.current() {
                 let mut url = affinity.url(instance).clone();
@@ -198,7 +200,8 @@ impl CoordinatorClient {
             }
             Kind::Login(_) | Kind::File(_) | Kind::Provider(_) => {
                 let renew = |previous| self.clone().renew(previous, timeout);
-                let (token, repeat) = (self.tokens.get(renew).await?, request.try_clone());
+                let token = self.tokens.get(renew).await?;
+                let repeat = request.try_clone();
                 let result = send(request, token.as_deref()).await;
                 if !matches!(result, Err(RequestError::Status { status: StatusCode::UNAUTHORIZED, .. })) {
                     return result;

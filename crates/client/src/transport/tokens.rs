@@ -64,7 +64,8 @@ impl TokenCache {
         renew: impl FnOnce(Option<String>) -> Renewal,
     ) -> Result<Option<String>, RequestError> {
         let running = {
-            let (mut state, now) = (self.state.lock(), self.clock.now());
+            let mut state = self.state.lock();
+            let now = self.clock.now();
             if state.running.is_none() && now >= state.renew_at.min(state.valid_until).max(state.not_before) {
                 let task = tokio::spawn(self.clone().store(renew(state.token.clone())));
                 state.running = Some(task.map(drop).boxed().shared());
@@ -95,12 +96,15 @@ impl TokenCache {
         let mut state = self.state.lock();
         let delay =
             if result.as_ref().is_err_and(RequestError::is_fatal) { REJECTED_INTERVAL } else { MIN_INTERVAL };
-        (state.running, state.not_before) = (None, self.clock.now() + delay);
+        state.running = None;
+        state.not_before = self.clock.now() + delay;
         match result {
             Ok(Token { value, lifetime }) => {
-                state.renew_at = started.saturating_add(lifetime.map_or(RELOAD_INTERVAL, |it| it / 2));
+                state.renew_at =
+                    started.saturating_add(lifetime.map_or(RELOAD_INTERVAL, |lifetime| lifetime / 2));
                 state.valid_until = started.saturating_add(lifetime.unwrap_or(Duration::MAX));
-                (state.token, state.error) = (value, None);
+                state.token = value;
+                state.error = None;
             }
             Err(error) => {
                 if state.error.is_none() {
@@ -148,7 +152,8 @@ mod tests {
     /// Makes a renewal due, as if half the token's lifetime had passed.
     fn age(cache: &TokenCache) {
         let mut state = cache.state.lock();
-        (state.renew_at, state.not_before) = (Duration::ZERO, Duration::ZERO);
+        state.renew_at = Duration::ZERO;
+        state.not_before = Duration::ZERO;
     }
 
     #[tokio::test]

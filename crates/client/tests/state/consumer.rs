@@ -440,7 +440,8 @@ fn backoff_shrinks_as_lease_expiry_nears() {
         // The lease ends at 15.
         let tries = retry_times(&mut consumer, 15.0);
         for pair in tries.windows(2) {
-            let (left, delay) = (15.0 - pair[0], pair[1] - pair[0]);
+            let left = 15.0 - pair[0];
+            let delay = pair[1] - pair[0];
             assert!(delay <= (left * 3.0 / 8.0).max(0.75), "{delay} with {left} left: {tries:?}");
             assert!(delay >= 0.25, "{delay} with {left} left: {tries:?}");
         }

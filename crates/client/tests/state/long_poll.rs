@@ -214,7 +214,8 @@ fn backoff_is_capped_and_resets_on_success() {
 /// heartbeat's send time and requested wait.
 fn behind_a_proxy(timeout: f64, until: f64, retry_after: Option<Duration>) -> Vec<(f64, f64)> {
     let (mut consumer, mut request) = long_polling(&[1]);
-    let (mut now, mut requested) = (0.1, Vec::new());
+    let mut now = 0.1;
+    let mut requested = Vec::new();
     while now < until {
         let wait = request.wait_ms.map_or(0.0, |ms| f64::from(u32::try_from(ms).expect("small")) / 1_000.0);
         requested.push((now, wait));

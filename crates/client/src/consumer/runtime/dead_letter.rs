@@ -24,11 +24,13 @@ pub(super) fn spawn(attempt: Attempt) {
         let message = attempt.dead_letter();
         let storing = store(Arc::clone(&context), message.clone());
         let result = run_while_owned(&[&message.lease], context.options.handler_timeout, storing).await;
-        let (stream, id) = (message.stream_key(), message.id());
+        let stream = message.stream_key();
+        let id = message.id();
         match result {
             Ok(()) => {
                 context.metrics.dead_letter();
-                let (deliveries, error) = (message.delivery_count(), message.last_error());
+                let deliveries = message.delivery_count();
+                let error = message.last_error();
                 tracing::warn!(stream, id, deliveries, error, "message dead-lettered");
                 attempt.settle(Disposition::Ack);
             }

@@ -93,7 +93,8 @@ async fn record(attempts: Vec<Attempt>) -> Vec<Attempt> {
     let recorded = by_shard.into_iter().map(async |mut attempts| {
         let session = Arc::clone(&attempts[0].taken.session);
         let mut counts = Vec::new();
-        for Attempt { taken: Taken { slot, .. }, .. } in attempts.iter_mut().filter(|it| it.is_unrecorded()) {
+        for attempt in attempts.iter_mut().filter(|attempt| attempt.is_unrecorded()) {
+            let slot = &mut attempt.taken.slot;
             slot.stored_count = StoredCount::Unknown;
             counts.push((slot.entry.position, slot.attempts.saturating_add(1)));
         }
@@ -183,7 +184,8 @@ impl Attempt {
 
     /// Returns the delay before the next attempt: exponential, capped, and shortened by up to 20%.
     fn backoff(&self) -> Duration {
-        let (options, slot) = (self.options(), &self.taken.slot);
+        let options = self.options();
+        let slot = &self.taken.slot;
         let is_permanent = slot.failure.as_ref().is_some_and(|failure| failure.is_permanent);
         let delay = if is_permanent {
             options.redeliver_after
@@ -223,7 +225,8 @@ impl Attempt {
             self.count_and_isolate();
         }
         if outcome == HandlerOutcome::Cancelled {
-            let (stream, id) = (self.taken.session.key(), &self.taken.slot.entry.id);
+            let stream = self.taken.session.key();
+            let id = &self.taken.slot.entry.id;
             tracing::debug!(stream, id, reason = %error, "message not handled; it stays pending");
             return self.settle(Disposition::Retry(declined.map_or(REQUEUE_DELAY, Declined::delay)));
         }
@@ -235,12 +238,14 @@ impl Attempt {
         slot.failure = Some(Arc::new(Failure { error: Arc::clone(&text), is_permanent, since }));
         if self.is_exhausted() {
             // Behind another message of its key, it is dead-lettered when it is next received.
-            return if self.taken.is_first { dead_letter::spawn(self) } else { drop(self) };
+            if self.taken.is_first {
+                dead_letter::spawn(self);
+            }
+            return;
         }
-        let (delay, disposition) = match (self.options().failure_mode, self.backoff()) {
-            (FailureMode::RetryInPlace, delay) => (delay, Disposition::Retry(delay)),
-            _ => (self.options().redeliver_after, Disposition::LeavePending),
-        };
+        let is_in_place = self.options().failure_mode == FailureMode::RetryInPlace;
+        let delay = if is_in_place { self.backoff() } else { self.options().redeliver_after };
+        let disposition = if is_in_place { Disposition::Retry(delay) } else { Disposition::LeavePending };
         let Taken { session, slot, .. } = &self.taken;
         tracing::warn!(
             stream = session.key(),
@@ -313,7 +318,8 @@ impl Delivery {
             Ok(()) => deliveries.into_iter().for_each(|delivery| drop(delivery.ack())),
             // The error may concern only one of the messages, so it counts for none of them.
             Err(error) if deliveries.len() > 1 && !error.is::<Declined>() => {
-                let (messages, error) = (deliveries.len(), error_chain(&error));
+                let messages = deliveries.len();
+                let error = error_chain(&error);
                 tracing::warn!(messages, error, "batch not handled; retrying each message separately");
                 deliveries.into_iter().for_each(Delivery::isolate);
             }

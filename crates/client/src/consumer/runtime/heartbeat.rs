@@ -76,8 +76,10 @@ struct HeartbeatLoop<'a> {
     in_flight: Fuse<BoxFuture<'a, Completed>>,
     /// The last error logged since a response arrived, to suppress repeats.
     logged_error: Option<RequestError>,
-    /// The last response reason logged and whether it meant a missing group, to suppress repeats.
-    logged_reason: (String, bool),
+    /// The last response reason logged, to suppress repeats.
+    logged_reason: String,
+    /// Whether that response meant that the group does not exist.
+    was_group_missing: bool,
     /// The number of `RETRY` responses in a row.
     retries: u64,
 }
@@ -104,7 +106,8 @@ impl<'a> HeartbeatLoop<'a> {
             termination: None,
             in_flight: Fuse::terminated(),
             logged_error: None,
-            logged_reason: Default::default(),
+            logged_reason: String::new(),
+            was_group_missing: false,
             retries: 0,
         }
     }
@@ -198,7 +201,8 @@ impl<'a> HeartbeatLoop<'a> {
         self.context.metrics.heartbeat_failed();
         tracing::error!(member = member.id(), %error, "credentials rejected; stopping member");
         let mut status = member.status.lock();
-        (status.last_error, status.fatal_error) = (Some(error.to_string()), Some(error));
+        status.last_error = Some(error.to_string());
+        status.fatal_error = Some(error);
         drop(status);
         member.abort();
         self.update_metrics();
@@ -214,15 +218,19 @@ impl<'a> HeartbeatLoop<'a> {
         // A join needs no prior membership, so this status can only refer to the group.
         let group_missing =
             response.status == Status::UnknownMemberId && request.member_epoch == HeartbeatEpoch::JOIN;
-        let previous = std::mem::replace(&mut self.logged_reason, (response.reason.clone(), group_missing));
-        if response.reason.is_empty() || previous == self.logged_reason {
+        let is_repeat = self.logged_reason == response.reason && self.was_group_missing == group_missing;
+        self.logged_reason.clone_from(&response.reason);
+        self.was_group_missing = group_missing;
+        if response.reason.is_empty() || is_repeat {
             return;
         }
-        let (member, status, reason) = (self.member.id(), response.status.as_str(), &response.reason);
+        let member = self.member.id();
+        let status = response.status.as_str();
+        let reason = &response.reason;
         match response.status {
             _ if group_missing => {
-                let (stream, group) =
-                    (self.context.group.stream_prefix(), self.context.group.consumer_group());
+                let stream = self.context.group.stream_prefix();
+                let group = self.context.group.consumer_group();
                 tracing::error!(
                     member,
                     stream,
@@ -283,7 +291,8 @@ impl<'a> HeartbeatLoop<'a> {
                 }
                 Action::Terminated(termination) => {
                     if let Termination::Rejected { status, reason } = &termination {
-                        let (member, status) = (self.member.id(), status.as_str());
+                        let member = self.member.id();
+                        let status = status.as_str();
                         tracing::error!(member, status, reason, "member permanently rejected");
                     }
                     self.termination = Some(termination);
@@ -305,7 +314,8 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     fn log_assignment(&self, actions: &[Action]) {
-        let (mut assigned, mut revoked) = (Vec::new(), Vec::new());
+        let mut assigned = Vec::new();
+        let mut revoked = Vec::new();
         for action in actions {
             match action {
                 Action::Start(shard) => assigned.push(shard.shard_index),
@@ -319,7 +329,8 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     fn send(&mut self, mut request: HeartbeatRequest) {
-        let (member, sent_at) = (self.member, self.context.clock.now());
+        let member = self.member;
+        let sent_at = self.context.clock.now();
         request.shard_progress =
             member.all_sessions().iter().filter_map(|session| shard_progress(session)).collect();
         // Time out before the state machine does, so that the client fails over to another instance.
@@ -354,7 +365,9 @@ impl<'a> HeartbeatLoop<'a> {
     }
 
     fn update_metrics(&self) {
-        let (member, metrics, now) = (self.member, &self.context.metrics, self.context.clock.now());
+        let member = self.member;
+        let metrics = &self.context.metrics;
+        let now = self.context.clock.now();
         let age = member.status.lock().last_success_at.map(|sent_at| now.saturating_sub(sent_at));
         metrics.lease(member.lease.remaining(), age);
         let sessions = member.all_sessions();
@@ -372,9 +385,11 @@ impl<'a> HeartbeatLoop<'a> {
 async fn wait_for_lost_shards(member: &Member) {
     let active_work = |session: &Arc<ShardSession>| {
         let progress = session.progress();
+        if session.lease.phase() != Phase::Lost || (progress.running == 0 && !progress.is_reading) {
+            return None;
+        }
         let work = if progress.running > 0 { "handler" } else { "read" };
-        (session.lease.phase() == Phase::Lost && (progress.running > 0 || progress.is_reading))
-            .then(|| format!("rejoin is waiting for a {work} on lost shard {}", session.key()))
+        Some(format!("rejoin is waiting for a {work} on lost shard {}", session.key()))
     };
     for poll in 1.. {
         let Some(description) = member.all_sessions().iter().find_map(active_work) else { return };

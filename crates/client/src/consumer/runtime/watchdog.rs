@@ -61,10 +61,10 @@ async fn watch_handlers(member: &Member) {
         for session in member.all_sessions() {
             session.block_stuck_keys();
             parked += session.parked();
-            for id in
-                now.checked_sub(threshold).map(|deadline| session.take_slow(deadline)).unwrap_or_default()
-            {
-                let (stream, threshold_ms) = (session.key(), threshold.as_millis());
+            let slow = now.checked_sub(threshold).map(|deadline| session.take_slow(deadline));
+            for id in slow.unwrap_or_default() {
+                let stream = session.key();
+                let threshold_ms = threshold.as_millis();
                 tracing::warn!(stream, %id, threshold_ms, "handler is still running; its key is blocked");
             }
             if let Some(failed) = session.oldest_failure() {
@@ -77,15 +77,22 @@ async fn watch_handlers(member: &Member) {
 
 async fn watch_redis(member: &Member) {
     let context = &member.context;
-    let (mut last_success, mut failing_since) = (context.clock.now(), None);
+    let mut last_success = context.clock.now();
+    let mut failing_since = None;
     // The shards to probe. They are kept after leaving, to detect the recovery.
     let mut keys: Vec<String> = Vec::new();
     loop {
         let lease = member.lease.duration();
         sleep(lease.mul_f64(INTERVAL).min(MAX_INTERVAL)).await;
-        let (now, (has_succeeded, has_failed)) = (context.clock.now(), context.redis_activity.take());
+        let now = context.clock.now();
+        let (has_succeeded, has_failed) = context.redis_activity.take();
         if context.redis_activity.error().is_none() {
-            keys = member.all_sessions().iter().take(MAX_PROBES).map(|it| it.key().to_owned()).collect();
+            keys = member
+                .all_sessions()
+                .iter()
+                .take(MAX_PROBES)
+                .map(|session| session.key().to_owned())
+                .collect();
         }
         if has_succeeded || keys.is_empty() {
             last_success = now;
@@ -102,7 +109,8 @@ async fn watch_redis(member: &Member) {
         let probes = select_ok(keys.iter().map(|key| probe(context, key, timeout).boxed()));
         let failure = match probes.await.map(drop) {
             Ok(()) => {
-                (last_success, failing_since) = (context.clock.now(), None);
+                last_success = context.clock.now();
+                failing_since = None;
                 if context.redis_activity.set_error(None) {
                     tracing::info!(member = member.id(), "Redis is usable again; rejoining the group");
                     member.send(Command::Rejoin);

@@ -18,7 +18,8 @@ pub(crate) async fn run(member: Arc<Member>, handler: Handler<Message>) {
         let Some(delivery) = deliveries.first() else { continue };
         let span = tracing::info_span!("process", stream = delivery.stream_key(), id = delivery.id());
         link(&span, delivery);
-        let (handler, message) = (Arc::clone(&handler), Message::clone(delivery));
+        let handler = Arc::clone(&handler);
+        let message = Message::clone(delivery);
         let handling = async move { handler(message).await }.instrument(span);
         let result = run_while_owned(&[&delivery.lease], timeout, handling).await;
         Delivery::settle_batch(deliveries, result);

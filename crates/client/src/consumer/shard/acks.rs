@@ -50,8 +50,8 @@ async fn acknowledge(session: &ShardSession) {
         };
         let _ = timeout(LINGER, due).await;
         let batch = session.unacknowledged(MAX_ACK_BATCH);
-        let (succeeded, failed) =
-            (ids_with(&batch, Disposition::Ack), ids_with(&batch, Disposition::LeavePending));
+        let succeeded = ids_with(&batch, Disposition::Ack);
+        let failed = ids_with(&batch, Disposition::LeavePending);
         let is_acknowledged = send_with_retry(session, Disposition::Ack, &succeeded).await;
         if session.context.options.failure_mode == FailureMode::Xnack {
             send_with_retry(session, Disposition::LeavePending, &failed).await;
@@ -68,7 +68,8 @@ fn ids_with(batch: &[(EntryId, Disposition)], wanted: Disposition) -> Vec<EntryI
 ///
 /// Retrying is safe because acknowledgements are idempotent.
 async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: &[EntryId]) -> bool {
-    let (context, stream) = (&session.context, session.key());
+    let context = &session.context;
+    let stream = session.key();
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     while !ids.is_empty() {
         let failure = match fence::send(session, &command(context, stream, disposition, ids)).await {
@@ -82,7 +83,8 @@ async fn send_with_retry(session: &ShardSession, disposition: Disposition, ids: 
             Err(failure) => failure,
         };
         if let CommandError::Rejected(server_error) = &failure {
-            let (error, is_unavailable) = (&server_error.message, server_error.is_command_unavailable());
+            let error = &server_error.message;
+            let is_unavailable = server_error.is_command_unavailable();
             if is_unavailable && disposition == Disposition::LeavePending {
                 // The messages are redelivered even without `XNACK`.
                 tracing::warn!(stream, error, "XNACK unavailable; failed messages stay pending");

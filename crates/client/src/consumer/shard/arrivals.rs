@@ -111,7 +111,8 @@ impl Drop for WatcherTask {
 impl Watcher {
     async fn run(self: Arc<Self>) {
         let Context { redis, options, .. } = &*self.context;
-        let (mut last_arrival, mut has_warned) = (Instant::now(), false);
+        let mut last_arrival = Instant::now();
+        let mut has_warned = false;
         loop {
             let (idle, is_complete) = self.watch_idle_shards();
             if idle.is_empty() {
@@ -151,7 +152,8 @@ impl Watcher {
 
     /// Marks the shards that expect messages as watched. Returns them, and whether that is all.
     fn watch_idle_shards(&self) -> (Vec<(String, EntryId)>, bool) {
-        let (shards, mut idle) = (self.shards.lock(), Vec::new());
+        let shards = self.shards.lock();
+        let mut idle = Vec::new();
         for (key, interest) in &*shards {
             // No reader waits for this change.
             interest.send_if_modified(|interest| {

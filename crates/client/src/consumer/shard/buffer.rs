@@ -38,7 +38,7 @@ pub(crate) type QueueId = Option<u64>;
 /// The oldest message goes first. A retry goes after everything that is buffered by then, so that blocked
 /// keys cannot occupy all handlers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
+struct Rank {
     id: EntryId,
     /// Orders the retries that follow the same message.
     retry: u64,
@@ -72,9 +72,9 @@ pub(super) struct FetchRequest {
 pub(super) struct Buffer {
     queues: HashMap<QueueId, KeyQueue>,
     /// The queues whose first message can be handed out.
-    ready: BinaryHeap<Reverse<(Turn, QueueId)>>,
-    /// The turn after those of all buffered messages and all retries so far.
-    last_turn: Turn,
+    ready: BinaryHeap<Reverse<(Rank, QueueId)>>,
+    /// The rank after those of all buffered messages and all retries so far.
+    last_rank: Rank,
     /// The queues that wait for a retry, earliest first.
     delayed: BinaryHeap<Reverse<(Duration, QueueId)>>,
     /// The queues that need parked messages, in the order they asked.
@@ -98,7 +98,7 @@ impl Buffer {
         Buffer {
             queues: HashMap::default(),
             ready: BinaryHeap::new(),
-            last_turn: Turn { id: EntryId::MIN, retry: 0 },
+            last_rank: Rank { id: EntryId::MIN, retry: 0 },
             delayed: BinaryHeap::new(),
             to_fetch: VecDeque::new(),
             waiting: VecDeque::new(),
@@ -117,7 +117,7 @@ impl Buffer {
     pub(super) fn push(&mut self, key: Option<&[u8]>, slot: Slot, share: usize) {
         let queue_id = key.map(|key| self.hasher.hash_one(key));
         let id = slot.entry.position;
-        self.last_turn.id = self.last_turn.id.max(id);
+        self.last_rank.id = self.last_rank.id.max(id);
         let fits = self.ledger.read.bytes == 0 || self.bytes() + slot.entry.size <= share;
         let is_waiting_parked = matches!(self.waiting.front(), Some((_, Arrival::Parked(_))));
         // A redelivered message passes the newer ones, which may be waiting for it.
@@ -199,13 +199,13 @@ impl Buffer {
                     return result;
                 }
                 (Some(Admission::Start), Some(slot)) => {
-                    let turn = if queue.is_retrying() {
-                        self.last_turn.retry += 1;
-                        self.last_turn
+                    let rank = if queue.is_retrying() {
+                        self.last_rank.retry += 1;
+                        self.last_rank
                     } else {
-                        Turn { id: slot.entry.position, retry: 0 }
+                        Rank { id: slot.entry.position, retry: 0 }
                     };
-                    self.ready.push(Reverse((turn, queue_id)));
+                    self.ready.push(Reverse((rank, queue_id)));
                     queue.status = Status::Ready;
                 }
                 (Some(Admission::Start), None) => queue.status = Status::Fetching,

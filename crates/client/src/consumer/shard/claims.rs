@@ -210,7 +210,8 @@ pub(super) async fn ack_deleted(session: &ShardSession, missing: &[EntryId]) -> 
         deleted.extend(found.is_empty().then_some(*id));
     }
     let Some(id) = deleted.first() else { return Ok(()) };
-    let (stream, messages) = (session.key(), deleted.len());
+    let stream = session.key();
+    let messages = deleted.len();
     session.context.metrics.deleted(messages);
     session.deletion_warning.call_once(|| {
         tracing::warn!(stream, first_id = %id, "pending messages were trimmed or deleted before they were handled");
@@ -288,7 +289,8 @@ pub(crate) async fn remove_idle_consumers(session: &ShardSession) -> std::conver
 }
 
 async fn remove_consumers(session: &ShardSession, min_idle: Duration) -> Result<(), CommandError> {
-    let (stream, group) = (session.key(), session.context.group.consumer_group());
+    let stream = session.key();
+    let group = session.context.group.consumer_group();
     let reply = send(session, ::redis::cmd("XINFO").arg("CONSUMERS").arg(stream).arg(group)).await?;
     for consumer in entries::parse_consumers(reply).map_err(CommandError::Unknown)? {
         if consumer.pending > 0

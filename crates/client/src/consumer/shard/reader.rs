@@ -239,7 +239,8 @@ impl<'a> Reader<'a> {
     /// than those just read, a full scan claims everything in ID order before any of it is handled.
     async fn read_new(&mut self, count: usize) -> Result<bool, CommandError> {
         let session = self.session;
-        let (context, stream) = (&session.context, session.key());
+        let context = &session.context;
+        let stream = session.key();
         let mut query = claims::command("XPENDING", context, stream);
         query.arg(entries::range_after(self.known_up_to)).arg("+").arg(1);
         let commands = [read_command(context, stream, count, ">"), query];
@@ -252,8 +253,8 @@ impl<'a> Reader<'a> {
         let slots: Vec<Slot> = entries.map(|entry| claims::new_slot(context, entry)).collect();
         let pending = reply().and_then(|rows| entries::parse_pending(rows).map_err(CommandError::Unknown));
         // After a failure, the messages just read are pending, so a scan claims them in order.
-        let lowest = pending.inspect_err(|_| self.scan = Some(PendingScan::full()))?.pop().map(|row| row.id);
-        let lowest = lowest.filter(|lowest| *lowest > self.known_up_to);
+        let pending = pending.inspect_err(|_| self.scan = Some(PendingScan::full()))?;
+        let lowest = pending.first().map(|row| row.id).filter(|lowest| *lowest > self.known_up_to);
         context.redis_activity.record_success();
         let first = slots.first().map(|slot| slot.entry.position);
         if lowest.is_some_and(|lowest| first.is_none_or(|first| lowest < first)) {
@@ -330,10 +331,12 @@ impl<'a> Reader<'a> {
 
     /// Backs off after a failure. If the command may have run, schedules a full scan.
     async fn recover(&mut self, failure: CommandError) {
-        let (context, stream) = (&self.session.context, self.session.key());
+        let context = &self.session.context;
+        let stream = self.session.key();
         self.cursor = Cursor::Unknown;
         if matches!(failure, CommandError::Unknown(_)) {
-            (self.batch_size, self.growth) = ((self.batch_size / 2).max(1), 2);
+            self.batch_size = (self.batch_size / 2).max(1);
+            self.growth = 2;
             self.scan = Some(PendingScan::full());
         }
         if self.session.lease.phase() != Phase::Reading {
@@ -366,11 +369,13 @@ impl<'a> Reader<'a> {
     /// granted again or lost in the meantime.
     async fn drain(&mut self) -> Option<Outcome> {
         let session = self.session;
-        let (context, lease) = (&session.context, &session.lease);
+        let context = &session.context;
+        let lease = &session.lease;
         let mut is_released = false;
         while lease.phase() == Phase::Draining {
             let progress = session.progress();
-            if progress.running == 0 && !std::mem::replace(&mut is_released, true) {
+            if progress.running == 0 && !is_released {
+                is_released = true;
                 let miscounted = session.clear_buffer();
                 if context.redis_activity.error().is_none() {
                     claims::release(session, &miscounted).await;

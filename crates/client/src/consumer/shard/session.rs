@@ -356,7 +356,8 @@ impl ShardSession {
 
     /// Returns whether a pending message is neither in flight, parked nor waiting for `redeliver_after`.
     pub(super) fn may_claim(&self, id: EntryId) -> bool {
-        let (state, now) = (self.state.lock(), self.context.clock.now());
+        let state = self.state.lock();
+        let now = self.context.clock.now();
         !state.held_ids.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::ordering::KeyWatermark;
 
-/// What a consumer must do with a message because of its epoch.
+/// The effect of the watermarks on one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// The message may start once the earlier messages of its key in its shard have finished.

@@ -248,7 +248,8 @@ fn reports_missing_stream_when_refresh_fails() {
 #[test]
 fn rate_limits_refreshes_for_missing_stream() {
     let mut producer = with_routing();
-    let (mut requests, mut open) = (0, None);
+    let mut requests = 0;
+    let mut open = None;
     for tick in 2_000_u32..4_000 {
         let now = at(f64::from(tick) / 1_000.0);
         let publish_id = u64::from(tick);
@@ -352,7 +353,8 @@ fn rate_limits_refreshes_during_outage() {
 
 fn max_per_100ms(mut instants: Vec<Duration>) -> usize {
     instants.sort();
-    let within =
-        |first: &Duration| instants.iter().filter(|it| *first <= **it && **it < *first + at(0.1)).count();
+    let within = |first: &Duration| {
+        instants.iter().filter(|instant| (*first..*first + at(0.1)).contains(instant)).count()
+    };
     instants.iter().map(within).max().unwrap_or_default()
 }

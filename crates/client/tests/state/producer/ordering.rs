@@ -56,7 +56,8 @@ impl Fixture {
         let mut event =
             routing(self.request, layout.map_or(2, |layout| layout.shard_count), self.request, "a");
         if let ProducerEvent::Routing { routing, .. } = &mut event {
-            (routing.layout, routing.fenced) = (layout, fenced);
+            routing.layout = layout;
+            routing.fenced = fenced;
         }
         self.handle(event)
     }
