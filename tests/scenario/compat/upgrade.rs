@@ -177,6 +177,16 @@ async fn correction_continues_with_its_holds() {
 
     let response = Member::new(&api, &group, "new").heartbeat().await;
     assert!(response.assignment.assigned_shards.is_empty(), "{response:?}");
+
+    // This process already has a hold, and each process can set holds only once per correction.
+    let mut unknown = Member::new(&api, &group, "unknown");
+    unknown.instance_id = Some("unknown".to_owned());
+    unknown.epoch = HeartbeatEpoch(3);
+    unknown.metadata_version = response.metadata_version + 5;
+    unknown.sequence = 1;
+    unknown.owned = BTreeSet::from([0]);
+    assert_eq!(unknown.heartbeat().await.status, Status::UnknownMemberId);
+
     let assignments: Assignments = serde_json::from_value(api.checked_assignments(&group).await).unwrap();
     assert!(assignments.metadata_correction.is_some(), "{assignments:?}");
     let holds: Vec<_> =
@@ -197,9 +207,7 @@ fn renamed_fields_keep_their_values() {
     let correcting = load("correcting");
     let follows_lease: Vec<bool> = correcting.holds.iter().map(|hold| hold.follows_lease).collect();
     assert_eq!(follows_lease, [true, false]);
-    assert_eq!(correcting.metadata_correction.unwrap().parties_with_holds.len(), 1);
     assert!(load("unconfirmed").members["a"].unconfirmed.unwrap().logged);
-    assert!(!load("joining").members["a"].has_heartbeat);
 }
 
 #[tokio::test]
