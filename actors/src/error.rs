@@ -214,11 +214,13 @@ impl CoordinatorError {
 
     /// Logs that an admin operation on the group or stream `name` ended with this error.
     pub fn log_admin_failure(&self, operation: &str, name: impl fmt::Display, requested_by: &str) {
-        let (code, error) = (self.code.as_str(), self);
+        let code = self.code.as_str();
         match self.in_doubt {
-            None => tracing::info!(operation, %name, requested_by, code, %error, "admin operation failed"),
+            None => {
+                tracing::info!(operation, %name, requested_by, code, error = %self, "admin operation failed")
+            }
             Some(_) => {
-                tracing::warn!(operation, %name, requested_by, code, %error, "admin operation in doubt")
+                tracing::warn!(operation, %name, requested_by, code, error = %self, "admin operation in doubt")
             }
         }
     }

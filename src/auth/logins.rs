@@ -157,7 +157,11 @@ impl Attempt<'_> {
     pub(super) fn record_failure(&self) -> Result<(), RateLimited> {
         self.is_undecided.set(false);
         let Some(address) = self.address else { return Ok(()) };
-        let mut is_exempt = self.own_connection().is_some_and(|it| !it.has_failed.replace(true));
+        let mut is_exempt = false;
+        if let Some(connection) = self.own_connection() {
+            // The first failure on a connection is exempt, and ends the exemption.
+            is_exempt = !connection.has_failed.replace(true);
+        }
         for key in self.allowances() {
             is_exempt |= self.limiter.by_client.acquire(key).is_ok();
         }

@@ -160,16 +160,13 @@ impl Authenticator {
             streams: Streams::new(streams),
             credential: credential(&key, name, password),
         };
-        let mut users: BTreeMap<_, _> = config
-            .users
-            .iter()
-            .map(|it| {
-                (
-                    it.username.clone(),
-                    user(&it.username, it.password.expose(), &it.roles, it.streams.as_deref()),
-                )
-            })
-            .collect();
+        let mut users = BTreeMap::new();
+        for configured in &config.users {
+            let name = &configured.username;
+            let account =
+                user(name, configured.password.expose(), &configured.roles, configured.streams.as_deref());
+            users.insert(name.clone(), account);
+        }
         let generated = (users.is_empty() && !insecure).then(|| {
             let password: String = rand::rng()
                 .sample_iter(Alphanumeric)
@@ -487,7 +484,8 @@ mod tests {
 
     #[tokio::test]
     async fn connection_is_exempt_until_its_first_failure() {
-        let (auth, connection) = (with_users(), Connection::default());
+        let auth = with_users();
+        let connection = Connection::default();
         let connected = Source { connection: Some(&connection), ..LOCALHOST };
         auth.log_in("anna", "a:b", connected).await.unwrap();
         assert_eq!(guess(&auth, "anna", LOCALHOST).await, 10);
@@ -515,7 +513,8 @@ mod tests {
             from_toml(&format!("users = [{{ username = 'a', password = '{hash}', roles = ['READ'] }}]"));
         auth.log_in("a", "right", Source::default()).await.unwrap();
         let guesses = ["wrong"; 10].into_iter().chain(["right"]);
-        let results = futures_util::future::join_all(guesses.map(|it| auth.log_in("a", it, LOCALHOST))).await;
+        let results =
+            futures_util::future::join_all(guesses.map(|guess| auth.log_in("a", guess, LOCALHOST))).await;
         assert!(matches!(results[10], Err(AuthError::RateLimited(_))), "{results:?}");
     }
 
@@ -523,7 +522,8 @@ mod tests {
     fn generates_admin_password_without_users() {
         let (_, generated) = Authenticator::new(&SecurityConfig::default(), false).unwrap();
         let (_, another) = Authenticator::new(&SecurityConfig::default(), false).unwrap();
-        let (generated, another) = (generated.unwrap(), another.unwrap());
+        let generated = generated.unwrap();
+        let another = another.unwrap();
         assert_eq!((generated.user, generated.password.len()), ("admin", GENERATED_PASSWORD_LENGTH));
         assert_ne!(generated.password, another.password);
         assert!(Authenticator::new(&SecurityConfig::default(), true).unwrap().1.is_none());

@@ -119,7 +119,8 @@ impl PasswordChecker {
                     // A concurrent request verified the same credentials during the wait.
                     return Ok(true);
                 }
-                let (hash, guess) = (hash.clone(), candidate.to_owned());
+                let hash = hash.clone();
+                let guess = candidate.to_owned();
                 let computed = tokio::task::spawn_blocking(move || {
                     let is_valid = PasswordHash::new(&hash)
                         .is_ok_and(|hash| Argon2::default().verify_password(guess.as_bytes(), &hash).is_ok());

@@ -302,7 +302,8 @@ fn unconfirmed_grant_gets_hint_after_one_lease() {
     let reported = |group: &mut Group, after| {
         let at = NOW.plus(after);
         let live = &mut member(group, "a").lease;
-        (live.last_heartbeat_at, live.member_lease_expires_at) = (at, at.plus(1_500));
+        live.last_heartbeat_at = at;
+        live.member_lease_expires_at = at.plus(1_500);
         group.updated_at = at;
         assert_eq!(first_member(group)["unconfirmedSince"], json!(NOW));
         let row = &assignments(group)["reasons"][0];
@@ -422,7 +423,8 @@ fn reports_missing_members_and_delayed_grants() {
 #[test]
 fn every_reconciling_group_has_a_reason() {
     // Sample every seventh ownership combination of two members and two shards.
-    let (mut checked, mut unstable) = (0, 0);
+    let mut checked = 0;
+    let mut unstable = 0;
     for bits in (0..1_u32 << 16).step_by(7) {
         let mut group = group();
         let has = |bit: u32| bits & 1 << bit != 0;

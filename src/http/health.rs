@@ -40,7 +40,8 @@ pub(crate) async fn is_degraded(state: &Data<AppState>) -> bool {
 /// Checks the store, its permissions and the groups of `streams`, and reports the most likely root
 /// cause. Must run in the background, because it iterates over all groups in memory.
 pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health {
-    let (coordinator, allows) = (&state.coordinator, |stream: &str| streams.allows(stream));
+    let coordinator = &state.coordinator;
+    let allows = |stream: &str| streams.allows(stream);
     let (groups, ready) = tokio::join!(
         tokio::time::timeout(GROUPS_TIMEOUT, coordinator.queries().health(&allows)),
         check_ready(state)
@@ -133,7 +134,8 @@ fn unhealthy(group: GroupResponse) -> UnhealthyGroup {
 
 fn flow_problem(flow: &LagList) -> Option<String> {
     let group = flow.groups.first()?;
-    let (problem, count) = (group.problems.first()?, flow.degraded_count);
+    let problem = group.problems.first()?;
+    let count = flow.degraded_count;
     let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
     Some(format!("degraded groups: {count}; {name}: {}; {}", problem.message, problem.hint))
 }

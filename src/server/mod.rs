@@ -115,7 +115,8 @@ impl RunningServer {
         }
         let events = Arc::<EventHub>::default();
         let event_poller = rt::spawn({
-            let (events, coordinator) = (Arc::clone(&events), coordinator.clone());
+            let events = Arc::clone(&events);
+            let coordinator = coordinator.clone();
             async move { events.run(coordinator).await }
         });
         let state = Data::new(AppState {

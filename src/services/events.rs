@@ -199,12 +199,15 @@ impl Poller {
         let mut names = self.names.clone();
         coordinator.queries().refresh_names(&mut names).await?;
         let mut deleted = Vec::new();
-        for (entry, group) in
-            self.names.iter().filter(|(entry, _)| !names.contains_key(*entry)).collect::<Vec<_>>()
-        {
+        for (entry, group) in &self.names {
+            if names.contains_key(entry) {
+                continue;
+            }
             match coordinator.queries().deleted_at(group).await? {
                 Some(at) => deleted.push((group.clone(), at)),
-                None => drop(names.insert(entry.clone(), group.clone())),
+                None => {
+                    names.insert(entry.clone(), group.clone());
+                }
             }
         }
         // Deleting a group also deletes its history, so the event is synthesized.

@@ -61,17 +61,22 @@ pub(super) struct Labels<'a> {
 impl Labels<'_> {
     pub(super) fn with(&self, name: &'static str, value: &str) -> Self {
         let value = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        let (pair, mut pairs) = (format!("{name}=\"{value}\""), self.pairs.clone());
+        let pair = format!("{name}=\"{value}\"");
+        let mut pairs = self.pairs.clone();
         pairs.insert(self.pairs.partition_point(|other| *other < pair), pair);
         Labels { pairs, is_detail: self.is_detail || DETAIL_LABELS.contains(&name), ..*self }
     }
 
     pub(super) fn set(&self, metric: &'static str, value: impl Into<f64>) {
         let Exposition { families, max_details, details } = self.exposition;
-        if self.is_detail && details.replace(details.get() + 1) >= *max_details {
-            return;
+        if self.is_detail {
+            details.set(details.get() + 1);
+            if details.get() > *max_details {
+                return;
+            }
         }
-        let (labels, value) = (self.pairs.join(","), value.into());
+        let labels = self.pairs.join(",");
+        let value = value.into();
         let _infallible =
             writeln!(families.borrow_mut().entry(metric).or_default(), "{metric}{{{labels}}} {value}");
     }

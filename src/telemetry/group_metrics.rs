@@ -109,7 +109,8 @@ impl GroupMetrics {
 }
 
 fn record_group(labels: &Labels<'_>, overview: &GroupOverview, lag: &GroupLag, per_member: bool) {
-    let (key, now) = (&overview.key, overview.now);
+    let key = &overview.key;
+    let now = overview.now;
     let labels = labels.with("stream", key.stream_prefix()).with("group", key.consumer_group());
     labels.set("rsc_group_healthy", overview.metadata.is_ok());
     labels.set("rsc_group_queue_depth", overview.actor.mailbox_depth as f64);

@@ -127,7 +127,9 @@ impl GroupActor {
             hooks.before_txn(&work.commands());
         }
         self.scheduler.on_txn_started(&mut state, &self.handle.status, Instant::now());
-        let (shared, group, handle) = (Arc::clone(&self.shared), self.group.clone(), self.handle.clone());
+        let shared = Arc::clone(&self.shared);
+        let group = self.group.clone();
+        let handle = self.handle.clone();
         let txn = async move {
             let report = txn::run(&shared, &group, &handle, &mut state, work).await;
             (state, report)
@@ -176,7 +178,8 @@ impl GroupActor {
     fn close(&mut self, state: &mut ActorState, reason: CloseReason, ctx: &mut Context<Self>) {
         let queued = self.handle.inbox.close(reason);
         self.shared.registry.remove(&self.group, &self.handle.inbox);
-        let (deleted, timing) = (TxnError::Absent(Absence::Deleted), &self.shared.storage.settings.timing);
+        let deleted = TxnError::Absent(Absence::Deleted);
+        let timing = &self.shared.storage.settings.timing;
         for envelope in self.isolated.drain(..).chain(queued).chain(state.long_polls.take_all()) {
             let reply = match reason {
                 CloseReason::Terminating => Err(CoordinatorError::terminating()),
@@ -234,7 +237,10 @@ impl GroupActor {
 
     /// Polls the stored version while a peer's commit could end a long poll that is parked here.
     fn poll_peer(&mut self, ctx: &mut Context<Self>) {
-        let (Phase::Idle(state), None) = (&self.phase, self.peer_poll) else { return };
+        let Phase::Idle(state) = &self.phase else { return };
+        if self.peer_poll.is_some() {
+            return;
+        }
         let settings = &self.shared.storage.settings;
         if state.long_polls.is_empty() || !state.has_active_peer(settings, Instant::now()) {
             return;
@@ -244,7 +250,8 @@ impl GroupActor {
         if state.cache.valid().is_some_and(|loaded| loaded.group.state == GroupState::Stable) {
             delay *= STABLE_PEER_POLL_FACTOR;
         }
-        let (store, group) = (Arc::clone(&self.shared.storage.store), self.group.clone());
+        let store = Arc::clone(&self.shared.storage.store);
+        let group = self.group.clone();
         let poll = async move {
             tokio::time::sleep(delay).await;
             store.read_version(&group).await
@@ -269,12 +276,11 @@ impl GroupActor {
         let check = StreamCheck::Requested { during_correction: group.metadata_correction.is_some() };
         let previous = std::mem::replace(&mut self.stream_check, check);
         let changed = previous != check;
-        // Lost writes can leave the fences ahead of the metadata. Outside corrections, that is left
-        // to the lag sampler, because a pass for every group would make startup expensive.
+        // Lost writes can leave the shard fences ahead of the metadata. Outside corrections, the lag
+        // sampler checks for that, because a pass for every group would make startup expensive.
         let checks_fences = group.ordering.is_some() && previous != StreamCheck::NotRequested;
-        if group.active_resharding_id.is_some()
-            || (changed && (checks_fences || self.shared.registry.has_sibling(&self.group)))
-        {
+        let may_have_diverged = changed && (checks_fences || self.shared.registry.has_sibling(&self.group));
+        if group.active_resharding_id.is_some() || may_have_diverged {
             let prefix = self.group.stream_prefix().to_owned();
             let _ = self.shared.watch_requests.send(WatchStream { prefix, immediately: changed });
         }

@@ -115,7 +115,8 @@ impl CachedGroup {
         timing: &Settings,
     ) {
         let previous = self.loaded.apply_commit(group, version, write);
-        self.recycle(previous, write.iter().flat_map(|write| &write.leases).map(|(id, _)| id));
+        let renewed_members = write.iter().flat_map(|write| &write.leases).map(|(member_id, _)| member_id);
+        self.recycle(previous, renewed_members);
         let idle_until = self.idle_until().and_then(|until| match write {
             Some(write) if write.kind != WriteKind::LeaseOnly => {
                 self.loaded.group.idle_until_after(until, write.changed_members()?, timing)

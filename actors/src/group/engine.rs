@@ -37,7 +37,8 @@ pub(crate) fn decide_uncached(
     command: Command,
     now: Timestamp,
 ) -> Result<Decision, TxnError> {
-    let (copy, context) = (loaded.group.clone(), context(env, state, now));
+    let copy = loaded.group.clone();
+    let context = context(env, state, now);
     let decision = catch_panic(env, loaded, copy, &[command], &LongPolls::default(), &context)?;
     check_invariants(&loaded.group, &decision, now, &mut Validator::default());
     Ok(decision)
@@ -75,7 +76,8 @@ fn catch_panic(
     }))
     .map_err(|_| {
         metrics::decide_panicked();
-        let (group, instance) = (&loaded.group.key, &env.settings.instance_id);
+        let group = &loaded.group.key;
+        let instance = &env.settings.instance_id;
         tracing::error!(%group, commands = commands.len(), instance, "protocol engine panicked");
         TxnError::EnginePanicked
     })
@@ -104,7 +106,8 @@ fn check_invariants(before: &Group, decision: &Decision, now: Timestamp, validat
 pub(crate) fn log_transitions(decision: &Decision) {
     use rsc_core::Transition as T;
     metrics::decided(&decision.stats);
-    let (group, version) = (&decision.group.key, decision.group.metadata_version.0);
+    let group = &decision.group.key;
+    let version = decision.group.metadata_version.0;
     for transition in &decision.transitions {
         match transition {
             T::GroupCreated { shard_count } => tracing::info!(%group, version, shard_count, "group created"),

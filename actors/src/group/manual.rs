@@ -54,7 +54,8 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         let state = Some(Box::new(ActorState::new(&settings, host.now())));
         let inbox = Arc::new(Inbox::new(settings.mailbox_capacity));
         let handle = GroupHandle { inbox, status: Arc::default(), worker: 0, generation: 0 };
-        let (replication, write_errors) = Default::default();
+        let replication = ReplicationTracker::default();
+        let write_errors = WriteErrorTracker::default();
         let simulated = Rc::new(Simulated { host, settings, group, handle, replication, write_errors });
         Self { simulated, scheduler: Scheduler::default(), state, txn: None }
     }
@@ -136,7 +137,8 @@ impl<H: Host + MetadataStore + GroupIndex> ManualActor<H> {
         }
         let error = if let TxnOutcome::Failed(error) = &outcome { Some(error) } else { None };
         self.scheduler.reset_timers(&mut state, error, settings, host.now());
-        (self.state, self.txn) = (Some(state), None);
+        self.state = Some(state);
+        self.txn = None;
         true
     }
 }

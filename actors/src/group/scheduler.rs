@@ -74,7 +74,8 @@ impl Scheduler {
         let group = state.cache.valid().map(|loaded| &loaded.group);
         let redis_now = state.clock.estimate(now);
         let controls = state.cache.last_seen().map(|seen| &seen.group.controls);
-        self.own_lease = controls.and_then(|it| it.member_lease_ttl_ms).map(Duration::from_millis);
+        self.own_lease =
+            controls.and_then(|controls| controls.member_lease_ttl_ms).map(Duration::from_millis);
         let mut stats = status.stats();
         stats.in_txn = false;
         stats.own_lease = self.own_lease;
@@ -142,12 +143,16 @@ impl Scheduler {
         now: Instant,
     ) {
         self.long_polls.fire(now);
-        if self.tick.fire(now)
-            && let (Some(state), TickReason::Deadline) = (state, self.tick_reason)
-            && let Some(at) = postponed_tick(state, settings).filter(|at| *at > now)
+        if !self.tick.fire(now) || !matches!(self.tick_reason, TickReason::Deadline) {
+            return;
+        }
+        // Lease renewals may have moved the deadline since the timer was set.
+        let Some(state) = state else { return };
+        if let Some(postponed) = postponed_tick(state, settings)
+            && postponed > now
         {
             self.tick = Timer::Off;
-            self.schedule_tick(at, TickReason::Deadline, settings);
+            self.schedule_tick(postponed, TickReason::Deadline, settings);
         }
     }
 }
@@ -171,9 +176,10 @@ fn next_tick(
         // Peers cannot know about the loss until this actor starts the correction.
         None if state.lost_version.is_some() => Some(now),
         None => {
-            let deadline =
-                state.cache.valid_mut()?.next_deadline(state.clock.estimate(now)?, &settings.timing)?;
-            Some(state.clock.instant_of(deadline)?.max(state.grace.expiry_resumes_at()))
+            let redis_now = state.clock.estimate(now)?;
+            let deadline = state.cache.valid_mut()?.next_deadline(redis_now, &settings.timing)?;
+            let due_at = state.clock.instant_of(deadline)?;
+            Some(due_at.max(state.grace.expiry_resumes_at()))
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What all group actors of a process share.
+//! The state that all group actors of a process share.
 
 use std::sync::{Arc, OnceLock};
 

@@ -77,7 +77,7 @@ impl Task {
                     }
                 }
                 Attempt::StillWaiting if handle.status.stats().has_members => continue,
-                // Nobody can make progress. The group's next transaction starts the task again.
+                // No member can make progress. The group's next transaction starts the task again.
                 Attempt::StillWaiting => return,
                 Attempt::Failed => {}
             }

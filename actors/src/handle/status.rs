@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::error::CoordinatorError;
 
-/// The status of a group's actor in this process. A "turn" is one transaction.
+/// The status of a group's actor in this process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ActorStatus {

@@ -76,13 +76,13 @@ impl Watchdog {
         watchdog
     }
 
-    fn ms(&self, at: Instant) -> u64 {
+    fn millis_since_origin(&self, at: Instant) -> u64 {
         u64::try_from(at.saturating_duration_since(self.origin).as_millis()).unwrap_or(u64::MAX)
     }
 
     pub(crate) fn tick(&self, worker: usize, now: Instant) {
         if let Some(timer) = self.arbiters.get(worker) {
-            timer.tick(self.ms(now), self.max_gap_ms);
+            timer.tick(self.millis_since_origin(now), self.max_gap_ms);
         }
     }
 
@@ -99,11 +99,12 @@ impl Watchdog {
     ///
     /// A tick more than a quarter of `lease` late is a pause.
     pub(crate) fn last_pause(&self, worker: usize, lease: Duration, now: Instant) -> Option<Instant> {
-        let (now, max_gap) = (self.ms(now), millis(self.period + lease / 4).unsigned_abs());
-        let pause = |timer: &ThreadTimer| timer.last_pause(now, max_gap);
-        let request_threads = self.request_threads.lock();
-        let request_pause = request_threads.iter().filter_map(Weak::upgrade).map(|timer| pause(&timer)).max();
-        let ended = self.arbiters.get(worker).map_or(0, pause).max(request_pause.unwrap_or(0));
+        let now = self.millis_since_origin(now);
+        let max_gap = millis(self.period + lease / 4).unsigned_abs();
+        let mut ended = self.arbiters.get(worker).map_or(0, |timer| timer.last_pause(now, max_gap));
+        for timer in self.request_threads.lock().iter().filter_map(Weak::upgrade) {
+            ended = ended.max(timer.last_pause(now, max_gap));
+        }
         (ended > 0).then(|| self.origin + Duration::from_millis(ended))
     }
 }
@@ -120,7 +121,7 @@ pub(crate) async fn monitor_arbiter(watchdog: Arc<Watchdog>, worker: usize) {
 pub(crate) async fn monitor_request_thread(watchdog: Arc<Watchdog>) {
     let timer = watchdog.register_request_thread();
     loop {
-        timer.tick(watchdog.ms(Instant::now()), watchdog.max_gap_ms);
+        timer.tick(watchdog.millis_since_origin(Instant::now()), watchdog.max_gap_ms);
         actix_rt::time::sleep(watchdog.period).await;
     }
 }
@@ -165,9 +166,9 @@ mod tests {
         let start = Instant::now();
         let watchdog = Watchdog::new(LEASE, 1, start);
         let timer = watchdog.register_request_thread();
-        timer.tick(watchdog.ms(start), watchdog.max_gap_ms);
+        timer.tick(watchdog.millis_since_origin(start), watchdog.max_gap_ms);
         let later = start + Duration::from_secs(20);
-        watchdog.arbiters[0].last.store(watchdog.ms(later), Ordering::SeqCst);
+        watchdog.arbiters[0].last.store(watchdog.millis_since_origin(later), Ordering::SeqCst);
         assert!(watchdog.last_pause(0, LEASE, later).is_some());
         drop(timer);
         assert_eq!(watchdog.last_pause(0, LEASE, later), None);

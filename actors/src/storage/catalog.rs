@@ -13,8 +13,15 @@ use crate::storage::index_cache::IndexCache;
 
 /// The result of looking up a group.
 pub enum Presence {
-    /// The metadata, the store time, and an error if the mutex key has the wrong type.
-    Healthy(Box<Group>, Timestamp, Option<CoordinatorError>),
+    /// The metadata is readable.
+    Healthy {
+        /// The metadata.
+        group: Box<Group>,
+        /// The store time of the read.
+        now: Timestamp,
+        /// Set if the group cannot be locked, because its mutex key has the wrong type.
+        invalid_mutex: Option<CoordinatorError>,
+    },
     /// The metadata is corrupt or unexpectedly missing.
     Unhealthy(CoordinatorError),
     /// The group does not exist.
@@ -41,9 +48,9 @@ impl Catalog {
                 match rsc_core::load(group, &fields, &self.storage.settings.timing) {
                     Ok(loaded) => {
                         self.request_tick_if_overdue(&loaded.group, now);
-                        let blocked =
+                        let invalid_mutex =
                             invalid_mutex.map(|found| CoordinatorError::invalid_mutex(group, &found));
-                        Presence::Healthy(Box::new(loaded.group), now, blocked)
+                        Presence::Healthy { group: Box::new(loaded.group), now, invalid_mutex }
                     }
                     Err(LoadError::Collision { .. }) => Presence::Absent(Absence::KeyCollision),
                     Err(error) => Presence::Unhealthy(CoordinatorError::corrupt(group, error.into())),

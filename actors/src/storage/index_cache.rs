@@ -80,8 +80,9 @@ impl Index {
     pub fn select(&self, stream: Option<&str>, after: Option<&str>) -> &[Entry] {
         let prefix = stream.map(|stream| position(&format!("{stream}:"))).unwrap_or_default();
         let after = after.map(position);
-        let is_before =
-            |entry: &Entry| entry.position < prefix || after.as_ref().is_some_and(|it| entry.position <= *it);
+        let is_before = |entry: &Entry| {
+            entry.position < prefix || after.as_ref().is_some_and(|after| entry.position <= *after)
+        };
         let rest = &self.entries[self.entries.partition_point(is_before)..];
         &rest[..rest.partition_point(|entry| entry.position.starts_with(&prefix))]
     }
@@ -128,13 +129,15 @@ impl IndexCache {
         if let Some((_, error)) = last_error.as_ref().filter(|(at, _)| *at > called_at) {
             return Err(error.clone());
         }
-        let (store, registry) = (Arc::clone(&self.store), Arc::clone(&self.registry));
+        let store = Arc::clone(&self.store);
+        let registry = Arc::clone(&self.registry);
         let read = self.background.run(move || async move {
             let read_at = Instant::now();
             store.index().await.map(|keys| Arc::new(Index::new(read_at, keys, &registry)))
         });
         let result = read.await.unwrap_or_else(|error| Err(StoreError::Unexpected(error.to_string())));
         *last_error = result.as_ref().err().map(|error| (Instant::now(), error.clone()));
+        // Freeing a large index takes time, so the old one is dropped after the lock is released.
         let _previous = std::mem::replace(&mut *self.latest.lock(), result.as_ref().ok().cloned());
         result
     }

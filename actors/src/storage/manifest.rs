@@ -43,7 +43,8 @@ pub async fn update(
     let mut changed = stored.clone();
     change(&mut changed);
     let room = MAX_RECORDED_GROUPS.saturating_sub(stored.groups.len());
-    changed.groups = changed.groups.difference(&stored.groups).take(room).cloned().collect();
+    let new_groups = changed.groups.difference(&stored.groups);
+    changed.groups = new_groups.take(room).cloned().collect();
     changed.shards.retain(|index, shard| stored.shards.get(index) != Some(&*shard));
     storage.store.add_to_manifest(prefix, &changed).await
 }

@@ -16,7 +16,7 @@ const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Creates missing streams and consumer groups, unless provisioning is disabled. Idempotent.
 ///
-/// With a `layout`, it also raises the fences of the shards that exist afterwards.
+/// With a `layout`, it also raises the shard fences of the streams that exist afterwards.
 pub async fn provision(
     storage: &Storage,
     group: &GroupKey,
@@ -70,7 +70,9 @@ pub async fn create_streams(
                 let commands = if layout.is_some() { "XGROUP CREATE or HSET" } else { "XGROUP CREATE" };
                 denied(storage, group, commands).with_source(error)
             }
-            ProvisionError::Store(cause) if cause.server_error().is_some_and(|it| it.is_out_of_memory()) => {
+            ProvisionError::Store(cause)
+                if cause.server_error().is_some_and(|reply| reply.is_out_of_memory()) =>
+            {
                 CoordinatorError::new(code, format!("{context}: Redis is out of memory"))
                     .with_hint("free memory or raise maxmemory")
                     .with_source(error)

@@ -36,7 +36,8 @@ pub fn store_error(group: &GroupKey) -> impl Fn(StoreError) -> CoordinatorError 
 
 /// Reads those of `shards` whose keys are streams.
 pub async fn read_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<Streams> {
-    let (prefix, name) = (group.stream_prefix(), group.consumer_group());
+    let prefix = group.stream_prefix();
+    let name = group.consumer_group();
     let views = storage.store.shard_views(prefix, name, shards, &ShardSet::new()).await;
     let streams = views.map_err(store_error(group))?.into_iter().filter_map(|(shard, view)| match view {
         ShardView::Stream(stream) => Some((shard, stream)),
@@ -48,7 +49,8 @@ pub async fn read_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet
 /// Returns the group's current cursor on a shard.
 pub fn cursor_of(group: &GroupKey, shard: u32, streams: &Streams) -> Result<EntryId> {
     let name = group.consumer_group();
-    let found = streams.get(&shard).and_then(|it| it.groups.iter().find(|it| it.consumer_group == name));
+    let stream = streams.get(&shard);
+    let found = stream.and_then(|stream| stream.groups.iter().find(|view| view.consumer_group == name));
     found.map(|view| view.cursor).ok_or_else(|| {
         let key = shard_key(group.stream_prefix(), shard);
         CoordinatorError::new(ErrorCode::NotFound, format!("Redis has no consumer group {name} on {key}"))
@@ -57,10 +59,13 @@ pub fn cursor_of(group: &GroupKey, shard: u32, streams: &Streams) -> Result<Entr
 }
 
 /// Counts a range of a shard, without reading it if it contains the whole stream.
+///
+/// Returns the count, and whether it was completed before `deadline`.
 pub async fn count(
     storage: &Storage,
     group: &GroupKey,
-    (shard, stream): (u32, &StreamView),
+    shard: u32,
+    stream: &StreamView,
     range: CountRange,
     deadline: Instant,
 ) -> Result<(u64, bool)> {
@@ -79,11 +84,15 @@ pub async fn advance(storage: &Storage, group: &GroupKey, seek: Seek) -> Result<
         tokio::time::sleep(MOVE_WINDOW + MOVE_WINDOW / 10).await;
         return Ok(Some(ControlChange::FinishSeek(seek)));
     }
-    let shards: Vec<u32> =
-        seek.cursors.keys().copied().filter(|_| storage.store.kind() != "memory").collect();
+    if storage.store.kind() == "memory" {
+        // The memory store has no cursors to move.
+        return Ok(Some(ControlChange::CursorsMoved(seek.seek_id)));
+    }
+    let shards: Vec<u32> = seek.cursors.keys().copied().collect();
     let mut count_budget = COUNT_BUDGET;
     for step in shards.chunks(SHARDS_PER_STEP) {
-        let (step, started) = (step.iter().copied().collect(), Instant::now());
+        let step = step.iter().copied().collect();
+        let started = Instant::now();
         let mut moves = plan_moves(storage, group, &seek, &step, started + count_budget).await?;
         count_budget = count_budget.saturating_sub(started.elapsed());
         // The order matters: deadlines first, then the confirmation, then the moves.
@@ -133,7 +142,7 @@ async fn plan_moves(
             && let Some(added) = stream.entries_added
         {
             let unread = CountRange { after: cursor, until: stream.last_generated_id, pending: false };
-            let (unread, is_complete) = count(storage, group, (shard, stream), unread, deadline).await?;
+            let (unread, is_complete) = count(storage, group, shard, stream, unread, deadline).await?;
             entries_read = is_complete.then(|| added.saturating_sub(unread));
         }
         moves.insert(shard, CursorMove { cursor, entries_read, settle_until });

@@ -25,12 +25,15 @@ pub(super) async fn refresh_index(shared: Arc<Shared>) -> Result<(), StoreError>
     let index = shared.catalog.index.read(Duration::ZERO).await?;
     let (indexed, unindexed): (Vec<&Entry>, Vec<&Entry>) =
         index.entries.iter().partition(|entry| entry.key.is_some());
-    let new = indexed.iter().filter(|entry| !entry.candidates.iter().any(|group| registry.contains(group)));
-    run_all(new.map(|entry| discover(&shared, entry))).await;
-    let unindexed = unindexed.iter().flat_map(|entry| &entry.candidates);
-    run_all(unindexed.map(|group| check_unindexed(&shared, group))).await;
-    let indexed = indexed.iter().flat_map(|entry| &entry.candidates);
-    run_all(indexed.map(|group| poll_version(&shared, group))).await;
+    let has_actor = |entry: &Entry| entry.candidates.iter().any(|group| registry.contains(group));
+    let new_entries = indexed.iter().filter(|entry| !has_actor(entry));
+    run_all(new_entries.map(|entry| discover(&shared, entry))).await;
+
+    let unindexed_groups = unindexed.iter().flat_map(|entry| &entry.candidates);
+    run_all(unindexed_groups.map(|group| check_unindexed(&shared, group))).await;
+
+    let indexed_groups = indexed.iter().flat_map(|entry| &entry.candidates);
+    run_all(indexed_groups.map(|group| poll_version(&shared, group))).await;
     Ok(())
 }
 
@@ -39,13 +42,18 @@ pub(super) async fn refresh_index(shared: Arc<Shared>) -> Result<(), StoreError>
 /// This runs often enough for the shortest lease, so it skips groups that can wait for the next run.
 pub(super) async fn poll_active_groups(shared: Arc<Shared>) {
     let mut groups = shared.registry.groups();
-    let (settings, now) = (&shared.storage.settings, Instant::now());
+    let settings = &shared.storage.settings;
+    let now = Instant::now();
     let next_run = now + version_poll_interval(settings.shortest_lease());
     groups.retain(|group| {
         let Some(handle) = shared.registry.get(group) else { return false };
         let mut stats = handle.status.stats();
+        if !stats.has_members {
+            return false;
+        }
         let interval = version_poll_interval(stats.own_lease.unwrap_or(settings.lease()));
-        let is_due = stats.has_members && *stats.poll_started.get_or_insert(now) + interval <= next_run;
+        let last_poll = *stats.poll_started.get_or_insert(now);
+        let is_due = last_poll + interval <= next_run;
         if is_due {
             stats.poll_started = Some(now);
         }

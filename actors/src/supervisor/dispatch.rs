@@ -94,7 +94,7 @@ impl Actors {
                 Some(handle) => handle,
                 // Boxed to keep this future small in the common case.
                 None => match Box::pin(shared.catalog.presence(group)).await {
-                    Ok(Presence::Healthy(..) | Presence::Unhealthy(_)) => ensure_actor(shared, group),
+                    Ok(Presence::Healthy { .. } | Presence::Unhealthy(_)) => ensure_actor(shared, group),
                     Ok(Presence::Absent(reason)) => return reply_absent(shared, group, &request, reason),
                     Err(error) => return reject(error),
                 },

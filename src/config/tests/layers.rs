@@ -251,7 +251,8 @@ fn rejects_invalid_value_even_if_overridden() {
 
 #[test]
 fn reported_error_is_deterministic() {
-    let (one, other) = (("RSC_A__B", ""), ("RSC_C__D", ""));
+    let one = ("RSC_A__B", "");
+    let other = ("RSC_C__D", "");
     assert_eq!(load_error(&[one, other]), load_error(&[other, one]));
 }
 

@@ -46,7 +46,8 @@ fn command_timeout_must_be_below_mutex_ttl() {
 
 #[test]
 fn wait_replicas_requires_redis_store() {
-    let (memory, replicas) = (("RSC_STORE__TYPE", "memory"), ("RSC_REDIS__WAIT_REPLICAS", "1"));
+    let memory = ("RSC_STORE__TYPE", "memory");
+    let replicas = ("RSC_REDIS__WAIT_REPLICAS", "1");
     load_with(&[memory, ("RSC_REDIS__WAIT_REPLICAS", "0")]);
     load_with(&[replicas]);
     let message = load_error(&[memory, replicas]);

@@ -19,6 +19,13 @@ const MAX_DURATION: Duration = Duration::from_secs(31_557_600);
 /// The instance ID is part of every mutex token.
 const MAX_INSTANCE_ID_BYTES: usize = 128;
 
+/// A duration and the key that sets it.
+#[derive(Clone, Copy)]
+struct Setting {
+    key: &'static str,
+    value: Duration,
+}
+
 /// Validates a merged configuration. `origin` returns the layer that set a key.
 pub(super) fn check(config: &Config, origin: &dyn Fn(&str) -> Origin) -> Result<(), ConfigError> {
     let validator = Validator { config, origin };
@@ -62,9 +69,8 @@ impl Validator<'_> {
         }
         self.within("server.workers", server.workers.map_or(1, u64::from), 1, 512)?;
         self.within("server.max-connections", server.max_connections, 1, 1_000_000)?;
-        let (size, min, max) = (server.max_body, bytesize::KIB, 64 * bytesize::MIB);
-        if !(min..=max).contains(&size.as_u64()) {
-            let bytes = size.as_u64();
+        let bytes = server.max_body.as_u64();
+        if !(bytesize::KIB..=64 * bytesize::MIB).contains(&bytes) {
             return self.reject(
                 "server.max-body",
                 format!("{bytes} bytes is out of range; 1KiB to 64MiB are allowed"),
@@ -124,26 +130,32 @@ impl Validator<'_> {
     /// "Timing").
     fn timing(&self) -> ValidationResult {
         let Config { server, redis, coordination, .. } = self.config;
-        let heartbeat = ("coordination.heartbeat-interval", coordination.heartbeat_interval);
-        let lease = ("coordination.member-lease-ttl", coordination.member_lease_ttl);
-        let mutex = ("coordination.mutex-ttl", coordination.mutex_ttl);
-        let acquire = ("coordination.mutex-acquire-timeout", coordination.mutex_acquire_timeout);
-        let tick = ("coordination.tick-interval", coordination.tick_interval);
-        let retention = ("coordination.stale-member-retention", coordination.stale_member_retention);
-        let rebalance = ("coordination.rebalance-timeout", coordination.rebalance_timeout);
-        let command = ("redis.command-timeout", redis.command_timeout);
-        let connect = ("redis.connect-timeout", redis.connect_timeout);
-        let stop = ("server.shutdown-timeout", server.shutdown_timeout);
-        let drain = ("server.shutdown-drain-delay", server.shutdown_drain_delay);
+        let heartbeat =
+            Setting { key: "coordination.heartbeat-interval", value: coordination.heartbeat_interval };
+        let lease = Setting { key: "coordination.member-lease-ttl", value: coordination.member_lease_ttl };
+        let mutex = Setting { key: "coordination.mutex-ttl", value: coordination.mutex_ttl };
+        let acquire =
+            Setting { key: "coordination.mutex-acquire-timeout", value: coordination.mutex_acquire_timeout };
+        let tick = Setting { key: "coordination.tick-interval", value: coordination.tick_interval };
+        let retention = Setting {
+            key: "coordination.stale-member-retention",
+            value: coordination.stale_member_retention,
+        };
+        let rebalance =
+            Setting { key: "coordination.rebalance-timeout", value: coordination.rebalance_timeout };
+        let command = Setting { key: "redis.command-timeout", value: redis.command_timeout };
+        let connect = Setting { key: "redis.connect-timeout", value: redis.connect_timeout };
+        let stop = Setting { key: "server.shutdown-timeout", value: server.shutdown_timeout };
+        let drain = Setting { key: "server.shutdown-drain-delay", value: server.shutdown_drain_delay };
 
-        self.at_least(lease, "two heartbeat intervals", heartbeat, heartbeat.1 * 2)?;
-        self.at_least(rebalance, "the lease", lease, lease.1)?;
-        self.at_least(retention, "two leases", lease, lease.1 * 2)?;
-        self.at_most(mutex, "half a lease", lease, lease.1 / 2)?;
-        self.at_most(acquire, "half a lease", lease, lease.1 / 2)?;
-        self.at_most(tick, "half a lease", lease, lease.1 / 2)?;
-        self.at_most(command, "a third of a lease", lease, lease.1 / 3)?;
-        self.at_most(connect, "a third of a lease", lease, lease.1 / 3)?;
+        self.at_least(lease, "two heartbeat intervals", heartbeat, heartbeat.value * 2)?;
+        self.at_least(rebalance, "the lease", lease, lease.value)?;
+        self.at_least(retention, "two leases", lease, lease.value * 2)?;
+        self.at_most(mutex, "half a lease", lease, lease.value / 2)?;
+        self.at_most(acquire, "half a lease", lease, lease.value / 2)?;
+        self.at_most(tick, "half a lease", lease, lease.value / 2)?;
+        self.at_most(command, "a third of a lease", lease, lease.value / 3)?;
+        self.at_most(connect, "a third of a lease", lease, lease.value / 3)?;
         self.below(command, "the mutex TTL", mutex)?;
         self.below(drain, "the shutdown timeout", stop)?;
         self.group_limits()
@@ -152,69 +164,72 @@ impl Validator<'_> {
     /// Checks the limits on a group's own timing (protocol: "Group timing").
     fn group_limits(&self) -> ValidationResult {
         let coordination = &self.config.coordination;
-        let min = ("coordination.min-group-lease-ttl", coordination.min_group_lease_ttl);
-        let max = ("coordination.max-group-lease-ttl", coordination.max_group_lease_ttl);
-        let rebalance =
-            ("coordination.max-group-rebalance-timeout", coordination.max_group_rebalance_timeout);
-        [min, max, rebalance].into_iter().try_for_each(|(key, value)| self.duration(key, value))?;
-        if max.1 > Duration::from_millis(rsc_protocol::controls::MAX_GROUP_LEASE_MS) {
-            return self
-                .reject(max.0, format!("{} is too long; at most 1h is allowed", format_duration(max.1)));
+        let min =
+            Setting { key: "coordination.min-group-lease-ttl", value: coordination.min_group_lease_ttl };
+        let max =
+            Setting { key: "coordination.max-group-lease-ttl", value: coordination.max_group_lease_ttl };
+        let rebalance = Setting {
+            key: "coordination.max-group-rebalance-timeout",
+            value: coordination.max_group_rebalance_timeout,
+        };
+        [min, max, rebalance]
+            .into_iter()
+            .try_for_each(|setting| self.duration(setting.key, setting.value))?;
+        if max.value > Duration::from_millis(rsc_protocol::controls::MAX_GROUP_LEASE_MS) {
+            return self.reject(
+                max.key,
+                format!("{} is too long; at most 1h is allowed", format_duration(max.value)),
+            );
         }
-        self.at_least(max, "the shortest group lease", min, min.1)?;
-        self.at_least(rebalance, "the longest group lease", max, max.1)
+        self.at_least(max, "the shortest group lease", min, min.value)?;
+        self.at_least(rebalance, "the longest group lease", max, max.value)
     }
 
-    fn at_least(
-        &self,
-        this: (&str, Duration),
-        name: &str,
-        other: (&str, Duration),
-        bound: Duration,
-    ) -> ValidationResult {
-        if this.1 >= bound {
+    fn at_least(&self, this: Setting, name: &str, other: Setting, bound: Duration) -> ValidationResult {
+        if this.value >= bound {
             Ok(())
         } else {
             self.conflict(this, "shorter", name, other, &format!("at least {}", format_duration(bound)))
         }
     }
 
-    fn at_most(
-        &self,
-        this: (&str, Duration),
-        name: &str,
-        other: (&str, Duration),
-        bound: Duration,
-    ) -> ValidationResult {
-        if this.1 <= bound {
+    fn at_most(&self, this: Setting, name: &str, other: Setting, bound: Duration) -> ValidationResult {
+        if this.value <= bound {
             Ok(())
         } else {
             self.conflict(this, "longer", name, other, &format!("at most {}", format_duration(bound)))
         }
     }
 
-    fn below(&self, this: (&str, Duration), name: &str, other: (&str, Duration)) -> ValidationResult {
-        if this.1 < other.1 {
+    fn below(&self, this: Setting, name: &str, other: Setting) -> ValidationResult {
+        if this.value < other.value {
             return Ok(());
         }
-        self.conflict(this, "not shorter", name, other, &format!("less than {}", format_duration(other.1)))
+        self.conflict(
+            this,
+            "not shorter",
+            name,
+            other,
+            &format!("less than {}", format_duration(other.value)),
+        )
     }
 
     fn conflict(
         &self,
-        this: (&str, Duration),
+        this: Setting,
         relation: &str,
         name: &str,
-        other: (&str, Duration),
+        other: Setting,
         allowed: &str,
     ) -> ValidationResult {
-        let origin = (self.origin)(other.0);
-        let (value, bound) = (format_duration(this.1), format_duration(other.1));
+        let origin = (self.origin)(other.key);
+        let value = format_duration(this.value);
+        let bound = format_duration(other.value);
         self.reject(
-            this.0,
+            this.key,
             format!(
                 "{value} is {relation} than {name}, with {} = {bound} ({origin}); {allowed} is allowed",
-                other.0
+                other.key
             ),
         )
     }
@@ -225,7 +240,8 @@ impl Validator<'_> {
         self.within("coordination.mailbox-capacity", coordination.mailbox_capacity, 1, 1_000_000)?;
         self.within("lag.max-reads-per-second", self.config.lag.max_reads_per_second, 1, 1_000_000)?;
         self.within("streams.max-shard-count", streams.max_shard_count, 1, 100_000)?;
-        let (count, max) = (streams.default_shard_count, streams.max_shard_count);
+        let count = streams.default_shard_count;
+        let max = streams.max_shard_count;
         if !(1..=max).contains(&count) {
             let origin = (self.origin)("streams.max-shard-count");
             return self.reject(

@@ -37,7 +37,8 @@ pub(super) fn check(validator: &Validator<'_>) -> ValidationResult {
         return validator.reject("security.token-ttl", "is shorter than a second; at least 1s is allowed");
     }
     let limits = &security.rate_limit;
-    let (failed, mutations) = (limits.failed_logins_per_minute, limits.mutations_per_minute);
+    let failed = limits.failed_logins_per_minute;
+    let mutations = limits.mutations_per_minute;
     validator.within("security.rate-limit.failed-logins-per-minute", failed, 0, MAX_RATE_PER_MINUTE)?;
     validator.within("security.rate-limit.mutations-per-minute", mutations, 0, MAX_RATE_PER_MINUTE)?;
     audit(validator)?;
@@ -50,7 +51,7 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
     for (number, user) in (1..).zip(&validator.config.security.users) {
         let name = user.username.as_str();
         let reject = |what: &str| {
-            let shown: String = name.chars().filter(|it| !it.is_control()).take(40).collect();
+            let shown: String = name.chars().filter(|character| !character.is_control()).take(40).collect();
             validator.reject(key, format!("user {number} ({shown:?}) {what}"))
         };
         if name.trim().is_empty() {
@@ -59,7 +60,7 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
         if name.len() > MAX_USERNAME_BYTES {
             return reject("has a username of more than 128 bytes; shorten it");
         }
-        if name.contains(|it: char| it == ':' || it.is_control()) {
+        if name.contains(|character: char| character == ':' || character.is_control()) {
             return reject(
                 "has a username with a colon or a control character, which Basic authentication cannot send",
             );
@@ -90,7 +91,9 @@ fn users(validator: &Validator<'_>) -> ValidationResult {
         if user.streams.as_ref().is_some_and(Vec::is_empty) {
             return reject("has an empty list of streams; add a pattern, or omit the list to allow all");
         }
-        if let Some(problem) = user.streams.iter().flatten().find_map(|it| check_stream_prefix(it).err()) {
+        if let Some(problem) =
+            user.streams.iter().flatten().find_map(|pattern| check_stream_prefix(pattern).err())
+        {
             return reject(&format!("has a stream pattern that cannot match: {problem}"));
         }
     }

@@ -132,6 +132,7 @@ fn shard(raw: [&str; 3]) -> Result<ShardPath, ApiError> {
 fn raw_parameters(path: &str) -> [&str; 3] {
     let mut segments = path.split('/').skip(3).peekable();
     segments.next_if(|first| percent_decode_str(first).eq("monitoring".bytes()));
+    // Each parameter follows a fixed word, which `nth(1)` skips.
     std::array::from_fn(|_| segments.nth(1).unwrap_or_default())
 }
 

@@ -16,7 +16,9 @@ use crate::http::state::AppState;
 
 pub(crate) async fn read(request: HttpRequest, state: Data<AppState>) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let (before, limit, streams) = (query.entry_id("before")?, query.limit()?, streams_of(&request));
+    let before = query.entry_id("before")?;
+    let limit = query.limit()?;
+    let streams = streams_of(&request);
     let page = state.audit.read(before, if streams.is_limited() { MAX_LIMIT } else { limit }).await;
     let mut page = page.map_err(|error| {
         ApiError::new(ErrorCode::RedisUnavailable, format!("failed to read the audit log: {error}"))

@@ -207,7 +207,8 @@ impl Feed {
     }
 
     async fn next_replay_batch(&mut self) -> Result<Vec<Event>, CoordinatorError> {
-        let (events, filter) = (Arc::clone(&self.state.events), self.filter.clone());
+        let events = Arc::clone(&self.state.events);
+        let filter = self.filter.clone();
         let state = std::mem::replace(&mut self.replay, ReplayState::Done);
         let batch = self.state.coordinator.in_background(move |coordinator| async move {
             let mut replay = match state {

@@ -20,9 +20,10 @@ pub(crate) async fn list(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&request)?;
-    let (wanted, limit) = (query.get("stream").map(str::to_owned), query.limit()?);
+    let wanted = query.get("stream").map(str::to_owned);
+    let limit = query.limit()?;
     let includes =
-        move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|it| it == stream);
+        move |stream: &str| streams.allows(stream) && wanted.as_ref().is_none_or(|wanted| wanted == stream);
     background_json(&state.coordinator, move |coordinator| async move {
         Ok(coordinator.lag().list(includes, limit))
     })

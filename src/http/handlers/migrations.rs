@@ -1,4 +1,4 @@
-//! Resharding handlers (protocol: "Resharding").
+//! Handlers for resizes and key order (protocol: "Resharding").
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
@@ -44,9 +44,10 @@ async fn scale(
 ) -> Result<HttpResponse, ApiError> {
     Ok(match state.coordinator.resizes().scale(stream_prefix, group, request).await? {
         ScaleOutcome::Done(response) => {
-            if let Some([from, mut to]) = response.migrations.first().map(audited_states) {
-                to["reshardingId"] = json!(response.resharding_id);
-                record_change(http, from, to);
+            if let Some(migration) = response.migrations.first() {
+                let AuditedStates { original, mut resized } = AuditedStates::of(migration);
+                resized["reshardingId"] = json!(response.resharding_id);
+                record_change(http, original, resized);
             }
             json_response(HttpResponse::Accepted(), &response)
         }
@@ -54,14 +55,22 @@ async fn scale(
     })
 }
 
-/// Returns the stream's shard count before and after a migration, and its mode if that changes.
-fn audited_states(row: &MigrationResponse) -> [Value; 2] {
-    let [mut from, mut to] =
-        [row.from_shard_count, row.to_shard_count].map(|count| json!({"shardCount": count}));
-    if let Some(ordered) = row.kind.ordered() {
-        (from["ordered"], to["ordered"]) = (json!(!ordered), json!(ordered));
+/// A stream's shard count before and after a resize, and its mode if that changes.
+struct AuditedStates {
+    original: Value,
+    resized: Value,
+}
+
+impl AuditedStates {
+    fn of(migration: &MigrationResponse) -> Self {
+        let mut original = json!({"shardCount": migration.from_shard_count});
+        let mut resized = json!({"shardCount": migration.to_shard_count});
+        if let Some(ordered) = migration.kind.ordered() {
+            original["ordered"] = json!(!ordered);
+            resized["ordered"] = json!(ordered);
+        }
+        AuditedStates { original, resized }
     }
-    [from, to]
 }
 
 /// `POST …/migrations/{id}/rollback`.
@@ -74,9 +83,11 @@ pub(crate) async fn roll_back(
     let RollbackOutcome { migration, is_repeat } =
         state.coordinator.resizes().roll_back(&group, &resharding_id, request).await?;
     if !is_repeat {
-        let [mut from, mut to] = audited_states(&migration);
-        (to["reshardingId"], from["state"]) = (json!(migration.resharding_id), json!(migration.state));
-        record_change(&http, to, from);
+        let AuditedStates { mut original, mut resized } = AuditedStates::of(&migration);
+        resized["reshardingId"] = json!(migration.resharding_id);
+        original["state"] = json!(migration.state);
+        // A rollback goes from the resized stream back to the original one.
+        record_change(&http, resized, original);
     }
     Ok(json_response(HttpResponse::Accepted(), &migration))
 }

@@ -43,7 +43,10 @@ fn respond(request: &HttpRequest, routing: &ProducerRouting) -> HttpResponse {
 /// Builds an ETag from the values that, together with the path, determine the body.
 fn entity_tag(routing: &ProducerRouting) -> EntityTag {
     let token = utf8_percent_encode(&routing.metadata_token, NON_ALPHANUMERIC);
-    let layout = routing.layout.map(|it| format!("-{}-{}", it.epoch, routing.fenced)).unwrap_or_default();
+    let layout = match routing.layout {
+        Some(layout) => format!("-{}-{}", layout.epoch, routing.fenced),
+        None => String::new(),
+    };
     EntityTag::new_strong(format!(
         "{}-{}-{}-{token}{layout}",
         routing.metadata_version, routing.shard_count, routing.routing_cache_ttl_ms

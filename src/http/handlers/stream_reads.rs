@@ -77,14 +77,16 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
         Some("desc") => RecordOrder::Desc,
         Some(other) => return Err(invalid_parameter("order", other, "asc or desc")),
     };
-    let lowest = query.get("from").map(|text| bound("from", text, Side::Lowest)).transpose()?;
-    let highest = query.get("to").map(|text| bound("to", text, Side::Highest)).transpose()?;
-    let (lowest, highest) =
-        match (lowest.unwrap_or(Some(EntryId::MIN)), highest.unwrap_or(Some(EntryId::MAX))) {
-            (Some(lowest), Some(highest)) => (lowest, highest),
-            // An exclusive bound at the end of the ID space gives an empty range.
-            _ => (EntryId::MAX, EntryId::MIN),
-        };
+    let lowest = match query.get("from") {
+        Some(text) => bound("from", text, Side::Lowest)?,
+        None => Some(EntryId::MIN),
+    };
+    let highest = match query.get("to") {
+        Some(text) => bound("to", text, Side::Highest)?,
+        None => Some(EntryId::MAX),
+    };
+    // An exclusive bound at the end of the ID space gives an empty range.
+    let (lowest, highest) = lowest.zip(highest).unwrap_or((EntryId::MAX, EntryId::MIN));
     Ok(MessagesQuery { shard_index, lowest, highest, order, limit: query.limit()? })
 }
 

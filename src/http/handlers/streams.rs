@@ -24,7 +24,8 @@ pub(crate) async fn list(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let query = Query::of(&http)?;
-    let (after, limit) = (query.get("after").unwrap_or_default().to_owned(), query.limit()?);
+    let after = query.get("after").unwrap_or_default().to_owned();
+    let limit = query.limit()?;
     let include = move |prefix: &str| *prefix > *after && streams.allows(prefix);
     let list = state
         .coordinator
@@ -73,7 +74,8 @@ pub(crate) async fn dead_letters(
     let query = Query::of(&http)?;
     let key = query.get("deadLetterKey");
     check_dead_letter_key(&group, key, &streams_of(&http))?;
-    let (key, after) = (key.map(str::to_owned), query.entry_id("after")?);
+    let key = key.map(str::to_owned);
+    let after = query.entry_id("after")?;
     let list = state.coordinator.data().dead_letters(&group, key, after, query.limit()?).await?;
     Ok(json_response(HttpResponse::Ok(), &list))
 }

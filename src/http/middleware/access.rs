@@ -30,13 +30,19 @@ pub(crate) async fn authorize(
     request: &ServiceRequest,
     state: &AppState,
 ) -> Result<Caller, Denied> {
-    let (access, auth) = (route.access, &state.auth);
+    let access = route.access;
+    let auth = &state.auth;
     let source = source(request.request(), auth);
     let address = source.address;
     let is_mutation = access.is_mutation(request.method());
     let deny = |caller: Caller, error: ApiError| {
-        let audit_quota = if is_mutation { auth.record_denial(&caller, address) } else { Ok(()) };
-        Denied { caller, error, should_audit: audit_quota.map_or_else(|limited| limited.is_first, |()| true) }
+        // Of the denied mutations over the quota, only the first is audited.
+        let should_audit = !is_mutation
+            || match auth.record_denial(&caller, address) {
+                Ok(()) => true,
+                Err(limited) => limited.is_first,
+            };
+        Denied { caller, error, should_audit }
     };
     let permission = access.permission(request.method()).filter(|_| is_enforced(access, auth));
     if let Err(error) = browser::check(request, access, permission.is_some()) {

@@ -111,7 +111,8 @@ impl AuditGuard {
     pub(crate) async fn finish_with_response(mut self, response: &ServiceResponse) {
         let change = response.request().extensions_mut().remove::<Change>();
         if let (Some(entry), Some(change)) = (&mut self.entry, change) {
-            (entry.before, entry.after) = (change.before, change.after);
+            entry.before = change.before;
+            entry.after = change.after;
         }
         let error = response.response().extensions().get::<ErrorInfo>().cloned();
         self.finish(response.status(), error).await;
@@ -147,7 +148,8 @@ impl AuditGuard {
 
     fn record_in_background(&self, entry: AuditEntry) {
         // Log first: the process may exit before the task runs.
-        let (state, text) = (self.state.clone(), AuditLog::log(&entry));
+        let state = self.state.clone();
+        let text = AuditLog::log(&entry);
         actix_rt::spawn(async move { state.audit.persist(entry, text).await });
     }
 }

@@ -124,8 +124,8 @@ impl RequestObserver {
             response.headers_mut().insert(X_REQUEST_ID, value);
         }
         let state = AppState::of(response.request());
-        let (is_https, is_terminating) =
-            state.map_or((false, false), |state| (state.is_https, state.coordinator.is_terminating()));
+        let is_https = state.as_ref().is_ok_and(|state| state.is_https);
+        let is_terminating = state.is_ok_and(|state| state.coordinator.is_terminating());
         let renderable = route != HEARTBEAT || response.status() != StatusCode::OK;
         security_headers::add(response.headers_mut(), is_https, renderable);
         if is_terminating {

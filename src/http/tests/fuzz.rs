@@ -208,7 +208,8 @@ fn run(insecure: bool) {
     let system = std::panic::AssertUnwindSafe(system);
     let server = std::panic::AssertUnwindSafe(server);
     bolero::check!().with_test_time(TEST_TIME).with_max_len(1_024).for_each(move |bytes: &[u8]| {
-        let (system, server) = (&system, &server);
+        let system = &system;
+        let server = &server;
         let mut current = server.borrow_mut().take();
         if current.as_ref().is_none_or(|server| server.inputs >= INPUTS_PER_SERVER) {
             if let Some(old) = current.take() {

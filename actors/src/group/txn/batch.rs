@@ -53,11 +53,13 @@ impl<'a> Batch<'a> {
     /// Keeps only each member's newest heartbeat, replying `RETRY` to the others.
     ///
     /// Required before replaying a batch that may already be applied: an older heartbeat would
-    /// then follow the newer one and claim shards that the member has released.
+    /// then follow the newer one and report shards that the member has released.
     pub(super) fn drop_superseded_heartbeats(&mut self, timing: &Settings) {
         let mut seen = BTreeSet::new();
         for envelope in std::mem::take(&mut self.requests).into_iter().rev() {
-            if envelope.request.as_heartbeat().is_none_or(|request| seen.insert(request.member_id.clone())) {
+            let heartbeat = envelope.request.as_heartbeat();
+            let is_newest = heartbeat.is_none_or(|heartbeat| seen.insert(heartbeat.member_id.clone()));
+            if is_newest {
                 self.requests.push(envelope);
             } else {
                 self.reply_retry(envelope, "superseded by a newer heartbeat from this member", timing);

@@ -234,7 +234,8 @@ impl<'a> Txn<'a> {
     }
 
     pub(super) fn report_grace_period(&self, grace_cause: GraceCause) {
-        let (group, cause) = (self.group, grace_cause.label());
+        let group = self.group;
+        let cause = grace_cause.label();
         let grace_period_ms = self.state.grace.longest_lease_ms();
         metrics::grace_period_started(cause);
         if grace_cause == GraceCause::VersionRegressed {

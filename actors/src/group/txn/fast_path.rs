@@ -18,8 +18,11 @@ use crate::runtime::time::millis;
 
 /// Attempts the batch. Returns `None`, having written nothing, if it needs the locked path.
 pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<Result<Replies, TxnError>> {
-    let base =
-        txn.state.cache.valid().filter(|cached| is_eligible(txn, cached, batch))?.store_version.clone();
+    let cached = txn.state.cache.valid()?;
+    if !is_eligible(txn, cached, batch) {
+        return None;
+    }
+    let base = cached.store_version.clone();
     let estimate = txn.state.clock.estimate(txn.now())?;
     let decision = engine::decide(txn.env, txn.state, &batch.commands(), estimate).ok()?;
     let write = decision.write.as_ref();
@@ -56,7 +59,9 @@ pub(super) async fn attempt(txn: &mut Txn<'_>, batch: &mut Batch<'_>) -> Option<
 }
 
 fn is_eligible(txn: &Txn<'_>, cached: &Loaded, batch: &Batch<'_>) -> bool {
-    let (settings, state, now) = (txn.env.settings, &txn.state, txn.now());
+    let settings = txn.env.settings;
+    let state = &txn.state;
+    let now = txn.now();
     txn.env.store.supports_fast_path()
         && !settings.waits_for_replicas
         && batch.unconfirmed.is_none()

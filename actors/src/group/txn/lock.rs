@@ -78,7 +78,10 @@ pub(super) type LoadResult = Result<(), UnusableKey>;
 
 /// Acquires the mutex, waiting until the transaction's lock deadline, and updates the cache.
 pub(super) async fn acquire(txn: &mut Txn<'_>) -> Result<(GroupLock, LoadResult), TxnError> {
-    let (host, store, group, timing) = (txn.env.host, txn.env.store, txn.group, txn.timing());
+    let host = txn.env.host;
+    let store = txn.env.store;
+    let group = txn.group;
+    let timing = txn.timing();
     let mut takeover = None;
     let mut backoff = Backoff::new();
     loop {

@@ -59,7 +59,7 @@ fn recover_or_refill(txn: &mut Txn<'_>, lock: &GroupLock, batch: &mut Batch<'_>)
         }
         return None;
     };
-    // Acquiring the mutex fenced the unconfirmed commit, so it can no longer arrive late.
+    // Acquiring the mutex invalidated the unconfirmed commit, so it can no longer arrive late.
     let Some(stored) = txn.state.cache.valid().filter(|stored| proposal.matches(stored)) else {
         batch.drop_superseded_heartbeats(&txn.state.timing(settings));
         return None;
@@ -100,7 +100,8 @@ async fn commit(
     batch: &mut Batch<'_>,
     mut proposal: Proposal,
 ) -> Result<Committed, TxnError> {
-    let (env, group) = (txn.env, txn.group);
+    let env = txn.env;
+    let group = txn.group;
     let replicate = must_wait_for_replicas(txn, batch, &mut proposal.decision);
     finalize_write(txn, lock, &mut proposal.decision, replicate);
     let Some(write) = &proposal.decision.write else {

@@ -14,7 +14,9 @@ use crate::handle::message::{Replies, Reply, Response};
 /// Applies a committed decision to the actor's state and returns the replies that are not parked.
 pub(super) fn success(txn: &mut Txn<'_>, batch: &mut Batch<'_>, committed: Committed) -> Replies {
     let Committed { decision, version } = committed;
-    let (now, settings, state) = (txn.now(), txn.env.settings, &mut *txn.state);
+    let now = txn.now();
+    let settings = txn.env.settings;
+    let state = &mut *txn.state;
     log_transitions(&decision);
     state.lost_version = None;
     state.anomalies.observe(decision.anomalies, &decision.group, &decision.group.settings(&settings.timing));
@@ -36,7 +38,8 @@ pub(super) fn failure(txn: &mut Txn<'_>, batch: Batch<'_>, error: &TxnError) -> 
         TxnError::Absent(_) => txn.state.long_polls.take_all(),
         _ => txn.state.long_polls.take_due(),
     };
-    let (mut replies, timing) = (batch.early_replies, txn.state.timing(txn.env.settings));
+    let mut replies = batch.early_replies;
+    let timing = txn.state.timing(txn.env.settings);
     for envelope in batch.requests.into_iter().chain(long_polls) {
         let reply = envelope.request.error_reply(error, txn.group, &timing);
         replies.push((envelope, reply));

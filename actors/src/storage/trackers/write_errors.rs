@@ -54,7 +54,10 @@ impl WriteErrorTracker {
 
     /// Clears the group's error and the global and index errors after a successful commit.
     pub(crate) fn clear(&self, group: &GroupKey) {
-        self.0.lock().retain(|scope, _| matches!(scope, Scope::Group(other) if other != group));
+        self.0.lock().retain(|scope, _| match scope {
+            Scope::Group(other) => other != group,
+            Scope::Global | Scope::Index => false,
+        });
     }
 
     /// Clears errors that predate a successful access check.

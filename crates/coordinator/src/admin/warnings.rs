@@ -75,70 +75,63 @@ pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) ->
 /// Without a plan, also warns about those that block the drain. A plan lists them separately,
 /// unless they are paused.
 pub(crate) async fn of_resize(catalog: &Catalog, prefix: &str, planned: Option<u32>) -> Vec<String> {
-    let warnings = async {
-        let groups = load_stream_groups(catalog, prefix).await?;
-        let target = planned.or(groups.first().map(|group| group.shard_count)).unwrap_or(0);
-        let assigned: ShardSet =
-            groups.iter().flat_map(|it| it.migration_read_set().iter().collect::<Vec<_>>()).collect();
-        let samples = sample_from(
-            &catalog.storage,
-            prefix,
-            0..assigned.last().map_or(0, |last| last.saturating_add(1)),
-            &[],
-        )
-        .await?;
-        let groups_on = |shard: u32| match samples.get(&shard) {
-            Some(ShardSample::Stream(stream)) => Some(&stream.groups),
-            _ => None,
-        };
-        let names: BTreeSet<&String> =
-            assigned.iter().filter_map(groups_on).flat_map(BTreeMap::keys).collect();
-        let is_removed = |shard: u32| shard >= target && assigned.contains(shard);
-        let mut warnings = Vec::new();
-        for name in names {
-            let group = groups.iter().find(|group| group.key.consumer_group() == name);
-            let is_paused = |shard| group.is_some_and(|group| group.controls.is_paused(shard));
-            if let Some(left) = unread(&samples, name, |shard, _| is_removed(shard) && is_paused(shard)) {
-                warnings.push(format!(
-                    "the migration waits for group {name:?}, which is paused, to finish {left}; \
-                     to continue, run rsc resume {} {}",
-                    shell_quote(prefix),
-                    shell_quote(name)
-                ));
-            }
-            if planned.is_none()
-                && group.is_none_or(|group| group.live_members().next().is_none())
-                && let Some(left) =
-                    unread(&samples, name, |shard, exists| exists && is_removed(shard) && !is_paused(shard))
-            {
-                let state = if group.is_some() { "has no consumers" } else { "is unmanaged" };
-                warnings
-                    .push(format!("the migration waits for group {name:?}, which {state}, to finish {left}"));
-            }
-            if group.is_some() {
-                continue;
-            }
-            if let Some(left) = unread(&samples, name, |shard, exists| !exists && is_removed(shard)) {
-                warnings.push(format!(
-                    "unmanaged consumer group {name:?} will never read {left}, where it does not exist; \
-                     create it there with XGROUP CREATE to make the migration wait"
-                ));
-            }
-            let absent: ShardSet = (0..target)
-                .filter(|shard| groups_on(*shard).is_none_or(|on| !on.contains_key(name)))
-                .collect();
-            if !absent.is_empty() {
-                warnings.push(format!(
-                    "unmanaged consumer group {name:?} does not exist on {}, and misses the messages in {} of \
-                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers",
-                    absent.describe(),
-                    absent.len()
-                ));
-            }
-        }
-        Ok(warnings)
+    or_failure(resize_warnings(catalog, prefix, planned).await)
+}
+
+async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) -> Result<Vec<String>> {
+    let groups = load_stream_groups(catalog, prefix).await?;
+    let target = planned.or(groups.first().map(|group| group.shard_count)).unwrap_or(0);
+    let assigned: ShardSet =
+        groups.iter().flat_map(|group| group.migration_read_set().iter().collect::<Vec<_>>()).collect();
+    let assigned_limit = assigned.last().map_or(0, |last| last.saturating_add(1));
+    let samples = sample_from(&catalog.storage, prefix, 0..assigned_limit, &[]).await?;
+    let groups_on = |shard: u32| match samples.get(&shard) {
+        Some(ShardSample::Stream(stream)) => Some(&stream.groups),
+        _ => None,
     };
-    or_failure(warnings.await)
+    let names: BTreeSet<&String> = assigned.iter().filter_map(groups_on).flat_map(BTreeMap::keys).collect();
+    let is_removed = |shard: u32| shard >= target && assigned.contains(shard);
+    let mut warnings = Vec::new();
+    for name in names {
+        let group = groups.iter().find(|group| group.key.consumer_group() == name);
+        let is_paused = |shard| group.is_some_and(|group| group.controls.is_paused(shard));
+        if let Some(left) = unread(&samples, name, |shard, _| is_removed(shard) && is_paused(shard)) {
+            warnings.push(format!(
+                "the migration waits for group {name:?}, which is paused, to finish {left}; \
+                     to continue, run rsc resume {} {}",
+                shell_quote(prefix),
+                shell_quote(name)
+            ));
+        }
+        if planned.is_none()
+            && group.is_none_or(|group| group.live_members().next().is_none())
+            && let Some(left) =
+                unread(&samples, name, |shard, exists| exists && is_removed(shard) && !is_paused(shard))
+        {
+            let state = if group.is_some() { "has no consumers" } else { "is unmanaged" };
+            warnings.push(format!("the migration waits for group {name:?}, which {state}, to finish {left}"));
+        }
+        if group.is_some() {
+            continue;
+        }
+        if let Some(left) = unread(&samples, name, |shard, exists| !exists && is_removed(shard)) {
+            warnings.push(format!(
+                "unmanaged consumer group {name:?} will never read {left}, where it does not exist; \
+                     create it there with XGROUP CREATE to make the migration wait"
+            ));
+        }
+        let absent: ShardSet =
+            (0..target).filter(|shard| groups_on(*shard).is_none_or(|on| !on.contains_key(name))).collect();
+        if !absent.is_empty() {
+            warnings.push(format!(
+                "unmanaged consumer group {name:?} does not exist on {}, and misses the messages in {} of \
+                     {target} shards; create it there with XGROUP CREATE at ID 0, and update its consumers",
+                absent.describe(),
+                absent.len()
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 /// Samples the `listed` shards and any streams that exist above them.
@@ -159,14 +152,16 @@ async fn sample_from(
 
 /// Describes a group's backlog, if any. `includes` gets a shard and whether the group exists on it.
 fn unread(samples: &Samples, name: &str, includes: impl Fn(u32, bool) -> bool) -> Option<String> {
-    let backlogs = samples.iter().filter_map(|(shard, sample)| match sample {
-        ShardSample::Stream(stream) if includes(*shard, stream.groups.contains_key(name)) => {
-            Some((*shard, backlog(stream, name))).filter(|(_, backlog)| backlog.unacked() > 0)
+    let mut shards = ShardSet::new();
+    let mut backlogs = Vec::new();
+    for (shard, sample) in samples {
+        let ShardSample::Stream(stream) = sample else { continue };
+        let left = backlog(stream, name);
+        if left.unacked() > 0 && includes(*shard, stream.groups.contains_key(name)) {
+            shards.insert(*shard);
+            backlogs.push(left);
         }
-        _ => None,
-    });
-    let (shards, backlogs): (Vec<u32>, Vec<Backlog>) = backlogs.unzip();
-    let shards: ShardSet = shards.into_iter().collect();
+    }
     (!shards.is_empty()).then(|| format!("{} in {}", Backlog::sum(backlogs).describe(), shards.describe()))
 }
 

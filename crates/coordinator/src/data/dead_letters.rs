@@ -63,7 +63,8 @@ impl DataOperations {
     /// Lists a group's dead letters in `key`, or in its default dead-letter stream.
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `INVALID_REQUEST` for an unusable key.
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `INVALID_REQUEST` for an unusable key.
     pub async fn dead_letters(
         self: &Arc<Self>,
         group: &GroupKey,
@@ -72,11 +73,16 @@ impl DataOperations {
         limit: usize,
     ) -> Result<DeadLetterList> {
         let queue = Queue::open(self, group, key).await?;
-        let page = match after.map_or(Some(EntryId::MIN), EntryId::next) {
+        let lowest = match after {
+            Some(after) => after.next(),
+            None => Some(EntryId::MIN),
+        };
+        let page = match lowest {
             Some(lowest) => {
                 let range = MessageRange { lowest, highest: EntryId::MAX, newest_first: false, limit };
                 queue.read(range, None).await?
             }
+            // No ID follows the highest possible one.
             None => MessagePage::default(),
         };
         Ok(DeadLetterList {
@@ -94,7 +100,8 @@ impl DataOperations {
     /// Redrives or purges a group's dead letters.
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `NOT_FOUND` for an unknown ID or a missing shard key.
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `NOT_FOUND` for an unknown ID or a missing shard key.
     pub async fn change_dead_letters(
         self: &Arc<Self>,
         group: &GroupKey,
@@ -107,28 +114,18 @@ impl DataOperations {
             return Err(CoordinatorError::invalid("exactly one of all and ids is required"));
         }
         let queue = Queue::open(self, group, dead_letter_key).await?;
-        self.tasks
-            .run_detached((!dry_run).then(|| InDoubt::DeadLetters(group.clone())), async move {
-                let change = queue.plan(action, ids.into_iter().collect()).await?;
-                let count = if dry_run {
-                    queue.count(&change).await?
-                } else {
-                    if !all {
-                        queue.count(&change).await?;
-                    }
-                    let work = PendingWork::DeadLetters(change.clone());
-                    let operation = PendingOperation { work, requested_by, reason };
-                    let (prefix, in_doubt) =
-                        (queue.group.stream_prefix(), InDoubt::DeadLetters(queue.group.clone()));
-                    let apply = |token| queue.apply(&change, token);
-                    let result = pending::run(&queue.data, prefix, &operation, in_doubt, apply).await;
-                    metrics::admin_operation(operation.work.name(), &result);
-                    result?
-                };
-                let skipped = queue.skipped.into_inner();
-                Ok(DeadLetterResponse { count, skipped, dead_letter_key: queue.key, dry_run })
-            })
-            .await
+        let in_doubt = (!dry_run).then(|| InDoubt::DeadLetters(group.clone()));
+        let operation = async move {
+            let change = queue.plan(action, ids.into_iter().collect()).await?;
+            let count = if dry_run {
+                queue.count(&change).await?
+            } else {
+                queue.store_and_apply(change, requested_by, reason).await?
+            };
+            let skipped = queue.skipped.into_inner();
+            Ok(DeadLetterResponse { count, skipped, dead_letter_key: queue.key, dry_run })
+        };
+        self.tasks.run_detached(in_doubt, operation).await
     }
 }
 
@@ -146,7 +143,7 @@ pub(super) async fn resume(
 
 /// Returns whether an entry of the Redis stream at `key` is a dead letter of `group`.
 pub(super) fn is_dead_letter_of(group: &GroupKey, key: &str, message: &StreamMessage) -> bool {
-    let header = split(message).0;
+    let (header, _original) = split(message);
     let is_own_stream = match field(header, dead_letter::STREAM) {
         Some(source) => shard_index(group, source).is_some(),
         None => key == dead_letter_key(group),
@@ -216,10 +213,12 @@ impl Queue {
 
     /// Counts the selected dead letters. Fails with `NOT_FOUND` if a selected ID is not one.
     async fn count(&self, change: &DeadLetterChange) -> Result<u64> {
-        let (mut count, mut missing, mut rest) = (0, change.ids.clone(), Some(range_of(change)));
+        let mut count = 0;
+        let mut missing = change.ids.clone();
+        let mut rest = Some(range_of(change));
         while let Some(range) = rest {
-            let selected;
-            (selected, rest) = self.select(range, &change.ids, None).await?;
+            let (selected, remaining) = self.select(range, &change.ids, None).await?;
+            rest = remaining;
             count += selected.len() as u64;
             for message in selected {
                 missing.remove(&message.id);
@@ -232,9 +231,30 @@ impl Queue {
         Ok(count)
     }
 
+    /// Stores `change` as a pending operation, applies it and returns the number of changed dead letters.
+    async fn store_and_apply(
+        &self,
+        change: DeadLetterChange,
+        requested_by: String,
+        reason: String,
+    ) -> Result<u64> {
+        if !change.ids.is_empty() {
+            // Rejects an unknown ID before anything is changed.
+            self.count(&change).await?;
+        }
+        let operation =
+            PendingOperation { work: PendingWork::DeadLetters(change.clone()), requested_by, reason };
+        let in_doubt = InDoubt::DeadLetters(self.group.clone());
+        let apply = |token| self.apply(&change, token);
+        let result = pending::run(&self.data, self.group.stream_prefix(), &operation, in_doubt, apply).await;
+        metrics::admin_operation(operation.work.name(), &result);
+        result
+    }
+
     /// Changes the selected dead letters that still exist, and returns their number.
     async fn apply(&self, change: &DeadLetterChange, token: MutexToken) -> Result<u64> {
-        let (mut count, mut rest) = (0, Some(range_of(change)));
+        let mut count = 0;
+        let mut rest = Some(range_of(change));
         while let Some(range) = rest {
             let result = self.change_batch(change, range, &token, &mut count).await;
             rest = result.map_err(|error| if count == 0 { error } else { self.in_doubt(error) })?;
@@ -259,6 +279,7 @@ impl Queue {
         let MessagePage { mut messages, more, .. } = self.read(range, action).await?;
         let lowest = messages.last().filter(|_| more).and_then(|last| last.id.next());
         messages.retain(|message| self.owns(message) && (ids.is_empty() || ids.contains(&message.id)));
+        // In a custom key, a dead letter that names no group may belong to another one.
         if ids.is_empty() && self.key != dead_letter_key(&self.group) {
             let found = messages.len();
             messages.retain(|message| field(split(message).0, dead_letter::GROUP).is_some());
@@ -367,12 +388,16 @@ fn field<'a>(fields: &'a Fields, name: &str) -> Option<&'a [u8]> {
 /// Splits a dead letter into its header and the original fields, which may reuse the header's names.
 fn split(message: &StreamMessage) -> (&Fields, &Fields) {
     let mut unseen = BTreeSet::from(HEADER_FIELDS.map(str::as_bytes));
-    message.fields.split_at(message.fields.iter().take_while(|(name, _)| unseen.remove(&name[..])).count())
+    // The header ends at the first field that is not a header field, or that repeats one.
+    let header = message.fields.iter().take_while(|(name, _)| unseen.remove(&name[..]));
+    message.fields.split_at(header.count())
 }
 
 /// Returns the index of `key` if it is a shard of the group's stream.
 fn shard_index(group: &GroupKey, key: &[u8]) -> Option<u32> {
-    std::str::from_utf8(key).ok()?.strip_prefix(group.stream_prefix())?.strip_prefix(':')?.parse().ok()
+    let key = std::str::from_utf8(key).ok()?;
+    let index = key.strip_prefix(group.stream_prefix())?.strip_prefix(':')?;
+    index.parse().ok()
 }
 
 /// Returns the shard and the message to append for a dead letter, or `None` if there are no shards.

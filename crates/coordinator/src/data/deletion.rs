@@ -15,7 +15,7 @@ use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::streams::{DeleteStreamRequest, DeleteStreamResponse, UnreadMessages};
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey};
-use rsc_store::{MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
+use rsc_store::{GroupView, MessageRange, MutexToken, ShardView, StreamDeletion, StreamSettings, StreamView};
 
 use super::DataOperations;
 use super::dead_letters::is_dead_letter_of;
@@ -76,13 +76,16 @@ async fn plan_or_delete(
 
 /// Applies the preconditions of group deletion to every group.
 fn check(stream: &Stream, force: bool) -> Result<()> {
-    stream.groups.values().try_for_each(|group| match group {
-        Ok(group) => {
-            Ok(lifecycle::delete(group, &StoreVersion::default(), group.updated_at, force).map(drop)?)
+    for metadata in stream.groups.values() {
+        match metadata {
+            Ok(group) => {
+                let _tombstone = lifecycle::delete(group, &StoreVersion::default(), group.updated_at, force)?;
+            }
+            Err(error) if force || error.code == ErrorCode::GroupMetadataMissing => {}
+            Err(error) => return Err(error.clone()),
         }
-        Err(error) if force || error.code == ErrorCode::GroupMetadataMissing => Ok(()),
-        Err(error) => Err(error.clone()),
-    })
+    }
+    Ok(())
 }
 
 async fn start(
@@ -133,7 +136,9 @@ async fn plan(
     let mut unread = BTreeMap::new();
     for (shard, view) in &shards {
         response.messages += view.length;
-        count_unread(view, groups.keys().filter(|_| stream.keys.is_in_use(*shard)), &mut unread);
+        // A removed shard need not have the groups that were created after its removal.
+        let required = if stream.keys.is_in_use(*shard) { groups.keys().collect() } else { Vec::new() };
+        count_unread(view, required, &mut unread);
     }
     response.shard_keys = shards.len() as u64;
     response.unread = unread.into_values().filter(|total| total.undelivered + total.pending > 0).collect();
@@ -149,7 +154,9 @@ async fn plan(
         for group in group_keys(prefix, groups.keys()) {
             response.dead_letters += count_dead_letters(storage, &group).await?;
         }
-        rejection = check_readers(prefix, stream, &shards).err().filter(|_| !request.force);
+        if !request.force {
+            rejection = check_readers(prefix, stream, &shards).err();
+        }
     }
     if !stream.exists() && shards.is_empty() && response.dead_letters == 0 {
         return Err(CoordinatorError::no_stream(prefix));
@@ -217,27 +224,31 @@ fn check_readers(prefix: &str, stream: &Stream, shards: &BTreeMap<u32, Box<Strea
 /// Adds the backlog of one shard to `totals`. A `required` group that is missing has read nothing.
 fn count_unread<'a>(
     view: &'a StreamView,
-    required: impl Iterator<Item = &'a String>,
+    required: Vec<&'a String>,
     totals: &mut BTreeMap<String, UnreadMessages>,
 ) {
-    let mut groups: BTreeMap<_, _> = required.map(|name| (name, None)).collect();
+    let mut groups: BTreeMap<_, _> = required.into_iter().map(|name| (name, None)).collect();
     groups.extend(view.groups.iter().map(|group| (&group.consumer_group, Some(group))));
     for (name, group) in groups {
         let total = totals.entry(name.clone()).or_default();
         total.consumer_group.clone_from(name);
         let counted = view.backlog.iter().find(|row| row.consumer_group == *name);
         total.pending += counted.map_or(0, |row| row.pending);
-        let group = group.filter(|group| view.first_id.is_some_and(|first| first <= group.cursor));
-        total.undelivered += match (group, counted) {
-            (None, _) => view.length,
-            (Some(_), None) => 0,
-            (Some(group), Some(row)) if row.undelivered_is_lower_bound => {
-                let lag = group.lag.filter(|lag| (row.undelivered..view.length).contains(lag));
-                total.undelivered_is_at_least |= lag.is_none();
-                lag.unwrap_or(row.undelivered)
-            }
-            (Some(_), Some(row)) => row.undelivered,
+        let has_read_first = |group: &&GroupView| view.first_id.is_some_and(|first| first <= group.cursor);
+        let Some(group) = group.filter(has_read_first) else {
+            total.undelivered += view.length;
+            continue;
         };
+        let Some(counted) = counted else { continue };
+        let mut undelivered = counted.undelivered;
+        if counted.undelivered_is_lower_bound {
+            // The count stopped at its limit. The lag that Redis reports is exact if it is plausible.
+            match group.lag {
+                Some(lag) if (undelivered..view.length).contains(&lag) => undelivered = lag,
+                _ => total.undelivered_is_at_least = true,
+            }
+        }
+        total.undelivered += undelivered;
     }
 }
 
@@ -297,7 +308,7 @@ async fn delete_dead_letters(storage: &Storage, group: &GroupKey, token: &MutexT
     if is_shared {
         return Ok(());
     }
-    delete_key(storage, prefix, token, (key, None)).await
+    delete_key(storage, prefix, token, key, None).await
 }
 
 /// Completes the stored deletion, if there is one. Every step is idempotent.
@@ -307,7 +318,8 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
     let StreamDeletion { requested_by, reason, delete_data, .. } = deletion;
     // Redis may have lost the end of the deletion, or an older coordinator may have added a group.
     let is_recreated = stream.groups.iter().any(|(name, group)| {
-        deletion.groups.get(name) != Some(&group.as_ref().ok().map(|group| group.created_at))
+        let created_at = group.as_ref().ok().map(|group| group.created_at);
+        deletion.groups.get(name) != Some(&created_at)
     });
     if is_recreated {
         tracing::warn!(prefix, "abandoning stream deletion: the stream may have a newer group");
@@ -330,8 +342,10 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
                 delete_dead_letters(&data.storage, &group, &token).await?;
             }
             let shards = deletion.shards.clone().into_iter();
-            let keys = shards.map(|shard| (shard_key(prefix, shard), Some(fence_key(prefix, shard))));
-            let deletions = keys.map(|keys| delete_key(&data.storage, prefix, &token, keys));
+            let deletions = shards.map(|shard| {
+                let fence = Some(fence_key(prefix, shard));
+                delete_key(&data.storage, prefix, &token, shard_key(prefix, shard), fence)
+            });
             stream::iter(deletions).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
             stream_lock::renew(&data.storage, prefix, &token).await?;
             data.storage.store.delete_manifest(prefix).await.map_err(failed("delete a manifest", prefix))?;
@@ -342,13 +356,14 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
     data.storage.store.set_stream_settings(prefix, None).await.map_err(failed("finish a deletion", prefix))
 }
 
-/// Deletes a key and its fence while the stream mutex is certainly held, as in
+/// Deletes a key and its shard fence while the stream mutex is certainly held, as in
 /// [`stream_lock::shard_deadlines`].
 async fn delete_key(
     storage: &Storage,
     prefix: &str,
     token: &MutexToken,
-    (key, fence): (String, Option<String>),
+    key: String,
+    fence: Option<String>,
 ) -> Result<()> {
     let failed = failed("delete a key with UNLINK", &key);
     let (now, _) = storage.store.time_and_length(&key).await.map_err(&failed)?;
@@ -357,5 +372,5 @@ async fn delete_key(
     let in_time =
         storage.store.delete_stream_key(&key, fence.as_deref(), not_after).await.map_err(&failed)?;
     report_progress();
-    in_time.then_some(()).ok_or_else(CoordinatorError::store_timeout)
+    if in_time { Ok(()) } else { Err(CoordinatorError::store_timeout()) }
 }

@@ -27,7 +27,8 @@ impl DataOperations {
         let index = self.catalog.index.recent().await.map_err(&failed)?;
         for entry in index.entries.iter().filter(|entry| entry.key.is_some()) {
             // Resolve only the entries that can be on this page.
-            let last = groups.keys().next_back().filter(|_| groups.len() > limit).map(String::as_str);
+            let is_page_full = groups.len() > limit;
+            let last = if is_page_full { groups.keys().next_back().map(String::as_str) } else { None };
             let is_wanted = |prefix: &str| last.is_none_or(|last| prefix <= last) && include(prefix);
             if entry.candidates.iter().any(|group| is_wanted(group.stream_prefix()))
                 && let Some(group) = owner(&self.catalog, entry.candidates.clone()).await.map_err(&failed)?
@@ -36,7 +37,8 @@ impl DataOperations {
                 groups.entry(group.stream_prefix().to_owned()).or_default().push(group);
             }
         }
-        let next = groups.keys().take(limit).next_back().filter(|_| groups.len() > limit).cloned();
+        let has_more = groups.len() > limit;
+        let next = if has_more { groups.keys().take(limit).next_back().cloned() } else { None };
         let summaries = groups.into_iter().take(limit).map(|(prefix, groups)| {
             let settings = settings.remove(&prefix).unwrap_or_default();
             summarize(&self.storage, prefix, groups, settings)
@@ -48,16 +50,18 @@ impl DataOperations {
 
 /// Returns the group of an index entry. Reads it only if it is ambiguous and has no actor here.
 async fn owner(catalog: &Catalog, candidates: Vec<GroupKey>) -> Result<Option<GroupKey>, StoreError> {
-    let is_only = candidates.len() == 1;
-    let mut known = candidates.iter().filter(|group| is_only || catalog.registry.is_known_to_exist(group));
-    if let (Some(group), None) = (known.next(), known.next()) {
-        return Ok(Some(group.clone()));
+    if let [only] = candidates.as_slice() {
+        return Ok(Some(only.clone()));
     }
-    Ok(if let IndexEntry::Group { group, .. } = resolve(&catalog.storage, candidates).await? {
-        Some(group)
-    } else {
-        None
-    })
+    let known: Vec<&GroupKey> =
+        candidates.iter().filter(|group| catalog.registry.is_known_to_exist(group)).collect();
+    if let [only] = known[..] {
+        return Ok(Some(only.clone()));
+    }
+    match resolve(&catalog.storage, candidates).await? {
+        IndexEntry::Group { group, .. } => Ok(Some(group)),
+        _ => Ok(None),
+    }
 }
 
 async fn summarize(
@@ -67,10 +71,12 @@ async fn summarize(
     settings: StreamSettings,
 ) -> Result<StreamSummary, StoreError> {
     groups.sort();
-    let (mut shard_count, mut ordered) = (None, None);
+    let mut shard_count = None;
+    let mut ordered = None;
     for group in &groups {
         if let IndexEntry::Group { loaded, .. } = resolve(storage, vec![group.clone()]).await? {
-            (shard_count, ordered) = (Some(loaded.group.shard_count), Some(loaded.group.ordering.is_some()));
+            shard_count = Some(loaded.group.shard_count);
+            ordered = Some(loaded.group.ordering.is_some());
             break;
         }
     }

@@ -25,28 +25,29 @@ pub(crate) async fn run<T, F: Future<Output = Result<T>>>(
     in_doubt: InDoubt,
     work: impl FnOnce(MutexToken) -> F,
 ) -> Result<T> {
-    data.locks
-        .locked(prefix, |token| async move {
-            let mut settings = load(&data.storage, prefix).await?;
-            if settings.deletion.is_some() {
-                return Err(CoordinatorError::deleting(prefix));
-            }
-            settings.pending.retain(|other| other.work != operation.work);
-            settings.pending.push(operation.clone());
-            stream_lock::renew(&data.storage, prefix, &token).await?;
-            let stored = data.storage.store.set_stream_settings(prefix, Some(&settings)).await;
-            stored.map_err(|error| in_doubt.clone().unless_rejected(&error))?;
-            let result = work(token.clone()).await;
-            let ended = end(&data.storage, prefix, &token, operation, result).await;
-            ended.map_err(|error| error.with_in_doubt(in_doubt))?
-        })
-        .await
+    let store_and_run = |token: MutexToken| async move {
+        let mut settings = load(&data.storage, prefix).await?;
+        if settings.deletion.is_some() {
+            return Err(CoordinatorError::deleting(prefix));
+        }
+        settings.pending.retain(|other| other.work != operation.work);
+        settings.pending.push(operation.clone());
+        stream_lock::renew(&data.storage, prefix, &token).await?;
+        let stored = data.storage.store.set_stream_settings(prefix, Some(&settings)).await;
+        stored.map_err(|error| in_doubt.clone().unless_rejected(&error))?;
+        let result = work(token.clone()).await;
+        let ended = end(&data.storage, prefix, &token, operation, result).await;
+        ended.map_err(|error| error.with_in_doubt(in_doubt))?
+    };
+    data.locks.locked(prefix, store_and_run).await
 }
 
 /// Finishes the stream's interrupted operations, oldest first.
 pub(super) async fn resume(data: &Arc<DataOperations>, prefix: &str, token: MutexToken) -> Result<()> {
     for stored in load(&data.storage, prefix).await?.pending {
-        let (operation, requested_by, reason) = (stored.work.name(), &stored.requested_by, &stored.reason);
+        let operation = stored.work.name();
+        let requested_by = &stored.requested_by;
+        let reason = &stored.reason;
         tracing::info!(prefix, operation, requested_by, reason, "resuming interrupted operation");
         let result = match &stored.work {
             PendingWork::Repair => repair::apply(&data.catalog, prefix, token.clone()).await.map(drop),
@@ -74,14 +75,15 @@ async fn end<T>(
     operation: &PendingOperation,
     result: Result<T>,
 ) -> Result<Result<T>> {
-    let result = match result {
-        Err(error) if error.is_retryable() || error.code == ErrorCode::CoordinatorTerminating => {
-            return Err(error);
-        }
-        result => result,
-    };
+    if let Err(error) = &result
+        && (error.is_retryable() || error.code == ErrorCode::CoordinatorTerminating)
+    {
+        // The operation stays stored, so that the worker finishes it.
+        return Err(error.clone());
+    }
     let mut settings = load(storage, prefix).await?;
     settings.pending.retain(|other| other != operation);
+    // Settings that were stored only for pending operations go with the last one.
     let is_needed = !settings.only_pending || !settings.pending.is_empty();
     stream_lock::renew(storage, prefix, token).await?;
     let stored = storage.store.set_stream_settings(prefix, is_needed.then_some(&settings)).await;

@@ -74,9 +74,9 @@ pub(super) async fn apply(catalog: &Catalog, prefix: &str, token: MutexToken) ->
     for (repaired, GroupRepair { consumer_group, shards, .. }) in plan.groups.iter().enumerate() {
         let key = GroupKey::new(prefix, consumer_group).map_err(CoordinatorError::from_validation)?;
         let renewed = stream_lock::renew(&catalog.storage, prefix, &token).await;
-        renewed.map_err(|error| {
-            error.with_in_doubt((repaired > 0).then(|| InDoubt::Repair(prefix.to_owned())))
-        })?;
+        // Once a group has been repaired, a failure no longer means that nothing has changed.
+        let in_doubt = (repaired > 0).then(|| InDoubt::Repair(prefix.to_owned()));
+        renewed.map_err(|error| error.with_in_doubt(in_doubt))?;
         let created = create_streams(&catalog.storage, &key, shards, layout).await;
         created.map_err(|error| error.with_in_doubt(InDoubt::Repair(prefix.to_owned())))?;
         report_progress();
@@ -119,7 +119,9 @@ async fn plan(catalog: &Catalog, prefix: &str) -> Result<RepairResponse> {
             }
             repair.shards.insert(*shard);
         }
-        plan.groups.extend((!repair.shards.is_empty()).then_some(repair));
+        if !repair.shards.is_empty() {
+            plan.groups.push(repair);
+        }
     }
     Ok(plan)
 }

@@ -31,6 +31,9 @@ const MAX_BATCHES: usize = 200;
 /// Lets a waiting admin operation take the stream mutex.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 
+/// The reason that is reported for a group whose seek holds back retention.
+const SEEKING: &str = "SEEKING";
+
 impl DataOperations {
     /// Returns a stream's retention setting and the groups that hold it back.
     ///
@@ -89,7 +92,10 @@ async fn preview_and_store(
 
 async fn load_changeable(catalog: &Catalog, prefix: &str) -> Result<Stream> {
     let stream = Stream::load_existing(catalog, prefix).await?;
-    stream.settings.deletion.is_none().then_some(stream).ok_or_else(|| CoordinatorError::deleting(prefix))
+    if stream.settings.deletion.is_some() {
+        return Err(CoordinatorError::deleting(prefix));
+    }
+    Ok(stream)
 }
 
 /// Stores the window and returns the previous one.
@@ -101,7 +107,11 @@ async fn store(
 ) -> Result<Option<u64>> {
     let stream = load_changeable(catalog, prefix).await?;
     let previous = stream.settings.retention_window_ms;
-    let groups = stream.groups.into_keys().filter(|_| retention_window_ms.is_some()).collect();
+    // Only a retention pass needs the names of the groups.
+    let groups = match retention_window_ms {
+        Some(_) => stream.groups.into_keys().collect(),
+        None => Default::default(),
+    };
     // "Off" is stored too, so that `rsc restore` can tell it from a lost setting.
     let settings = StreamSettings { retention_window_ms, groups, only_pending: false, ..stream.settings };
     stream_lock::renew(&catalog.storage, prefix, &token).await?;
@@ -125,8 +135,10 @@ async fn preview(
         response.trimmable += trim.count;
         response.trimmable_is_at_least |= trim.more;
         let Some((consumer_group, reason, oldest_id)) = trim.holder else { continue };
-        let group = stream.groups.get(&consumer_group).filter(|_| reason == "SEEKING");
-        let seek_to = group.and_then(|group| Some(group.as_ref().ok()?.unmoved_seek()?.to));
+        let seek_to = match stream.groups.get(&consumer_group) {
+            Some(Ok(group)) if reason == SEEKING => group.unmoved_seek().map(|seek| seek.to),
+            _ => None,
+        };
         let holder = holders.entry((consumer_group.clone(), reason.clone()));
         let holder = holder.or_insert(RetentionHolder {
             consumer_group,
@@ -147,14 +159,13 @@ async fn preview(
 ///
 /// `index` holds the stream's entries in the group index at the start of the pass.
 pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<GroupKey>]) -> Result<()> {
-    let mut calls = Calls::default();
+    let mut progress = TrimPass::default();
     for _ in 0..MAX_BATCHES {
         let Some(_guard) = data.runtime.shutdown.try_guard() else { break };
-        if data
-            .locks
-            .locked(prefix, |token| trim_batch(&data.catalog, prefix, index, token, &mut calls))
-            .await?
-        {
+        let batch =
+            data.locks.locked(prefix, |token| trim_batch(&data.catalog, prefix, index, token, &mut progress));
+        let is_finished = batch.await?;
+        if is_finished {
             break;
         }
         tokio::time::sleep(BATCH_PAUSE).await;
@@ -162,8 +173,32 @@ pub(super) async fn trim(data: &DataOperations, prefix: &str, index: &[Vec<Group
     Ok(())
 }
 
-/// The script calls of one pass by shard, or `None` for a shard that needs no more.
-type Calls = BTreeMap<u32, Option<usize>>;
+/// How far one pass has trimmed each shard.
+#[derive(Default)]
+struct TrimPass {
+    /// The number of script calls so far, for the shards that have more to trim.
+    calls: BTreeMap<u32, usize>,
+    finished: ShardSet,
+}
+
+impl TrimPass {
+    /// Returns those of `shards` that need another call.
+    ///
+    /// Shards with the fewest calls go first, so that one long shard cannot starve the others.
+    fn unfinished(&self, shards: &ShardSet) -> Vec<u32> {
+        let mut unfinished: Vec<u32> = shards.minus(&self.finished).iter().collect();
+        unfinished.sort_by_key(|shard| self.calls.get(shard).copied().unwrap_or(0));
+        unfinished
+    }
+
+    fn record(&mut self, shard: u32, trim: &Trim) {
+        if trim.more {
+            *self.calls.entry(shard).or_default() += 1;
+        } else {
+            self.finished.insert(shard);
+        }
+    }
+}
 
 /// Trims the unfinished shards that have had the fewest calls. Returns whether all are finished.
 async fn trim_batch(
@@ -171,22 +206,19 @@ async fn trim_batch(
     prefix: &str,
     index: &[Vec<GroupKey>],
     token: MutexToken,
-    calls: &mut Calls,
+    progress: &mut TrimPass,
 ) -> Result<bool> {
     let stream = Stream::reload(catalog, prefix, index).await?;
     let Some(window_ms) = stream.settings.retention_window_ms else { return Ok(true) };
-    let made = |shard| Some((calls.get(&shard).copied().unwrap_or(Some(0))?, shard));
-    let mut unfinished: Vec<(usize, u32)> = trimmed_shards(&stream).iter().filter_map(made).collect();
-    unfinished.sort_unstable();
-    let batch: ShardSet = unfinished.iter().take(SHARDS_PER_BATCH).map(|(_, shard)| *shard).collect();
+    let unfinished = progress.unfinished(&trimmed_shards(&stream));
+    let batch: ShardSet = unfinished.iter().copied().take(SHARDS_PER_BATCH).collect();
     let deadlines = stream_lock::shard_deadlines(&catalog.storage, prefix, &token, &batch).await?;
     let shards = deadlines.into_iter().map(|(shard, deadline)| (shard, Some(deadline))).collect();
     let mut is_finished = unfinished.len() <= SHARDS_PER_BATCH;
     for (shard, trim) in trim_shards(&catalog.storage, prefix, &stream, window_ms, shards).await? {
         metrics::trimmed(trim.count);
         is_finished &= !trim.more;
-        let made = calls.entry(shard).or_insert(Some(0));
-        *made = made.filter(|_| trim.more).map(|made| made + 1);
+        progress.record(shard, &trim);
     }
     Ok(is_finished)
 }
@@ -197,8 +229,12 @@ fn trimmed_shards(stream: &Stream) -> ShardSet {
     if stream.readable_groups().next().is_some() {
         return shards;
     }
-    // A later group continues from the other shards, and an unreadable one may be using any shard.
-    shards.iter().filter(|shard| stream.groups.is_empty() && stream.keys.retired(*shard).is_some()).collect()
+    if !stream.groups.is_empty() {
+        // A group whose metadata is unreadable may be using any shard.
+        return ShardSet::new();
+    }
+    // A group that is created later continues from the shards that were not removed.
+    shards.iter().filter(|shard| stream.keys.retired(*shard).is_some()).collect()
 }
 
 /// Runs the trim script once per shard. A shard without a deadline is only counted.
@@ -229,10 +265,10 @@ async fn trim_shard(
     // A seek may be about to move a cursor back to messages that it has promised to replay.
     let seeking = |group: &Group| {
         let cursor = *group.unmoved_seek()?.cursors.get(&shard)?;
-        Some((group.key.consumer_group().to_owned(), "SEEKING".to_owned(), cursor))
+        Some((group.key.consumer_group().to_owned(), SEEKING.to_owned(), cursor))
     };
-    if let holder @ Some(_) = stream.readable_groups().find_map(seeking) {
-        return Ok(Trim { holder, ..Trim::default() });
+    if let Some(holder) = stream.readable_groups().find_map(seeking) {
+        return Ok(Trim { holder: Some(holder), ..Trim::default() });
     }
     // The length of a shard that no group reads.
     let mut unused_length = None;
@@ -242,10 +278,7 @@ async fn trim_shard(
             _ => return Ok(Trim::default()),
         }
     }
-    // A group never reads a shard that was retired before it was created.
-    let may_read = |group: &Group| group.read_set().contains(shard) || group.active_resharding_id.is_some();
-    let required = stream.groups.iter().filter(|(_, group)| group.as_ref().map_or(true, may_read));
-    let required: Vec<String> = required.map(|(name, _)| name.clone()).collect();
+    let required = possible_readers(stream, shard);
     let retired = stream.keys.retired(shard);
     let drained_at = retired.map(|retired| retired.managed_until);
     let trim =
@@ -260,4 +293,20 @@ async fn trim_shard(
         deleted.map_err(failed("delete a removed shard", prefix))?;
     }
     Ok(trim)
+}
+
+/// Returns the names of the groups that must have acknowledged a message before it is trimmed.
+fn possible_readers(stream: &Stream, shard: u32) -> Vec<String> {
+    let mut names = Vec::new();
+    for (name, metadata) in &stream.groups {
+        let may_read = match metadata {
+            // A group never reads a shard that was removed before it was created.
+            Ok(group) => group.read_set().contains(shard) || group.active_resharding_id.is_some(),
+            Err(_unreadable) => true,
+        };
+        if may_read {
+            names.push(name.clone());
+        }
+    }
+    names
 }

@@ -64,16 +64,21 @@ impl Stream {
         let failed = failed("read a stream", prefix);
         let mut groups: BTreeMap<String, Result<Group>> = BTreeMap::new();
         for candidates in keys {
+            // If a name contains a colon, only readable metadata shows which stream owns the key.
             let unambiguous =
                 candidates.first().filter(|key| key.hash_tag().matches(':').count() == 1).cloned();
             let entry = index::resolve(storage, candidates).await.map_err(&failed)?;
             report_progress();
-            match (entry.into_group_of(prefix), unambiguous) {
-                (Ok(None), _) => None,
-                (Ok(Some(group)), _) => groups.insert(group.key.consumer_group().to_owned(), Ok(group)),
-                (Err(error), Some(key)) => groups.insert(key.consumer_group().to_owned(), Err(error)),
-                (Err(error), None) => return Err(error),
-            };
+            match entry.into_group_of(prefix) {
+                Ok(None) => {}
+                Ok(Some(group)) => {
+                    groups.insert(group.key.consumer_group().to_owned(), Ok(group));
+                }
+                Err(error) => {
+                    let Some(key) = unambiguous else { return Err(error) };
+                    groups.insert(key.consumer_group().to_owned(), Err(error));
+                }
+            }
         }
         let readable: Vec<&Group> = groups.values().flatten().collect();
         let mut keys = ManagedKeys::load(storage, prefix, &readable).await.map_err(&failed)?;
@@ -84,7 +89,10 @@ impl Stream {
     /// Like [`Self::load`], but fails with `STREAM_NOT_FOUND` for an unknown stream.
     pub(super) async fn load_existing(catalog: &Catalog, prefix: &str) -> Result<Self> {
         let stream = Self::load(catalog, prefix).await?;
-        stream.exists().then_some(stream).ok_or_else(|| CoordinatorError::no_stream(prefix))
+        if !stream.exists() {
+            return Err(CoordinatorError::no_stream(prefix));
+        }
+        Ok(stream)
     }
 
     /// Returns whether the stream has a group or a setting. Its keys may remain without either.

@@ -30,6 +30,22 @@ pub enum ControlRequest {
     CancelSeek(CancelSeekRequest),
 }
 
+impl ControlRequest {
+    /// Validates the audit fields, which every variant has, and returns `dryRun`.
+    fn check_common_fields(&self) -> Result<bool> {
+        match self {
+            Self::Settings(SettingsRequest { requested_by, reason, dry_run, .. })
+            | Self::Pause(PauseRequest { requested_by, reason, dry_run, .. })
+            | Self::Resume(ResumeRequest { requested_by, reason, dry_run, .. })
+            | Self::Seek(SeekRequest { requested_by, reason, dry_run, .. })
+            | Self::CancelSeek(CancelSeekRequest { requested_by, reason, dry_run }) => {
+                check_request(requested_by, reason.as_deref())?;
+                Ok(*dry_run)
+            }
+        }
+    }
+}
+
 macro_rules! from_body {
     ($($variant:ident($body:ty)),+) => {
         $(impl From<$body> for ControlRequest {
@@ -51,21 +67,15 @@ pub(crate) struct ControlPlan {
 }
 
 pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlRequest) -> Result<ControlPlan> {
-    use ControlRequest as R;
-    let (R::Settings(SettingsRequest { requested_by, reason, dry_run, .. })
-    | R::Pause(PauseRequest { requested_by, reason, dry_run, .. })
-    | R::Resume(ResumeRequest { requested_by, reason, dry_run, .. })
-    | R::Seek(SeekRequest { requested_by, reason, dry_run, .. })
-    | R::CancelSeek(CancelSeekRequest { requested_by, reason, dry_run })) = &request;
-    check_request(requested_by, reason.as_deref())?;
-    let (dry_run, settings) = (*dry_run, &admin.storage.settings);
+    let dry_run = request.check_common_fields()?;
+    let settings = &admin.storage.settings;
     let (group, now) = match admin.catalog.presence(key).await? {
-        Presence::Healthy(group, now, _) => (*group, now),
+        Presence::Healthy { group, now, .. } => (*group, now),
         Presence::Unhealthy(error) => return Err(error),
         Presence::Absent(_) => return Err(CoordinatorError::not_found(key)),
     };
     let mut seekable = group.read_set().to_set();
-    if matches!(request, R::Seek(_)) && group.ordering.is_some() {
+    if matches!(request, ControlRequest::Seek(_)) && group.ordering.is_some() {
         seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
     }
     let mut change = to_change(settings, &group.key, seekable, request, now)?;
@@ -107,7 +117,8 @@ fn to_change(
         ControlRequest::Pause(PauseRequest { shards, duration_ms, requested_by, reason, .. }) => {
             check_range("durationMs", duration_ms, 1..=MAX_PAUSE_MS)?;
             let until = duration_ms.map(|ms| now.plus(ms.cast_signed()));
-            let (shards, resumed) = (selection(shards)?, ShardSet::new());
+            let shards = selection(shards)?;
+            let resumed = ShardSet::new();
             ControlChange::Pause(Pause { shards, resumed, since: now, until, requested_by, reason })
         }
         ControlRequest::Resume(request) => ControlChange::Resume(selection(request.shards)?),

@@ -17,7 +17,7 @@ use rsc_actors::storage::{Storage, seek};
 use rsc_core::resharding::next_epoch;
 use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
-use rsc_protocol::controls::{Controls, Position};
+use rsc_protocol::controls::{Controls, Position, Seek};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::names::check_stream_prefix;
@@ -133,23 +133,22 @@ impl CreatePlan {
 /// Executes `plan` in a task that continues if the caller disconnects.
 pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Vec<Group>> {
     let task_admin = Arc::clone(admin);
-    admin
-        .tasks
-        .run_detached(InDoubt::creation(&plan.groups), async move {
-            let result = lock_and_create(&task_admin, &plan).await;
-            let CreatePlan { prefix, requested_by, reason, .. } = &plan;
-            metrics::admin_operation("create", &result);
-            match &result {
-                Ok(groups) => {
-                    let names: Vec<String> = groups.iter().map(|group| group.key.to_string()).collect();
-                    let shards = groups.first().map_or(0, |group| group.shard_count);
-                    tracing::info!(groups = ?names, shards, requested_by, reason, "created");
-                }
-                Err(error) => error.log_admin_failure("create", prefix, requested_by),
+    let in_doubt = InDoubt::creation(&plan.groups);
+    let operation = async move {
+        let result = lock_and_create(&task_admin, &plan).await;
+        let CreatePlan { prefix, requested_by, reason, .. } = &plan;
+        metrics::admin_operation("create", &result);
+        match &result {
+            Ok(groups) => {
+                let names: Vec<String> = groups.iter().map(|group| group.key.to_string()).collect();
+                let shards = groups.first().map_or(0, |group| group.shard_count);
+                tracing::info!(groups = ?names, shards, requested_by, reason, "created");
             }
-            result
-        })
-        .await
+            Err(error) => error.log_admin_failure("create", prefix, requested_by),
+        }
+        result
+    };
+    admin.tasks.run_detached(in_doubt, operation).await
 }
 
 pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<String>) -> CreateStreamResponse {
@@ -196,17 +195,8 @@ async fn create_locked(
     let shard_count = others.first().map(|group| group.shard_count).or(plan.shard_count);
     let shard_count = shard_count.unwrap_or(admin.storage.settings.default_shard_count);
     let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
-    let mut controls = plan.timing.clone();
-    if let (Some(position), Some(group)) = (plan.start_position, plan.groups.first()) {
-        let replaying = ordering.iter().flat_map(|ordering| ordering.replaying.iter());
-        let shards: ShardSet = (0..shard_count).chain(replaying).collect();
-        let start = controls.seek.insert(seek_plan::unresolved(position, &shards));
-        let streams = seek_plan::resolve(&admin.storage, group, start).await?;
-        for group in &plan.groups {
-            check_no_read_position(&admin.storage, group, &streams).await?;
-            report_progress();
-        }
-    }
+    let seek = initial_seek(&admin.storage, plan, shard_count, ordering.as_ref()).await?;
+    let controls = Controls { seek, ..plan.timing.clone() };
     if settings.retention_window_ms.is_some() {
         // A running retention pass has already read the index, and finds the new groups here.
         let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
@@ -239,6 +229,15 @@ async fn create_locked(
     if let Err(error) = provisioned {
         return Err(reserve::roll_back(admin, reservations, error).await);
     }
+    activate_all(admin, plan, reservations).await
+}
+
+/// Admits members to the reserved groups, whose streams exist.
+async fn activate_all(
+    admin: &GroupAdmin,
+    plan: &CreatePlan,
+    reservations: Vec<Reservation>,
+) -> Result<Vec<Group>> {
     let mut created = Vec::with_capacity(reservations.len());
     let mut failed = None;
     for reservation in reservations {
@@ -259,6 +258,29 @@ async fn create_locked(
     }
 }
 
+/// Returns the seek that moves the new groups to the requested start position, if there is one.
+async fn initial_seek(
+    storage: &Storage,
+    plan: &CreatePlan,
+    shard_count: u32,
+    ordering: Option<&KeyOrder>,
+) -> Result<Option<Seek>> {
+    let (Some(position), Some(first_group)) = (plan.start_position, plan.groups.first()) else {
+        return Ok(None);
+    };
+    let mut shards = ShardSet::from(0..shard_count);
+    if let Some(ordering) = ordering {
+        shards.extend(ordering.replaying.iter());
+    }
+    let mut seek = seek_plan::unresolved(position, &shards);
+    let streams = seek_plan::resolve(storage, first_group, &mut seek).await?;
+    for group in &plan.groups {
+        check_no_read_position(storage, group, &streams).await?;
+        report_progress();
+    }
+    Ok(Some(seek))
+}
+
 /// Returns the state of a new group whose stream is ordered (protocol: "Ordered streams").
 async fn initial_ordering(
     storage: &Storage,
@@ -267,7 +289,10 @@ async fn initial_ordering(
     shard_count: u32,
 ) -> Result<Option<KeyOrder>> {
     let prefix = &plan.prefix;
-    let existing = others.iter().filter_map(|group| group.ordering.as_ref()).max_by_key(|it| it.layout.epoch);
+    let existing = others
+        .iter()
+        .filter_map(|group| group.ordering.as_ref())
+        .max_by_key(|ordering| ordering.layout.epoch);
     let is_ordered = if others.is_empty() { plan.ordered.unwrap_or(true) } else { existing.is_some() };
     if plan.ordered.is_some_and(|ordered| ordered != is_ordered) {
         let (mode, requested) = if is_ordered { ("ordered", "unordered") } else { ("unordered", "ordered") };
@@ -288,7 +313,7 @@ async fn initial_ordering(
                 _ => CoordinatorError::store_logged(&cause, "read a fence", prefix),
             })?;
             let epoch = next_epoch(&[], &fences, storage.redis_time(prefix).await?);
-            // Fences that outlived the stream's groups still order its messages.
+            // Shard fences that outlived the stream's groups still order its messages.
             let has_history = fences.values().any(|fence| fence.layout.is_some());
             let layout = ShardLayout { epoch, shard_count, previous_shard_count: shard_count };
             (layout, if has_history { 0 } else { epoch })
@@ -308,7 +333,8 @@ async fn check_no_read_position(storage: &Storage, group: &GroupKey, streams: &s
         storage.store.read(group).await.map_err(failed)?,
         ReadResult::Missing { tombstone: Some(tombstone), .. } if tombstone.belongs_to(group)
     );
-    let (prefix, name) = (group.stream_prefix(), group.consumer_group());
+    let prefix = group.stream_prefix();
+    let name = group.consumer_group();
     for (shard, stream) in streams {
         let existing = stream.groups.iter().find(|view| view.consumer_group == name);
         if existing.is_some_and(|view| view.cursor > EntryId::MIN || (was_deleted && stream.length > 0)) {
@@ -335,8 +361,8 @@ async fn move_to_start_position(admin: &GroupAdmin, group: &Group) {
 
 async fn provision_all(storage: &Storage, reservations: &[Reservation]) -> Result<()> {
     for (position, Reservation { group, .. }) in reservations.iter().enumerate() {
-        // The groups share their shards, so the first one raises all fences.
-        let layout = group.layout().filter(|_| position == 0);
+        // The groups share their shards, so the first one raises all shard fences.
+        let layout = if position == 0 { group.layout() } else { None };
         provision(storage, &group.key, &group.read_set().to_set(), layout).await?;
         report_progress();
     }

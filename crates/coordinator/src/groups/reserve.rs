@@ -99,7 +99,8 @@ async fn try_reserve(
                 let Some(token) = renew_held_token(&admin.storage, group, &unconfirmed.tokens).await else {
                     return Err(CoordinatorError::busy(group));
                 };
-                let (group, version) = (loaded.group, loaded.store_version);
+                let group = loaded.group;
+                let version = loaded.store_version;
                 return add_to_index(
                     admin,
                     Reservation { group, token, version, now, tombstone: tombstone_read },
@@ -110,10 +111,10 @@ async fn try_reserve(
         tombstone_read.clone_from(&tombstone);
         let timing = &admin.storage.settings.timing;
         // A group lost with all Redis data has no tombstone, but its members may still be reading.
-        let lost_group =
-            admin.storage.trackers.orphaned_leases.remaining(group).filter(|_| tombstone.is_none()).map(
-                |remaining| Tombstone { reading_until: now.plus(millis(remaining)), ..Tombstone::default() },
-            );
+        let lost_group = admin.storage.trackers.orphaned_leases.remaining(group).map(|remaining| Tombstone {
+            reading_until: now.plus(millis(remaining)),
+            ..Tombstone::default()
+        });
         let former = tombstone.as_ref().or(lost_group.as_ref());
         let creation = lifecycle::create_in_stream(
             group,
@@ -322,7 +323,7 @@ async fn try_activate(admin: &GroupAdmin, reservation: Reservation) -> Result<Gr
     }
 }
 
-/// Releases the mutex, which also fences any commit still in flight.
+/// Releases the mutex, which also invalidates any commit still in flight.
 async fn unlock_group(locks: &StreamLocks, group: &GroupKey, token: MutexToken) {
     locks.release(HeldMutex::Group(group.clone(), token)).await;
 }

@@ -15,7 +15,8 @@ use crate::stream::layouts;
 
 /// Returns the removed shards of an ordered stream that still exist and have the group.
 pub(crate) async fn kept_shards(storage: &Storage, group: &Group) -> Result<ShardSet> {
-    let (prefix, groups) = (group.key.stream_prefix(), std::slice::from_ref(group));
+    let prefix = group.key.stream_prefix();
+    let groups = std::slice::from_ref(group);
     let kept = layouts::kept_shards(storage, prefix, groups, group.shard_count).await?;
     let streams = seek::read_streams(storage, &group.key, &kept).await?;
     Ok(kept.iter().filter(|shard| seek::cursor_of(&group.key, *shard, &streams).is_ok()).collect())
@@ -69,18 +70,26 @@ pub(crate) async fn impact(
     if storage.store.kind() == "memory" {
         return Ok(SeekImpact::default());
     }
-    let (mut impact, deadline) = (SeekImpact::default(), Instant::now() + COUNT_BUDGET);
+    let mut impact = SeekImpact::default();
+    let deadline = Instant::now() + COUNT_BUDGET;
     for (&shard, &new) in &seek.cursors {
         let old = seek::cursor_of(group, shard, streams)?;
         let Some(stream) = streams.get(&shard) else { continue };
         let has_pending = stream.groups.iter().any(|view| view.pending > 0);
         let between = CountRange { after: old.min(new), until: old.max(new), pending: false };
         let pending = CountRange { after: EntryId::MIN, until: new, pending: true };
-        for range in [between].into_iter().chain(has_pending.then_some(pending)) {
+        let (entries, is_complete) = seek::count(storage, group, shard, stream, between, deadline).await?;
+        if new < old {
+            impact.replayed += entries;
+        } else {
+            impact.skipped += entries;
+        }
+        impact.is_at_least |= !is_complete;
+        if has_pending {
+            // The seek drops the pending messages before the new cursor.
             let (entries, is_complete) =
-                seek::count(storage, group, (shard, stream), range, deadline).await?;
-            let is_replayed = new < old && !range.pending;
-            *(if is_replayed { &mut impact.replayed } else { &mut impact.skipped }) += entries;
+                seek::count(storage, group, shard, stream, pending, deadline).await?;
+            impact.skipped += entries;
             impact.is_at_least |= !is_complete;
         }
     }

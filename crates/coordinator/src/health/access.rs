@@ -57,13 +57,10 @@ impl AccessChecker {
         groups: &BTreeSet<GroupKey>,
         force_refresh: bool,
     ) -> Option<AccessProblem> {
-        let trackers = &self.storage.trackers;
+        let denials = &self.storage.trackers.provision_denials;
         let mut last_check = self.last_check.lock().await;
-        if !force_refresh
-            && last_check
-                .at
-                .is_some_and(|at| at.elapsed() < CACHE_TTL && !trackers.provision_denials.has_any_since(at))
-        {
+        let is_fresh = last_check.at.is_some_and(|at| at.elapsed() < CACHE_TTL && !denials.has_any_since(at));
+        if is_fresh && !force_refresh {
             return last_check.problem.clone();
         }
         let started = Instant::now();
@@ -72,74 +69,85 @@ impl AccessChecker {
         if let Some(problem) = &mut last_check.problem {
             problem.is_current = false;
         }
+        let denied_groups = denials.recent();
+        last_check.denied_streams.extend(denied_groups.iter().map(|group| group.stream_prefix().to_owned()));
         // Add locally known groups: the caller may have lacked permission to read the index.
-        let provision_denials = trackers.provision_denials.recent();
-        let groups: BTreeSet<GroupKey> = groups
-            .iter()
-            .cloned()
-            .chain(self.registry.groups())
-            .chain(provision_denials.iter().cloned())
-            .collect();
-        last_check
-            .denied_streams
-            .extend(provision_denials.iter().map(|group| group.stream_prefix().to_owned()));
+        let mut groups = groups.clone();
+        groups.extend(self.registry.groups());
+        groups.extend(denied_groups.iter().cloned());
         let streams = groups.iter().map(|group| group.stream_prefix().to_owned()).collect();
         let batch = last_check.next_batch(&streams);
-        let sample: Vec<GroupKey> = batch
-            .iter()
-            .flat_map(|stream| {
-                let of_stream = groups.iter().filter(move |group| group.stream_prefix() == stream);
-                of_stream.take(MAX_GROUPS_PER_STREAM).cloned()
-            })
-            .collect();
-        // A stream whose creation was denied has no metadata yet, and is ordered by default.
-        let is_ordered = |group: &&GroupKey| {
-            self.registry.stats(group).map_or(provision_denials.contains(group), |stats| stats.is_ordered)
+
+        if let Some(result) = self.probe(&batch, &groups, &denied_groups).await {
+            let is_denied = |stream: &str| {
+                result
+                    .missing_permissions
+                    .iter()
+                    .any(|missing| missing.stream_prefix.as_deref() == Some(stream))
+            };
+            denials.clear(|group| batch.contains(group.stream_prefix()) && !is_denied(group.stream_prefix()));
+            last_check.denied_streams = batch.into_iter().filter(|stream| is_denied(stream)).collect();
+            self.update_write_errors(&result, started);
+            last_check.problem = AccessProblem::of(&result);
+        }
+        last_check.at = Some(Instant::now());
+        last_check.problem.clone()
+    }
+
+    /// Checks a few of the `groups` of each stream in `batch`. Returns `None` if Redis gives no result.
+    async fn probe(
+        &self,
+        batch: &BTreeSet<String>,
+        groups: &BTreeSet<GroupKey>,
+        denied_groups: &[GroupKey],
+    ) -> Option<AccessCheck> {
+        let mut sample = Vec::new();
+        for stream in batch {
+            let of_stream = groups.iter().filter(|group| group.stream_prefix() == stream);
+            sample.extend(of_stream.take(MAX_GROUPS_PER_STREAM).cloned());
+        }
+        let is_ordered = |group: &&GroupKey| match self.registry.stats(group) {
+            Some(stats) => stats.is_ordered,
+            // A stream whose creation was denied has no metadata yet, and is ordered by default.
+            None => denied_groups.contains(group),
         };
         let ordered = sample.iter().filter(is_ordered).map(GroupKey::stream_prefix).collect();
         let check =
             self.storage.store.check_access(&sample, &ordered, self.storage.settings.provisioning_enabled);
         match tokio::time::timeout(CHECK_TIMEOUT, check).await {
-            Ok(Ok(AccessCheck {
-                missing_permissions: missing,
-                write_error,
-                all_masters_affected,
-                out_of_memory,
-            })) => {
-                let write_error = write_error.map(|error| error.to_string());
-                let is_denied = |stream: &String| {
-                    missing.iter().any(|missing| missing.stream_prefix.as_ref() == Some(stream))
-                };
-                trackers.provision_denials.clear(|group| {
-                    let stream = group.stream_prefix().to_owned();
-                    batch.contains(&stream) && !is_denied(&stream)
-                });
-                last_check.denied_streams = batch.into_iter().filter(is_denied).collect();
-                // If only some masters reject writes, the affected groups report their own errors.
-                trackers.write_errors.set_global(write_error.as_ref().filter(|_| all_masters_affected));
-                if missing.is_empty() && write_error.is_none() {
-                    trackers.write_errors.clear_before(started);
-                }
-                let others = match missing.len() {
-                    0 | 1 => String::new(),
-                    count => format!("; and {} more like this", count - 1),
-                };
-                let message = missing.first().map(|first| format!("{first}{others}")).or(write_error);
-                let is_out_of_memory = message.is_none();
-                let full = out_of_memory.map(|error| {
-                    format!("redis is full and rejects new messages, groups and shards: {error}")
-                });
-                last_check.problem = message.or(full).map(|message| AccessProblem {
-                    message,
-                    is_current: true,
-                    is_out_of_memory,
-                });
-            }
+            Ok(Ok(result)) => return Some(result),
             Ok(Err(error)) => tracing::debug!(%error, "Redis access check failed"),
             Err(_) => tracing::debug!("Redis access check timed out"),
         }
-        last_check.at = Some(Instant::now());
-        last_check.problem.clone()
+        None
+    }
+
+    /// Confirms or clears the tracked write errors with the `result` of a check from `started`.
+    fn update_write_errors(&self, result: &AccessCheck, started: Instant) {
+        let write_errors = &self.storage.trackers.write_errors;
+        let write_error = result.write_error.as_ref().map(ToString::to_string);
+        // If only some masters reject writes, the affected groups report their own errors.
+        write_errors.set_global(if result.all_masters_affected { write_error.as_ref() } else { None });
+        if result.missing_permissions.is_empty() && write_error.is_none() {
+            write_errors.clear_before(started);
+        }
+    }
+}
+
+impl AccessProblem {
+    /// Returns the most serious problem that a check has found.
+    fn of(result: &AccessCheck) -> Option<Self> {
+        let blocker = match result.missing_permissions.as_slice() {
+            [] => result.write_error.as_ref().map(ToString::to_string),
+            [only] => Some(only.to_string()),
+            [first, others @ ..] => Some(format!("{first}; and {} more like this", others.len())),
+        };
+        if let Some(message) = blocker {
+            return Some(AccessProblem { message, is_current: true, is_out_of_memory: false });
+        }
+        let error = result.out_of_memory.as_ref()?;
+        let message = format!("redis is full and rejects new messages, groups and shards: {error}");
+        Some(AccessProblem { message, is_current: true, is_out_of_memory: true })
     }
 }
 

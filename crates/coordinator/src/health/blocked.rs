@@ -43,7 +43,7 @@ pub(crate) async fn ensure_writable(health: &Health, groups: &[Group]) -> Result
     let keys = groups.iter().map(|group| group.key.clone()).collect();
     health.access.check(&keys, false).await;
     for group in groups {
-        if let Presence::Healthy(_, _, invalid_mutex) = health.catalog.presence(&group.key).await?
+        if let Presence::Healthy { invalid_mutex, .. } = health.catalog.presence(&group.key).await?
             && let Some(error) = write_blocker(health, &group.key, invalid_mutex).await
         {
             return Err(error);

@@ -9,7 +9,7 @@ use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind as Kind};
 use rsc_protocol::{GroupKey, pluralize, shell_quote};
 
 use super::sampler::Sample;
-use super::shard::{Head, ShardState};
+use super::shard::{Advances, Head, ShardState};
 use crate::resize::status::StalledDrain;
 
 /// Lists a group's problems, most serious first, with one row per kind and owner.
@@ -20,33 +20,15 @@ pub(super) fn find(
     timeout: Duration,
 ) -> Vec<FlowProblem> {
     let Sample { group, shards, at, wait, .. } = sample;
-    // For each member, the latest values of `Head::advanced_at` among its shards with a backlog.
-    let mut advances: BTreeMap<&str, [Option<Instant>; 2]> = BTreeMap::new();
-    for (index, state) in shards {
-        if let (Some(owner), Some(head)) = (group.owner(*index), &state.head) {
-            let latest = advances.entry(owner).or_default();
-            *latest = [latest[0].max(head.advanced_at[0]), latest[1].max(head.advanced_at[1])];
-        }
-    }
-    // A slow member serves its shards in turn. A shard is waiting for its turn until the member
-    // stops, or has served another shard twice.
-    let awaits_turn = |owner: &str, head: &Head| {
-        let [last, second_last] = advances.get(owner).copied().unwrap_or_default();
-        last.is_some_and(|last| *at - last < timeout) && second_last.is_none_or(|it| it <= head.since)
-    };
+    let advances = advances_by_member(sample);
     let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
     for (index, state) in shards {
-        let (owner, is_assigned) = (group.owner(*index), group.read_set.contains(*index));
+        let owner = group.owner(*index);
+        let fault = if group.read_set.contains(*index) { state.fault } else { None };
+        let trimmed = state.trimmed.is_some().then_some(Kind::Trimmed);
         let stall =
-            state.head.as_deref().filter(|head| *at - head.since >= timeout).and_then(|head| match owner {
-                _ if !is_assigned => Some(Kind::Stranded),
-                _ if group.paused.contains(*index) => Some(Kind::Stalled),
-                None => Some(Kind::NoConsumer),
-                Some(_) if head.is_overtaken => Some(Kind::MessageStuck),
-                Some(owner) => (!awaits_turn(owner, head)).then_some(Kind::Stalled),
-            });
-        let trimmed = state.trimmed.as_ref().map(|_| Kind::Trimmed);
-        for kind in [state.fault.filter(|_| is_assigned), trimmed, stall].into_iter().flatten() {
+            state.head.as_deref().and_then(|head| stall_kind(sample, *index, head, &advances, timeout));
+        for kind in [fault, trimmed, stall].into_iter().flatten() {
             let blocks = kind != Kind::Trimmed && wait.blocking.contains(*index);
             rows.entry((kind, owner, blocks)).or_default().push((*index, state));
         }
@@ -70,6 +52,67 @@ pub(super) fn find(
     problems
 }
 
+/// Returns each member's latest advances among its shards with a backlog.
+fn advances_by_member(sample: &Sample) -> BTreeMap<&str, Advances> {
+    let mut advances: BTreeMap<&str, Advances> = BTreeMap::new();
+    for (index, state) in &sample.shards {
+        if let (Some(owner), Some(head)) = (sample.group.owner(*index), &state.head) {
+            let latest = advances.entry(owner).or_default();
+            latest.last = latest.last.max(head.advances.last);
+            latest.second_last = latest.second_last.max(head.advances.second_last);
+        }
+    }
+    advances
+}
+
+/// Returns the problem of a shard whose oldest message has not been finished within `timeout`.
+fn stall_kind(
+    sample: &Sample,
+    shard: u32,
+    head: &Head,
+    advances: &BTreeMap<&str, Advances>,
+    timeout: Duration,
+) -> Option<Kind> {
+    let group = &sample.group;
+    if sample.at - head.since < timeout {
+        return None;
+    }
+    if !group.read_set.contains(shard) {
+        return Some(Kind::Stranded);
+    }
+    if group.paused.contains(shard) {
+        return Some(Kind::Stalled);
+    }
+    let Some(owner) = group.owner(shard) else { return Some(Kind::NoConsumer) };
+    if head.is_overtaken {
+        return Some(Kind::MessageStuck);
+    }
+    // A slow member serves its shards one after another. This shard is only waiting in line until
+    // the member stops, or has served another shard twice.
+    let member = advances.get(owner).copied().unwrap_or_default();
+    let is_working = member.last.is_some_and(|last| sample.at - last < timeout);
+    let was_passed_over = member.second_last.is_some_and(|second_last| second_last > head.since);
+    if is_working && !was_passed_over { None } else { Some(Kind::Stalled) }
+}
+
+/// Describes the messages that trimming has removed, as in "3 unread messages and 1 pending message".
+fn describe_trimmed(states: &[(u32, &ShardState)]) -> String {
+    let mut unread = 0_u64;
+    let mut pending = 0_u64;
+    for trimmed in states.iter().filter_map(|(_, state)| state.trimmed.as_deref()) {
+        unread = unread.saturating_add(trimmed.unread);
+        pending = pending.saturating_add(trimmed.pending);
+    }
+    let mut parts = Vec::new();
+    if unread > 0 {
+        parts.push(pluralize(unread, "unread message"));
+    }
+    if pending > 0 {
+        parts.push(pluralize(pending, "pending message"));
+    }
+    parts.join(" and ")
+}
+
 /// Returns the stream and the group as shell arguments.
 fn names(key: &GroupKey) -> String {
     format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()))
@@ -83,15 +126,21 @@ fn describe(
     now: Instant,
 ) -> FlowProblem {
     let shards: ShardSet = states.iter().map(|(index, _)| *index).collect();
-    let place = shards.describe() + &owner.map(|id| format!(" of member {id:?}")).unwrap_or_default();
+    let place = match owner {
+        Some(id) => format!("{} of member {id:?}", shards.describe()),
+        None => shards.describe(),
+    };
     let backlog = Backlog::sum(states.iter().filter_map(|(_, state)| state.backlog)).describe();
     let heads = || states.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
     let seconds = heads().map(|(_, head)| (now - head.since).as_secs()).min().unwrap_or(0);
     let oldest = heads().filter_map(|(index, head)| Some((head.pending_id?, index))).min();
-    let oldest = oldest.map(|(id, index)| {
-        format!("; the oldest pending message is {id} in {}", shard_key(key.stream_prefix(), index))
-    });
-    let (oldest, stream) = (oldest.unwrap_or_default(), shell_quote(key.stream_prefix()));
+    let oldest = match oldest {
+        Some((id, index)) => {
+            format!("; the oldest pending message is {id} in {}", shard_key(key.stream_prefix(), index))
+        }
+        None => String::new(),
+    };
+    let stream = shell_quote(key.stream_prefix());
     let repair = format!("run rsc repair shards {stream} --reason TEXT");
     let (message, hint) = match kind {
         Kind::WrongType => ("the key is not a stream".to_owned(), format!("rename the key, then {repair}")),
@@ -101,13 +150,7 @@ fn describe(
         ),
         Kind::GroupMissing => (format!("the Redis consumer group does not exist, with {backlog}"), repair),
         Kind::Trimmed => {
-            let trimmed = states.iter().filter_map(|(_, state)| state.trimmed.as_deref());
-            let (unread, pending) = trimmed.fold((0_u64, 0_u64), |(unread, pending), it| {
-                (unread.saturating_add(it.unread), pending.saturating_add(it.pending))
-            });
-            let counts = [(unread, "unread message"), (pending, "pending message")];
-            let counts = counts.into_iter().filter(|(count, _)| *count > 0);
-            let count = counts.map(|(count, noun)| pluralize(count, noun)).collect::<Vec<_>>().join(" and ");
+            let count = describe_trimmed(states);
             let hint = "publish the messages again, and raise or remove the MAXLEN or MINID limit";
             (format!("trimming removed at least {count}"), hint.to_owned())
         }
@@ -165,7 +208,7 @@ fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Op
     if shards.is_empty() || (*is_coordinated && name != key.consumer_group()) {
         return None;
     }
-    let owner = shards.iter().find_map(|shard| group.owner(shard)).filter(|_| *is_coordinated);
+    let owner = if *is_coordinated { shards.iter().find_map(|shard| group.owner(shard)) } else { None };
     let (reader, hint) = match owner {
         _ if *is_coordinated && shards.iter().any(|shard| group.paused.contains(shard)) => {
             (format!("group {name:?}, which is paused,"), "resume it with rsc resume")

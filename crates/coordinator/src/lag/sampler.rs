@@ -101,7 +101,7 @@ impl SampledGroup {
             rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
             has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
-            is_scaling_in: group.active_migration().is_some_and(|it| !it.removed().is_empty()),
+            is_scaling_in: group.active_migration().is_some_and(|migration| !migration.removed().is_empty()),
             ordering: group.ordering.clone(),
         }
     }
@@ -162,13 +162,8 @@ impl Sampler {
     async fn round(&self) {
         self.groups.retain(|key, _| self.catalog.registry.is_known_to_exist(key));
         let mut streams: BTreeMap<String, Vec<GroupKey>> = BTreeMap::new();
-        for key in self
-            .catalog
-            .registry
-            .groups()
-            .into_iter()
-            .filter(|key| self.catalog.registry.is_known_to_exist(key))
-        {
+        let registry = &self.catalog.registry;
+        for key in registry.groups().into_iter().filter(|key| registry.is_known_to_exist(key)) {
             let new = || Entry { added_at: Instant::now(), sample: None, error: None };
             self.groups.entry(key.clone()).or_insert_with(new);
             streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
@@ -183,7 +178,9 @@ impl Sampler {
 
     /// Samples each shard once for all groups of the stream.
     async fn sample_stream(&self, prefix: &str, keys: &[GroupKey]) -> Result<()> {
-        let (mut groups, mut names, mut shards) = (Vec::new(), Vec::new(), ShardSet::new());
+        let mut groups = Vec::new();
+        let mut names = Vec::new();
+        let mut shards = ShardSet::new();
         for key in keys {
             match self.sampled_group(key).await {
                 Ok(Some(group)) => {
@@ -196,8 +193,10 @@ impl Sampler {
             }
             self.spend(1).await;
         }
-        let ordered: Vec<_> =
-            groups.iter().filter_map(|(_, it)| Some((it.ordering.as_ref()?, &it.read_set))).collect();
+        let ordered: Vec<_> = groups
+            .iter()
+            .filter_map(|(_, group)| Some((group.ordering.as_ref()?, &group.read_set)))
+            .collect();
         let options = SampleOptions { fence: !ordered.is_empty(), until: None };
         let at = Instant::now();
         let samples =
@@ -219,11 +218,17 @@ impl Sampler {
                 self.spend(group.read_set.len() as u64).await;
             }
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
-            let previous = entry.sample.take().filter(|it| it.group.created_at == group.created_at);
+            let previous =
+                entry.sample.take().filter(|previous| previous.group.created_at == group.created_at);
             let sample =
                 Sample::next(previous.as_deref(), key, group, &samples, (&drains, wait), at, &self.settings);
-            log_changes(key, previous.as_ref().map_or(&[], |it| it.problems.as_slice()), &sample.problems);
-            (entry.sample, entry.error) = (Some(Arc::new(sample)), None);
+            log_changes(
+                key,
+                previous.as_ref().map_or(&[], |previous| previous.problems.as_slice()),
+                &sample.problems,
+            );
+            entry.sample = Some(Arc::new(sample));
+            entry.error = None;
         }
         Ok(())
     }
@@ -233,13 +238,17 @@ impl Sampler {
         let stored =
             self.storage.store.read_version(key).await.map_err(|error| CoordinatorError::store(&error))?;
         let cached = self.groups.get(key).and_then(|entry| Some(Arc::clone(&entry.sample.as_ref()?.group)));
-        if let Some(group) = cached.filter(|group| stored.is_some_and(|it| it.revision == group.revision)) {
+        if let (Some(group), Some(stored)) = (cached, stored)
+            && stored.revision == group.revision
+        {
             return Ok(Some(group));
         }
         let group = load_group(&self.catalog, key).await?;
         self.spend(1 + group.members.len() as u64).await;
-        Ok((!group.provisioning_pending)
-            .then(|| Arc::new(SampledGroup::of(&group, &self.storage.settings.timing))))
+        if group.provisioning_pending {
+            return Ok(None);
+        }
+        Ok(Some(Arc::new(SampledGroup::of(&group, &self.storage.settings.timing))))
     }
 
     fn record_failure(&self, group: &GroupKey, error: &CoordinatorError) {
@@ -277,24 +286,19 @@ impl Sample {
     ) -> Sample {
         let earlier = previous.map_or(&[][..], |previous| &previous.shards);
         let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
-        // A paused shard is not expected to make progress, unless unpaused shards wait for it.
-        let is_awaited = group.seek.is_none() && !wait.delayed.minus(&group.paused).is_empty();
-        let mut idle = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
-        idle.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
-        if let Some(Sample { group: before, wait, .. }) = previous {
-            idle.extend(
-                before.paused.minus(&group.paused).iter().filter(|shard| wait.blocking.contains(*shard)),
-            );
-        }
+        let idle = idle_shards(&group, &wait, previous);
         let mut shards = Vec::with_capacity(group.known.len());
         for (index, sample) in samples.iter().filter(|(index, _)| group.known.contains(**index)) {
-            let before =
-                earlier.binary_search_by_key(index, |(index, _)| *index).ok().map(|at| &earlier[at].1);
-            let mut state = ShardState::next(before, sample, (key.consumer_group(), group.created_at), at);
+            let position = earlier.binary_search_by_key(index, |(index, _)| *index).ok();
+            let before = position.map(|position| &earlier[position].1);
+            let mut state = ShardState::next(before, sample, key.consumer_group(), group.created_at, at);
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
-            if let Some(head) = state.head.as_mut().filter(|_| idle.contains(*index)) {
+            if idle.contains(*index)
+                && let Some(head) = &mut state.head
+            {
                 // The stall timeout starts when the pause or the wait ends. A seek has its own timeout.
-                (head.since, head.is_overtaken) = (at, false);
+                head.since = at;
+                head.is_overtaken = false;
             }
             shards.push((*index, state));
         }
@@ -303,9 +307,16 @@ impl Sample {
         let unpaused = assigned.clone().filter(|(index, _)| !group.paused.contains(*index));
         let oldest_unpaused_age_ms =
             Backlog::sum(unpaused.filter_map(|(_, state)| state.backlog)).oldest_unacked_age_ms;
-        let seeking_since =
-            previous.filter(|it| it.group.seek == group.seek).map_or(at, |it| it.seeking_since);
-        let was_waiting = previous.filter(|it| !it.wait.blocking.is_empty() && !wait.blocking.is_empty());
+        let mut seeking_since = at;
+        let mut waiting_since = at;
+        if let Some(previous) = previous {
+            if previous.group.seek == group.seek {
+                seeking_since = previous.seeking_since;
+            }
+            if !previous.wait.blocking.is_empty() && !wait.blocking.is_empty() {
+                waiting_since = previous.waiting_since;
+            }
+        }
         let total = Backlog::sum(assigned.map(|(_, state)| state.backlog.unwrap_or(unreadable)));
         let redis_time = samples.values().find_map(|sample| match sample {
             ShardSample::Stream(stream) => Some(stream.now),
@@ -320,12 +331,26 @@ impl Sample {
             oldest_unpaused_age_ms,
             seeking_since,
             wait,
-            waiting_since: was_waiting.map_or(at, |it| it.waiting_since),
+            waiting_since,
             problems: Vec::new(),
         };
         sample.problems = problems::find(key, &sample, drains, settings.stall_timeout);
         sample
     }
+}
+
+/// Returns the shards that are not expected to make progress.
+fn idle_shards(group: &SampledGroup, wait: &Wait, previous: Option<&Sample>) -> ShardSet {
+    // A paused shard is expected to make progress only if unpaused shards wait for it.
+    let is_awaited = group.seek.is_none() && !wait.delayed.minus(&group.paused).is_empty();
+    let mut idle = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
+    idle.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
+    if let Some(previous) = previous {
+        // The timeout of a blocking shard kept running during its pause, so restart it on a resume.
+        let resumed = previous.group.paused.minus(&group.paused);
+        idle.extend(resumed.iter().filter(|shard| previous.wait.blocking.contains(*shard)));
+    }
+    idle
 }
 
 /// Logs the first problem of each new kind, and the recovery.

@@ -37,8 +37,15 @@ pub(super) struct Head {
     pub(super) since: Instant,
     /// Whether later messages were acknowledged since then.
     pub(super) is_overtaken: bool,
-    /// The last two times that the group finished its oldest message, newest first.
-    pub(super) advanced_at: [Option<Instant>; 2],
+
+    pub(super) advances: Advances,
+}
+
+/// The last two times at which a group finished its oldest message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Advances {
+    pub(super) last: Option<Instant>,
+    pub(super) second_last: Option<Instant>,
 }
 
 /// Messages that were removed before they were acknowledged.
@@ -57,7 +64,8 @@ impl ShardState {
     pub(super) fn next(
         previous: Option<&Self>,
         sample: &ShardSample,
-        (name, created_at): (&str, Timestamp),
+        name: &str,
+        created_at: Timestamp,
         at: Instant,
     ) -> Self {
         let broken = |fault, backlog| ShardState { fault: Some(fault), backlog, ..ShardState::default() };
@@ -73,22 +81,23 @@ impl ShardState {
         // A repair or a rewind puts the cursor before messages that were removed long ago.
         let is_reset =
             previous.is_some_and(|previous| previous.fault.is_some() || group.cursor < previous.cursor);
-        let previous = previous.filter(|_| !is_reset);
+        let previous = if is_reset { None } else { previous };
         let removed_id = removed_id(stream, group);
         let lost = if is_reset { 0 } else { count_trimmed(previous, stream, group, created_at) };
-        let earlier = previous.and_then(|previous| previous.trimmed.clone());
-        let lost_pending = group.trimmed_pending.saturating_sub(previous.map_or(0, |it| it.trimmed_pending));
-        let (unread, pending) = earlier.as_ref().map_or((0, 0), |it| (it.unread, it.pending));
-        let trimmed = Trimmed {
-            unread: unread.saturating_add(lost),
-            pending: pending.saturating_add(lost_pending),
-            at,
-        };
+        let known_lost_pending = previous.map_or(0, |previous| previous.trimmed_pending);
+        let lost_pending = group.trimmed_pending.saturating_sub(known_lost_pending);
+        let mut trimmed = previous.and_then(|previous| previous.trimmed.clone());
+        if lost > 0 || lost_pending > 0 {
+            let total = trimmed.get_or_insert_with(|| Box::new(Trimmed { unread: 0, pending: 0, at }));
+            total.unread = total.unread.saturating_add(lost);
+            total.pending = total.pending.saturating_add(lost_pending);
+            total.at = at;
+        }
         ShardState {
             backlog,
             fault: None,
             head: Head::next(previous, group, at).map(Box::new),
-            trimmed: if lost > 0 || lost_pending > 0 { Some(Box::new(trimmed)) } else { earlier },
+            trimmed,
             trimmed_pending: group.trimmed_pending,
             cursor: group.cursor,
             skipped: group.skipped.or(previous.and_then(|previous| previous.skipped)),
@@ -99,9 +108,12 @@ impl ShardState {
 
 impl Head {
     fn next(previous: Option<&ShardState>, group: &GroupSample, at: Instant) -> Option<Head> {
-        let (pending_id, next_id) = (group.oldest_pending_id, group.next_id);
-        pending_id.or(next_id)?;
-        let new = Head { pending_id, next_id, since: at, is_overtaken: false, advanced_at: [None; 2] };
+        let pending_id = group.oldest_pending_id;
+        let next_id = group.next_id;
+        if pending_id.is_none() && next_id.is_none() {
+            return None;
+        }
+        let new = Head { pending_id, next_id, since: at, is_overtaken: false, advances: Advances::default() };
         let Some(ShardState { head: Some(head), backlog: Some(backlog), cursor, .. }) = previous else {
             return Some(new);
         };
@@ -109,10 +121,11 @@ impl Head {
         let has_read = group.cursor != *cursor;
         if pending_id.is_some() && pending_id == head.next_id && head.pending_id.is_none() {
             // Delivering a message does not finish it.
-            return Some(Head { advanced_at: head.advanced_at, ..new });
+            return Some(Head { advances: head.advances, ..new });
         }
         if pending_id != head.pending_id || (pending_id.is_none() && has_read) {
-            return Some(Head { advanced_at: [Some(at), head.advanced_at[0]], ..new });
+            let advances = Advances { last: Some(at), second_last: head.advances.last };
+            return Some(Head { advances, ..new });
         }
         let has_acked = group.pending < backlog.pending || (has_read && group.pending == backlog.pending);
         Some(Head { next_id, is_overtaken: head.is_overtaken || has_acked, ..**head })
@@ -123,10 +136,13 @@ impl Head {
 ///
 /// Redis generates consecutive sequence numbers, so a first message `5-3` implies a former `5-2`.
 fn removed_id(stream: &StreamSample, group: &GroupSample) -> EntryId {
+    if !group.is_at_start {
+        return EntryId::MIN;
+    }
     match group.next_id {
-        _ if !group.is_at_start => EntryId::MIN,
         None => stream.last_generated_id,
-        Some(first) => first.previous().filter(|_| first.sequence > 0).unwrap_or(EntryId::MIN),
+        Some(first) if first.sequence > 0 => first.previous().unwrap_or(EntryId::MIN),
+        Some(_) => EntryId::MIN,
     }
 }
 
@@ -143,16 +159,21 @@ fn count_trimmed(
     let removed = removed_id(stream, group);
     let has_new_gap = removed > group.cursor
         && is_in_lifetime(removed)
-        && previous.is_none_or(|it| it.removed_id < removed);
+        && previous.is_none_or(|previous| previous.removed_id < removed);
     let Some(previous) = previous else {
+        // On the first sample, only the counters of Redis or a gap can reveal a loss.
         let first = group.next_id.unwrap_or(stream.last_generated_id);
         let is_relevant = group.is_at_start && (group.cursor > EntryId::MIN || is_in_lifetime(first));
-        return group.skipped.filter(|_| is_relevant).unwrap_or(u64::from(has_new_gap));
+        return match group.skipped {
+            Some(skipped) if is_relevant => skipped,
+            _ => u64::from(has_new_gap),
+        };
     };
     if let (Some(before), Some(now)) = (previous.skipped, group.skipped) {
         // `XDEL` is deliberate, but is indistinguishable from trimming at the start of the stream.
         return if group.is_at_start || !stream.has_deletions { now.saturating_sub(before) } else { 0 };
     }
+    // Without counters, a message was trimmed if it was next in line and is gone undelivered.
     let expected = previous.head.as_ref().and_then(|head| head.next_id);
     if group.is_at_start && expected.is_some_and(|id| group.cursor < id && group.next_id != Some(id)) {
         let lag =

@@ -54,7 +54,8 @@ fn sample_waiting<const N: usize>(
     wait: impl Fn(u64) -> Wait,
     script: impl Fn(u64) -> [GroupSample; N],
 ) -> Sample {
-    let (key, started) = (GroupKey::new("orders", "g").unwrap(), Instant::now());
+    let key = GroupKey::new("orders", "g").unwrap();
+    let started = Instant::now();
     let group = Arc::new(group);
     let mut sample = None;
     for round in 0..rounds {
@@ -70,8 +71,8 @@ fn sample_waiting<const N: usize>(
                 cost: 1,
             })
         };
-        let (samples, now) =
-            ((0..).zip(script(round).map(stream)).collect(), started + Duration::from_secs(5 * round));
+        let samples = (0..).zip(script(round).map(stream)).collect();
+        let now = started + Duration::from_secs(5 * round);
         sample = Some(Sample::next(
             sample.as_ref(),
             &key,

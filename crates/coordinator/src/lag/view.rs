@@ -33,18 +33,19 @@ impl Sampler {
         let entry = self.groups.get(key);
         let sample = entry.as_ref().and_then(|entry| entry.sample.as_deref());
         let status = entry.as_ref().map_or(FlowStatus::Unknown, |entry| self.status(entry));
-        let stale = entry.as_deref().filter(|_| status == FlowStatus::Stale).map(stale_problem);
-        let problems = stale.into_iter().chain(sample.into_iter().flat_map(|it| &it.problems).cloned());
+        let stale = if status == FlowStatus::Stale { entry.as_deref().map(stale_problem) } else { None };
+        let sampled_problems = sample.into_iter().flat_map(|sample| &sample.problems).cloned();
+        let problems = stale.into_iter().chain(sampled_problems);
         GroupLag {
             stream_prefix: key.stream_prefix().to_owned(),
             consumer_group: key.consumer_group().to_owned(),
             status,
-            sample_age_ms: sample.map(|it| u64::try_from(it.at.elapsed().as_millis()).unwrap_or(u64::MAX)),
+            sample_age_ms: sample.map(|sample| millis(sample.at.elapsed()).unsigned_abs()),
             sampled_at: sample.and_then(|sample| sample.redis_time),
             total: sample.map(|sample| sample.total),
             oldest_unpaused_age_ms: sample.map_or(0, |sample| sample.oldest_unpaused_age_ms),
             waiting_for: sample.map(|sample| sample.wait.blocking.clone()).unwrap_or_default(),
-            waiting_ms: sample.map_or(0, |it| millis(it.at - it.waiting_since).unsigned_abs()),
+            waiting_ms: sample.map_or(0, |sample| millis(sample.at - sample.waiting_since).unsigned_abs()),
             problems: problems.take(if is_detailed { usize::MAX } else { MAX_SUMMARY_PROBLEMS }).collect(),
             shards: sample.filter(|_| is_detailed).map(shard_rows).unwrap_or_default(),
         }
@@ -106,8 +107,13 @@ fn stale_problem(entry: &Entry) -> FlowProblem {
 
 fn shard_rows(sample: &Sample) -> Vec<ShardLag> {
     let Sample { group, total, .. } = sample;
-    let kinds = sample.problems.iter().rev().flat_map(|it| it.shards.iter().map(|shard| (shard, it.kind)));
-    let kinds: BTreeMap<u32, FlowProblemKind> = kinds.collect();
+    // The problems are sorted, so each shard keeps its most serious one.
+    let mut kinds: BTreeMap<u32, FlowProblemKind> = BTreeMap::new();
+    for problem in &sample.problems {
+        for shard in problem.shards.iter() {
+            kinds.entry(shard).or_insert(problem.kind);
+        }
+    }
     let others = group.read_set.len().saturating_sub(1) as u64;
     let assigned = sample.shards.iter().filter(|(index, _)| group.read_set.contains(*index));
     assigned

@@ -51,7 +51,7 @@ impl Queries {
     /// Same as [`Self::metadata`].
     pub async fn snapshot(&self, group: &GroupKey) -> Result<GroupSnapshot> {
         match self.catalog.presence(group).await? {
-            Presence::Healthy(found, now, invalid_mutex) => {
+            Presence::Healthy { group: found, now, invalid_mutex } => {
                 let blocked = blocked::write_blocker(&self.health, group, invalid_mutex).await;
                 // Heartbeats cannot be stored while writes are blocked. Freeze the clock so that
                 // members do not appear overdue.
@@ -79,7 +79,7 @@ impl Queries {
     /// `GROUP_NOT_FOUND`, `REDIS_UNAVAILABLE`.
     pub async fn summary(&self, group: &GroupKey) -> Result<GroupResponse> {
         match self.catalog.presence(group).await? {
-            Presence::Healthy(found, _, invalid_mutex) => {
+            Presence::Healthy { group: found, invalid_mutex, .. } => {
                 Ok(group_response(&found, blocked::write_blocker(&self.health, group, invalid_mutex).await))
             }
             Presence::Unhealthy(error) => Ok(unhealthy_response(group, None, &error)),
@@ -128,7 +128,7 @@ impl Queries {
             return Ok(status);
         }
         match self.catalog.presence(group).await? {
-            Presence::Healthy(..) => Ok(status),
+            Presence::Healthy { .. } => Ok(status),
             Presence::Unhealthy(error) => {
                 Ok(ActorStatus { error_code: Some(error.code), message: Some(error.to_string()), ..status })
             }
@@ -151,7 +151,8 @@ fn expiry_status(catalog: &Catalog, group: &Group, now: Timestamp) -> (Option<Ti
     let at = Instant::now();
     let written_ago = duration_between(group.updated_at, now);
     // An actor that has not started yet will begin with a full grace period.
-    let (mut grace_end, mut is_served_by_other_instance) = (at + lease, false);
+    let mut grace_end = at + lease;
+    let mut is_served_by_other_instance = false;
     if let Some(stats) = catalog.registry.stats(&group.key) {
         grace_end = stats.expiry_resumes_at.unwrap_or(grace_end);
         // Writes from before the actor started may come from a previous process or the group's
@@ -171,7 +172,8 @@ fn expiry_status(catalog: &Catalog, group: &Group, now: Timestamp) -> (Option<Ti
     }
     let remaining = millis(grace_end.saturating_duration_since(at));
     // Round up so that jitter between the two clocks does not change repeated responses.
-    let end = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
-    let until = (remaining > 0).then(|| Timestamp::from_millis(end - end.rem_euclid(GRACE_END_ROUNDING_MS)));
+    let end_ms = now.plus(remaining).as_millis().saturating_add(GRACE_END_ROUNDING_MS - 1);
+    let end = Timestamp::from_millis(end_ms - end_ms.rem_euclid(GRACE_END_ROUNDING_MS));
+    let until = (remaining > 0).then_some(end);
     (until, is_served_by_other_instance)
 }

@@ -85,17 +85,19 @@ impl Queries {
         }
         let entries: Vec<&Entry> =
             index.entries.iter().filter(|entry| may_be_visible(entry, allows)).collect();
-        let is_due =
-            |entry: &&Entry| entries.len() <= MAX_HEALTH_READS || urgency(self, entry) == Urgency::Unhealthy;
-        let mut lookups =
-            pin!(lookup_all(self, entries.iter().copied().filter(is_due).take(MAX_HEALTH_READS)));
-        let (mut checked, mut rows) = (BTreeSet::new(), BTreeMap::new());
+        let reads_all = entries.len() <= MAX_HEALTH_READS;
+        let due =
+            entries.iter().copied().filter(|entry| reads_all || urgency(self, entry) == Urgency::Unhealthy);
+        let mut lookups = pin!(lookup_all(self, due.take(MAX_HEALTH_READS)));
+        let mut checked = BTreeSet::new();
+        let mut rows = BTreeMap::new();
         while let Some((entry, found)) = lookups.try_next().await? {
             checked.extend(found.owner().cloned());
             rows.insert(&entry.position, found.into_row(&self.health).await);
         }
 
-        let (mut count, mut problems) = (0, Vec::new());
+        let mut count = 0;
+        let mut problems = Vec::new();
         let last_reads = self.last_reads.lock();
         for entry in &entries {
             let (owner, last_row) = match last_reads.get(&entry.position) {
@@ -106,11 +108,20 @@ impl Queries {
                 }
                 Some(LastRead::Absent | LastRead::Unreadable) | None => (None, None),
             };
-            if is_visible(entry, owner, allows) {
-                let row = rows.get(&entry.position).map_or(last_row, Option::as_ref);
-                count += usize::from(!matches!(row, Some(Row::Missing(_))));
-                problems
-                    .extend(row.filter(|row| !matches!(row, Row::Group(group) if group.healthy)).cloned());
+            if !is_visible(entry, owner, allows) {
+                continue;
+            }
+            let row = match rows.get(&entry.position) {
+                Some(read_now) => read_now.as_ref(),
+                None => last_row,
+            };
+            match row {
+                Some(missing @ Row::Missing(_)) => problems.push(missing.clone()),
+                Some(unhealthy @ Row::Group(group)) if !group.healthy => {
+                    count += 1;
+                    problems.push(unhealthy.clone());
+                }
+                Some(Row::Group(_)) | None => count += 1,
             }
         }
         Ok(GroupHealth { count, problems: to_list(problems), checked })
@@ -148,9 +159,8 @@ impl Queries {
         let mut lookups = pin!(lookup_all(self, entries.into_iter().take(limit)));
         while let Some((_, found)) = lookups.try_next().await? {
             match found {
-                EntryState::Group(group, blocked) => {
-                    visit(group.key.clone(), blocked.map_or(Ok(*group), Err))
-                }
+                EntryState::Group(group, None) => visit(group.key.clone(), Ok(*group)),
+                EntryState::Group(group, Some(blocked)) => visit(group.key, Err(blocked)),
                 EntryState::Damaged(key, error) => visit(key, Err(error)),
                 EntryState::Missing(_, lost) => {
                     lost.iter().for_each(|key| visit(key.clone(), Err(CoordinatorError::missing(key))));

@@ -47,10 +47,14 @@ impl Queries {
 
         let mut lookups =
             pin!(lookup_all(self, entries.iter().filter(|entry| may_be_visible(entry, allows))));
-        let (mut rows, mut last, mut next) = (Vec::new(), None, None);
+        let mut rows = Vec::new();
+        let mut last = None;
+        let mut next = None;
         while let Some((entry, found)) = lookups.try_next().await? {
-            let in_stream =
-                found.owner().zip(stream).is_none_or(|(owner, name)| owner.stream_prefix() == name);
+            let in_stream = match (found.owner(), stream) {
+                (Some(owner), Some(stream)) => owner.stream_prefix() == stream,
+                _ => true,
+            };
             if !in_stream || !is_visible(entry, found.owner(), allows) {
                 continue;
             }

@@ -61,7 +61,7 @@ impl EntryState {
         let EntryState::Group(group, blocked) = self else {
             return self.row().map_or(LastRead::Absent, LastRead::Damaged);
         };
-        let problem = blocked.as_ref().and_then(|_| self.row());
+        let problem = if blocked.is_some() { self.row() } else { None };
         let urgency = if problem.is_some() { Urgency::Unhealthy } else { Urgency::of(group) };
         LastRead::Group { key: group.key.clone(), urgency, problem }
     }
@@ -125,7 +125,7 @@ async fn read(catalog: &Catalog, entry: &Entry) -> Result<EntryState, StoreError
             return Ok(EntryState::Damaged(group, error));
         }
         IndexEntry::Missing { candidates } => candidates,
-        IndexEntry::InvalidKey => entry.candidates.iter().filter(|it| existed(it)).cloned().collect(),
+        IndexEntry::InvalidKey => entry.candidates.iter().filter(|group| existed(group)).cloned().collect(),
         IndexEntry::Deleted { .. } => Vec::new(),
     };
     // If no candidate is known to have existed, as after a restart, report all of them rather than
@@ -134,15 +134,17 @@ async fn read(catalog: &Catalog, entry: &Entry) -> Result<EntryState, StoreError
         lost.retain(existed);
     }
     // The group may have been deleted since the index was read.
-    let is_indexed = match (&entry.key, entry.candidates.first()) {
-        (Some(_), Some(group)) => catalog.storage.store.index_contains(group).await?,
-        (key, _) => key.is_some(),
-    };
-    Ok(match (entry.key.clone().filter(|_| is_indexed), lost.first()) {
-        (Some(key), _) => EntryState::Missing(key, lost),
-        (None, Some(group)) if existed(group) => {
-            EntryState::Damaged(group.clone(), CoordinatorError::missing(group))
+    if let Some(key) = &entry.key {
+        let is_still_indexed = match entry.candidates.first() {
+            Some(group) => catalog.storage.store.index_contains(group).await?,
+            None => true,
+        };
+        if is_still_indexed {
+            return Ok(EntryState::Missing(key.clone(), lost));
         }
-        (None, _) => EntryState::Absent,
+    }
+    Ok(match lost.first() {
+        Some(group) if existed(group) => EntryState::Damaged(group.clone(), CoordinatorError::missing(group)),
+        _ => EntryState::Absent,
     })
 }

@@ -22,13 +22,17 @@ pub(super) async fn measure(
     group: &Group,
     ordering: &KeyOrder,
 ) -> Result<OrderStatus, StoreError> {
-    let (key, read_set) = (&group.key, group.read_set().to_set());
+    let key = &group.key;
+    let read_set = group.read_set().to_set();
     let fences =
         storage.store.fences(key.stream_prefix(), &read_set, None, Some(key.consumer_group())).await?;
     let deadline = Instant::now() + COUNT_BUDGET;
     let count = |shard| {
-        let boundary = fences.get(&shard).and_then(|it| it.boundaries.range(ordering.watermark + 1..).next());
-        count_until(storage, key, shard, boundary.map(|(_, last)| *last), deadline)
+        // The wait is for the messages before the first layout above the watermark.
+        let boundary =
+            fences.get(&shard).and_then(|fence| fence.boundaries.range(ordering.watermark + 1..).next());
+        let until = boundary.map(|(_epoch, last_id)| *last_id);
+        count_until(storage, key, shard, until, deadline)
     };
     let counts: Vec<_> = ordering.waiting_for(&fences).iter().map(count).collect();
     let waiting_for = stream::iter(counts).buffered(MAX_CONCURRENT_SHARDS).try_collect().await?;
@@ -43,7 +47,8 @@ async fn count_until(
     until: Option<EntryId>,
     deadline: Instant,
 ) -> Result<BlockingShard, StoreError> {
-    let (store, name) = (&storage.store, key.consumer_group());
+    let store = &storage.store;
+    let name = key.consumer_group();
     let options = SampleOptions { until, ..SampleOptions::default() };
     let sample = store.sample_shard(key.stream_prefix(), shard_index, &[name.to_owned()], options).await?;
     let row = |remaining, remaining_is_estimate| BlockingShard {

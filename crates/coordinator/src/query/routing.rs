@@ -57,7 +57,7 @@ impl Routing {
         let named = match self.storage.store.read_routing(key).await.map_err(failed)? {
             Some(state) if state.belongs_to(key) => Some(state),
             _ => match self.catalog.presence(key).await? {
-                Presence::Healthy(group, ..) => Some(group.routing_state()),
+                Presence::Healthy { group, .. } => Some(group.routing_state()),
                 Presence::Unhealthy(error) => return Err(error),
                 Presence::Absent(_) => None,
             },
@@ -86,19 +86,24 @@ impl Routing {
     /// migration is prepared in all of them, and no group is created while one runs. The index must
     /// therefore be newer than any running migration, and current if no known group is usable.
     async fn read(&self, prefix: &str, known: Option<RoutingState>) -> Result<Option<ProducerRouting>> {
-        let (arrived_at, mut max_age) = (Instant::now(), MAX_INDEX_AGE);
+        let arrived_at = Instant::now();
+        let mut max_age = MAX_INDEX_AGE;
         loop {
             let found = read_groups(&self.catalog, prefix, known.as_ref(), max_age).await;
             let StreamGroups { groups, problem, listed_at } = found
                 .map_err(|error| CoordinatorError::store_logged(&error, "read a stream's groups", prefix))?;
             let routing = stream_routing(&groups, self.storage.settings.timing.routing_cache_ttl_ms);
+            // The index must have been read no earlier than this.
             let mut required = if routing.is_some() { listed_at } else { arrived_at };
             for id in groups.iter().filter_map(|group| group.active_resharding_id.clone()) {
                 let first_seen = self.migrations.get_with((prefix.to_owned(), id), async { Instant::now() });
                 required = required.max(first_seen.await);
             }
+            if required > listed_at {
+                max_age = required.elapsed();
+                continue;
+            }
             match routing {
-                _ if required > listed_at => max_age = required.elapsed(),
                 Some(routing) => return Ok(Some(routing)),
                 None if groups.is_empty() => return problem.map_or(Ok(None), Err),
                 None => {
@@ -138,10 +143,8 @@ async fn read_groups(
     let mut keys = candidates_in(catalog, indexed, prefix);
     keys.retain(|candidates| known.is_none_or(|state| !candidates.iter().any(|key| state.belongs_to(key))));
     let mut groups = Vec::from_iter(known.cloned());
-    for found in
-        try_join_all(keys.into_iter().map(|candidates| read_group(&catalog.storage, prefix, candidates)))
-            .await?
-    {
+    let reads = keys.into_iter().map(|candidates| read_group(&catalog.storage, prefix, candidates));
+    for found in try_join_all(reads).await? {
         match found {
             Ok(group) => groups.extend(group),
             Err(error) => problem = Some(error),

@@ -26,7 +26,11 @@ use crate::metrics;
 use crate::stream::groups::{load_group, load_stream_groups};
 use crate::stream::managed_keys::{self, ManagedKeys};
 
-/// Limits pages, and the views that ask every shard. Requests that share a cached result take one.
+/// Limits the Redis time of pages and of the views that ask every shard, taken together. Requests
+/// that share a cached result take one permit.
+///
+/// Pages have two more limits, with other purposes. The HTTP server bounds the memory for encoding
+/// them, and the store bounds all page reads, including those of redrives and deletions.
 const MAX_CONCURRENT_READS: usize = 4;
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -92,7 +96,8 @@ impl StreamReader {
     /// Returns the read position and lag of each shard.
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `COORDINATOR_OVERLOADED`.
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `COORDINATOR_OVERLOADED`.
     pub async fn offsets(&self, key: &GroupKey) -> Result<OffsetsResponse> {
         self.storage.require_messages("read offsets")?;
         let group = load_group(&self.catalog, key).await?;
@@ -110,7 +115,8 @@ impl StreamReader {
     /// Returns the shards that a group is waiting for after a resize (protocol: "Ordered streams").
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `COORDINATOR_OVERLOADED`.
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `COORDINATOR_OVERLOADED`.
     pub async fn ordering(&self, group: &GroupKey) -> Result<OrderStatus> {
         self.order_status(&load_group(&self.catalog, group).await?).await
     }
@@ -123,7 +129,8 @@ impl StreamReader {
             let found = self.waits.try_get_with((group.key.clone(), group.metadata_version), fetch).await;
             status = Arc::unwrap_or_clone(found.map_err(Arc::unwrap_or_clone)?);
         }
-        let (owners, paused) = (group.owners(), group.paused_shards());
+        let owners = group.owners();
+        let paused = group.paused_shards();
         for row in &mut status.waiting_for {
             row.owner = owners.get(&row.shard_index).map(|owner| (*owner).to_owned());
             row.paused = paused.contains(row.shard_index);
@@ -139,12 +146,14 @@ impl StreamReader {
     /// Reads messages from one shard.
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `COORDINATOR_OVERLOADED`, and `NOT_FOUND` for a shard
     /// that the stream does not manage.
     pub async fn messages(&self, key: &GroupKey, query: &MessagesQuery) -> Result<MessagesResponse> {
         self.storage.require_messages("read messages")?;
         let group = load_group(&self.catalog, key).await?;
-        let (prefix, shard) = (key.stream_prefix(), query.shard_index);
+        let prefix = key.stream_prefix();
+        let shard = query.shard_index;
         if !group.read_set().contains(shard)
             && !*self.limited("messages", key, is_removed_shard(&self.storage, &group, shard)).await?
         {

@@ -23,7 +23,8 @@ pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
 
 /// Builds the `/offsets` response. `groups` are the stream's coordinated groups, if known.
 pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, ShardView>) -> OffsetsResponse {
-    let (read_set, owners) = (group.read_set(), group.owners());
+    let read_set = group.read_set();
+    let owners = group.owners();
     let row = |(&shard_index, view): (&u32, &ShardView)| {
         let stream_key = shard_key(group.key.stream_prefix(), shard_index);
         let mut row = ShardOffsets {
@@ -48,7 +49,9 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
     let shards: Vec<ShardOffsets> = views.iter().map(row).collect();
     let has_backlog = |row: &&ShardOffsets| {
         let is_replaying = |name| {
-            groups.iter().any(|it| it.key.consumer_group() == name && it.is_replaying(row.shard_index))
+            groups
+                .iter()
+                .any(|other| other.key.consumer_group() == name && other.is_replaying(row.shard_index))
         };
         !row.consumed && !row.unread.iter().all(|wait| is_replaying(wait.consumer_group.as_str()))
     };

@@ -182,7 +182,7 @@ async fn scale_locked(
             if groups.iter().all(|group| group.shard_count == target) && ordered == is_ordered(&groups) {
                 return Ok(noop(prefix, target, &groups));
             }
-            let id = prepare(resizes, prefix, &groups, (target, ordered), request).await?;
+            let id = prepare(resizes, prefix, &groups, target, ordered, request).await?;
             (id, key_order::kind(&groups, ordered), groups[0].shard_count)
         }
     };
@@ -215,12 +215,13 @@ async fn prepare(
     resizes: &Resizes,
     prefix: &str,
     groups: &[Group],
-    (target, ordered): (u32, bool),
+    target: u32,
+    ordered: bool,
     request: &ScaleRequest,
 ) -> Result<String> {
     let id = new_migration_id();
     let now = resizes.storage.redis_time(prefix).await?;
-    // A stream that was ordered before still has its fences.
+    // A stream that was ordered before still has its shard fences.
     let fences =
         if ordered { layouts::read_first(&resizes.storage, prefix).await? } else { Default::default() };
     let mut layouts = plan_layouts(groups, target, ordered, next_epoch(groups, &fences, now));

@@ -43,7 +43,10 @@ fn abandoned_wait(group: &Group) -> Option<String> {
 fn unordered_members(group: &Group) -> Option<String> {
     let mut members = group.unordered_members();
     let mut names: Vec<String> = members.by_ref().take(MAX_MEMBERS).map(|id| format!("{id:?}")).collect();
-    names.extend(Some(members.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    let unnamed = members.count();
+    if unnamed > 0 {
+        names.push(format!("and {unnamed} more"));
+    }
     (!names.is_empty()).then(|| {
         format!(
             "group {:?} has members whose client does not keep key order across a resize: {}; \

@@ -9,8 +9,10 @@ use rsc_protocol::{ErrorCode, GroupKey, pluralize};
 /// Returns the requested shard count, or `None` to keep the current one.
 pub(super) fn check_target(storage: &Storage, request: &ScaleRequest) -> Result<Option<u32>> {
     let Some(requested) = request.target_shard_count else {
-        let missing = || CoordinatorError::invalid("missing field `targetShardCount`");
-        return request.ordered.map(|_| None).ok_or_else(missing);
+        if request.ordered.is_none() {
+            return Err(CoordinatorError::invalid("missing field `targetShardCount`"));
+        }
+        return Ok(None);
     };
     let max = storage.settings.max_shard_count;
     match u32::try_from(requested) {
@@ -55,7 +57,7 @@ pub(super) fn is_ordered(groups: &[Group]) -> bool {
 
 /// Returns whether the stream is to be ordered. Rejects a request that also changes the count.
 ///
-/// Producers need one routing TTL to start using fences, so that resize would not keep key order.
+/// Producers need one routing TTL to start using shard fences, so that resize would not keep key order.
 pub(super) fn check_ordered(groups: &[Group], target: u32, request: &ScaleRequest) -> Result<bool> {
     let ordered = request.ordered.unwrap_or(is_ordered(groups));
     if ordered != is_ordered(groups) && groups.iter().any(|group| group.shard_count != target) {
@@ -118,7 +120,8 @@ pub(super) fn migration_not_found(group: &GroupKey, id: &str) -> CoordinatorErro
 }
 
 fn retire_conflict(prefix: &str, running: &Migration) -> CoordinatorError {
-    let (id, to) = (&running.resharding_id, running.to_shard_count);
+    let id = &running.resharding_id;
+    let to = running.to_shard_count;
     let retire = match running.retire {
         Retire::Keep => "KEEP",
         Retire::Delete => "DELETE",

@@ -47,7 +47,8 @@ pub(super) async fn reconcile(resizes: &Resizes, prefix: &str, token: &MutexToke
 }
 
 async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Result<PassResult> {
-    let (mut checks, mut fences) = (BTreeMap::new(), BTreeMap::new());
+    let mut checks = BTreeMap::new();
+    let mut fences = BTreeMap::new();
     let new_migration_id = new_migration_id();
     let mut iterations = 0;
     loop {
@@ -136,7 +137,8 @@ pub(super) async fn ensure_streams(storage: &Storage, group: &GroupKey, shards: 
     if storage.settings.provisioning_enabled || storage.store.kind() == "memory" {
         return provision(storage, group, shards, None).await;
     }
-    let (prefix, name) = (group.stream_prefix(), group.consumer_group().to_owned());
+    let prefix = group.stream_prefix();
+    let name = group.consumer_group().to_owned();
     let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
     let drain_checks =
         storage.store.check_drained(prefix, shards, std::slice::from_ref(&name)).await.map_err(failed)?;
@@ -193,7 +195,9 @@ async fn leave_to_retention(
     }
     for shard in shards.iter() {
         let (_, length) = storage.store.time_and_length(&shard_key(prefix, shard)).await.map_err(failed)?;
-        retained.extend((length > 0).then_some(shard));
+        if length > 0 {
+            retained.insert(shard);
+        }
         report_progress();
     }
     if !retained.is_empty() {

@@ -57,8 +57,11 @@ impl StallTracker {
     pub(super) fn track(&self, prefix: &str, groups: &[Group], statuses: &BTreeMap<u32, DrainStatus>) {
         let has_backlog = statuses.values().any(|check| matches!(check, DrainStatus::NotEmpty { .. }));
         let migration = groups.iter().find_map(|group| group.active_resharding_id.as_deref());
-        let groups = groups.iter().filter(|_| has_backlog);
-        let owners = groups.map(|group| (group.key.consumer_group(), group.owners())).collect();
+        // Listing the owners is expensive for a large group, and only a backlog needs them.
+        let mut owners = BTreeMap::new();
+        if has_backlog {
+            owners.extend(groups.iter().map(|group| (group.key.consumer_group(), group.owners())));
+        }
         let progress = self.0.get_with(prefix.to_owned(), Arc::default);
         progress.lock().for_migration(migration).track(&owners, statuses, Instant::now());
     }
@@ -75,7 +78,7 @@ impl StallTracker {
     ) -> Option<Timestamp> {
         let progress = self.0.get(prefix)?;
         let mut progress = progress.lock();
-        progress.stalled_since(shard, group, threshold, (Instant::now(), now))
+        progress.stalled_since(shard, group, threshold, Instant::now(), now)
     }
 }
 
@@ -115,11 +118,11 @@ impl StreamProgress {
             }
         }
         let was_checked = |(shard, _): &(u32, String)| statuses.contains_key(shard);
-        for (_, row) in
-            self.backlogs.iter().filter(|(key, _)| was_checked(key) && !backlogs.contains_key(*key))
-        {
-            // The reader finished this shard.
-            self.last_progress.insert(row.reader.clone(), LastProgress { at, since: None });
+        for (key, row) in &self.backlogs {
+            let is_finished = was_checked(key) && !backlogs.contains_key(key);
+            if is_finished {
+                self.last_progress.insert(row.reader.clone(), LastProgress { at, since: None });
+            }
         }
         self.backlogs.retain(|key, _| !was_checked(key));
         self.backlogs.append(&mut backlogs);
@@ -132,7 +135,8 @@ impl StreamProgress {
         shard: u32,
         group: &str,
         threshold: Duration,
-        (at, now): (Instant, Timestamp),
+        at: Instant,
+        now: Timestamp,
     ) -> Option<Timestamp> {
         let reader = &self.backlogs.get(&(shard, group.to_owned()))?.reader;
         let last_progress = self.last_progress.get_mut(reader)?;
@@ -172,12 +176,15 @@ mod tests {
 
     #[test]
     fn progress_in_one_shard_covers_all_shards_of_reader() {
-        let (started, now) = (Instant::now(), Timestamp::default().plus(1_000_000));
+        let started = Instant::now();
+        let now = Timestamp::default().plus(1_000_000);
         let at = |seconds| started + Duration::from_secs(seconds);
         let since = |progress: &mut StreamProgress, seconds: u32| {
             [2, 3, 4].map(|shard| {
-                let clocks = (at(u64::from(seconds)), now.plus(1_000 * i64::from(seconds)));
-                progress.stalled_since(shard, "g", THRESHOLD, clocks).map(|since| since.since(now) / 1_000)
+                let store_time = now.plus(1_000 * i64::from(seconds));
+                progress
+                    .stalled_since(shard, "g", THRESHOLD, at(u64::from(seconds)), store_time)
+                    .map(|since| since.since(now) / 1_000)
             })
         };
         let mut progress = StreamProgress::default();

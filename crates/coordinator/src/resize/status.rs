@@ -9,7 +9,7 @@ use rsc_actors::storage::fences;
 use rsc_core::resharding::{Action, Plan, StreamView, plan_next};
 use rsc_core::{Group, Migration, MigrationStep, ShardSet};
 use rsc_protocol::resharding::{DrainRow, MigrationResponse, MigrationsResponse, UnreadGroup};
-use rsc_protocol::{GroupKey, ShardRef};
+use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::DrainStatus;
 
 use super::Resizes;
@@ -38,7 +38,8 @@ impl Resizes {
     /// Returns one migration and its progress.
     ///
     /// # Errors
-    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus `MIGRATION_NOT_FOUND`.
+    /// Same as [`Queries::metadata`](crate::Queries::metadata), plus
+    /// `MIGRATION_NOT_FOUND`.
     pub async fn migration(&self, key: &GroupKey, id: &str) -> Result<MigrationResponse> {
         let group = load_group(&self.catalog, key).await?;
         let migration = group.migration(id).ok_or_else(|| migration_not_found(key, id))?;
@@ -72,7 +73,7 @@ async fn explain(
     };
 
     let now = resizes.storage.redis_time(prefix).await?;
-    // Assume that no fence has to be raised. The plan still shows an unfenced layout.
+    // Assume that no shard fence has to be raised. The plan still shows a layout that is not fenced.
     let shards = groups.iter().flat_map(|group| group.known_shards().iter().collect::<Vec<_>>());
     let fences = shards.chain([0]).map(|shard| (shard, rsc_core::ShardFence::default())).collect();
     let view = StreamView {
@@ -102,29 +103,8 @@ async fn explain(
             Some(drain_row(group, &groups, shard, owner, statuses.get(&shard)?, migration.draining_since))
         })
         .collect();
-    // Allow for a consumer that is processing one slow message.
-    let defaults = &resizes.storage.settings.timing;
     for shard in &mut row.drain {
-        for blocker in &mut shard.waits_for {
-            let (index, name) = (shard.shard_index, blocker.consumer_group.as_str());
-            let reader = groups.iter().find(|group| group.key.consumer_group() == name);
-            blocker.paused = reader.is_some_and(|group| group.controls.is_paused(index));
-            let timing = reader.map_or_else(|| defaults.clone(), |group| group.settings(defaults));
-            let threshold =
-                Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
-            if shard.since.is_some() && !blocker.paused {
-                blocker.stalled_since =
-                    resizes.drains.stalls.stalled_since(prefix, index, name, threshold, now);
-            }
-            // A consumer is not stalled on messages that wait for the watermark.
-            let ordering = reader.and_then(|group| group.ordering.as_ref());
-            if let Some(ordering) = ordering.filter(|it| it.is_waiting() && blocker.stalled_since.is_some()) {
-                let fence = fences::read(&resizes.storage, prefix, &[index].into(), None, Some(name)).await;
-                blocker
-                    .stalled_since
-                    .take_if(|_| fence.is_ok_and(|fence| ordering.delayed(&fence).contains(index)));
-            }
-        }
+        mark_stalled_readers(resizes, prefix, &groups, shard, now).await;
     }
     let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);
     let can_roll_back = !migration.state.is_rollback() && row.can_be_rolled_back;
@@ -134,6 +114,42 @@ async fn explain(
         row.rollback_blocked_by = unconsumed_groups(&groups, &statuses);
     }
     Ok(())
+}
+
+/// Marks the consumer groups that a removed shard waits for as paused or stalled.
+async fn mark_stalled_readers(
+    resizes: &Resizes,
+    prefix: &str,
+    groups: &[Group],
+    shard: &mut DrainRow,
+    now: Timestamp,
+) {
+    let index = shard.shard_index;
+    let defaults = &resizes.storage.settings.timing;
+    for blocker in &mut shard.waits_for {
+        let name = blocker.consumer_group.as_str();
+        let reader = groups.iter().find(|group| group.key.consumer_group() == name);
+        blocker.paused = reader.is_some_and(|group| group.controls.is_paused(index));
+        let is_draining = shard.since.is_some();
+        if blocker.paused || !is_draining {
+            continue;
+        }
+        // Allow for a consumer that is processing one slow message.
+        let timing = reader.map_or_else(|| defaults.clone(), |group| group.settings(defaults));
+        let threshold = Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
+        let Some(since) = resizes.drains.stalls.stalled_since(prefix, index, name, threshold, now) else {
+            continue;
+        };
+        // A consumer is not stalled on messages that wait for the watermark.
+        if let Some(ordering) = reader.and_then(|group| group.ordering.as_ref())
+            && ordering.is_waiting()
+            && let Ok(fence) = fences::read(&resizes.storage, prefix, &[index].into(), None, Some(name)).await
+            && ordering.delayed(&fence).contains(index)
+        {
+            continue;
+        }
+        blocker.stalled_since = Some(since);
+    }
 }
 
 /// A consumer group that is not making progress in shards that are being removed.
@@ -210,7 +226,7 @@ fn drain_row(
     shard_index: u32,
     owner: Option<&str>,
     check: &DrainStatus,
-    since: Option<rsc_protocol::Timestamp>,
+    since: Option<Timestamp>,
 ) -> DrainRow {
     let next = group.targets.iter().find(|(_, target)| target.contains(shard_index));
     let next = next.map(|(id, _)| id.as_str()).filter(|id| Some(*id) != owner);

@@ -74,7 +74,8 @@ impl Resizes {
 
     /// Reconciles the stream until it has settled or shutdown starts.
     async fn run(self: Arc<Self>, prefix: String, watch: Arc<Watch>) {
-        let (settings, shutdown) = (&self.storage.settings, &self.runtime.shutdown);
+        let settings = &self.storage.settings;
+        let shutdown = &self.runtime.shutdown;
         let poll_interval = settings.tick_interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         // Do not sleep through a long wait: a peer may start a rollback and then die.
         let max_sleep = settings.index_refresh_interval.max(MIN_POLL_INTERVAL);
@@ -86,12 +87,11 @@ impl Resizes {
             let delay = match result {
                 Ok(Some(pass)) if pass.next.is_settled() => {
                     // Check under the entry lock, so that a concurrent request is not lost.
-                    if self
+                    let removed = self
                         .watches
                         .streams
-                        .remove_if(&prefix, |_, watch| !watch.rerun.load(Ordering::SeqCst))
-                        .is_some()
-                    {
+                        .remove_if(&prefix, |_, watch| !watch.rerun.load(Ordering::SeqCst));
+                    if removed.is_some() {
                         return;
                     }
                     MIN_POLL_INTERVAL

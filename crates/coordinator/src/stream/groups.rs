@@ -16,7 +16,8 @@ pub(crate) async fn candidates_for_stream(
     prefix: &str,
 ) -> Result<Vec<Vec<GroupKey>>, StoreError> {
     // Parsing every entry of a large index would delay the heartbeats on this thread.
-    let (entries, start_of_tag) = (catalog.storage.store.index().await?, format!(":{{{prefix}:"));
+    let entries = catalog.storage.store.index().await?;
+    let start_of_tag = format!(":{{{prefix}:");
     let indexed = entries.iter().filter(|entry| entry.contains(&start_of_tag)).map(|entry| candidates(entry));
     Ok(candidates_in(catalog, indexed.collect(), prefix))
 }
@@ -57,7 +58,7 @@ pub(crate) async fn load_stream_groups(catalog: &Catalog, prefix: &str) -> Resul
 /// `GROUP_NOT_FOUND`, `GROUP_METADATA_MISSING`, `GROUP_METADATA_CORRUPT`, `REDIS_UNAVAILABLE`.
 pub(crate) async fn load_group(catalog: &Catalog, key: &GroupKey) -> Result<Group> {
     match catalog.presence(key).await? {
-        Presence::Healthy(group, ..) => Ok(*group),
+        Presence::Healthy { group, .. } => Ok(*group),
         Presence::Unhealthy(error) => Err(error),
         Presence::Absent(_) => Err(CoordinatorError::not_found(key)),
     }

@@ -14,7 +14,7 @@ use super::managed_keys;
 /// Epochs come from the Redis clock, which is assumed to go back by less than a year.
 const MAX_EPOCH_LEAD_MS: u64 = 365 * 24 * 3_600_000;
 
-/// Reads the fence of shard 0, which every layout raises.
+/// Reads the shard fence of shard 0, which every layout raises.
 pub(crate) async fn read_first(storage: &Storage, prefix: &str) -> Result<BTreeMap<u32, ShardFence>> {
     fences::read(storage, prefix, &ShardSet::from(0..1), None, None).await
 }
@@ -30,7 +30,7 @@ pub(crate) async fn kept_shards(
     let failed = |error| CoordinatorError::store_logged(&error, "find removed shards", prefix);
     let mut limit = used_shard_limit(groups, &first);
     if !groups.is_empty() {
-        // An unordered scale-in leaves no layout in the fences, and its groups may be gone.
+        // An unordered scale-in leaves no layout in the shard fences, and its groups may be gone.
         let manifest = storage.store.manifest(prefix).await.map_err(failed)?;
         limit = limit.max(manifest.shards.keys().max().map_or(0, |last| last.saturating_add(1)));
     }
@@ -55,13 +55,14 @@ pub(crate) async fn replayable_shards(
 
 /// Returns the configured shard limit, or a higher count that the stream had before it was lowered.
 fn max_shard_count(storage: &Storage, groups: &[Group]) -> u32 {
-    let counts = groups.iter().map(|group| group.shard_count);
-    counts.fold(used_shard_limit(groups, &BTreeMap::new()).max(storage.settings.max_shard_count), u32::max)
+    let current = groups.iter().map(|group| group.shard_count).max().unwrap_or(0);
+    let former = used_shard_limit(groups, &BTreeMap::new());
+    storage.settings.max_shard_count.max(current).max(former)
 }
 
-/// Rejects a fence that is ahead of `groups`, but that no coordinator can have written.
+/// Rejects a shard fence that is ahead of `groups`, but that no coordinator can have written.
 ///
-/// Producers can write fences, and a repair would adopt their epoch and create their shards.
+/// Producers can write shard fences, and a repair would adopt their epoch and create their shards.
 pub(crate) fn check_plausible(
     storage: &Storage,
     prefix: &str,

@@ -102,7 +102,7 @@ pub(crate) async fn view(storage: &Storage, prefix: &str, shard: u32) -> Result<
 
 /// Returns those of the removed `shards` whose keys still belong to the stream of `groups`.
 ///
-/// For a shard that neither the manifest nor the metadata lists, a layout in its fence is enough.
+/// For a shard that neither the manifest nor the metadata lists, a layout in its shard fence is enough.
 pub(crate) async fn without_foreign_keys(
     storage: &Storage,
     prefix: &str,

@@ -26,7 +26,11 @@ pub(crate) async fn sample_shards<F: Future<Output = ()>>(
     let pace = &pace;
     let sample = |shard| async move {
         let sample = storage.store.sample_shard(prefix, shard, groups, options).await?;
-        pace(if let ShardSample::Stream(stream) = &sample { stream.cost.max(1) } else { 1 }).await;
+        let cost = match &sample {
+            ShardSample::Stream(stream) => stream.cost.max(1),
+            ShardSample::Absent | ShardSample::OtherType(_) => 1,
+        };
+        pace(cost).await;
         Ok((shard, sample))
     };
     let shards: Vec<u32> = shards.iter().collect();

@@ -212,7 +212,8 @@ pub(crate) fn spawn_join(
     coordinator: &Coordinator,
     id: &str,
 ) -> JoinHandle<Result<HeartbeatResponse, CoordinatorError>> {
-    let (coordinator, mut member) = (coordinator.clone(), MemberState::new(id));
+    let coordinator = coordinator.clone();
+    let mut member = MemberState::new(id);
     actix::spawn(async move { member.heartbeat(&coordinator, &orders()).await })
 }
 

@@ -197,7 +197,8 @@ fn concurrent_creations_agree_on_shard_count() {
         let server = RedisServer::start();
         let instances = [start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store())];
         let creations = (0..6).map(|n: usize| {
-            let (coordinator, group) = (instances[n % 2].clone(), key("orders", &format!("g{n}")));
+            let coordinator = instances[n % 2].clone();
+            let group = key("orders", &format!("g{n}"));
             async move { coordinator.groups().create(&group, group_request(Some(2 + n as i64))).await }
         });
         let results = join_all(creations).await;
@@ -319,7 +320,8 @@ fn renews_mutexes_during_slow_provisioning() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let (creator, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
+        let creator = start(long_lease("a"), &store);
+        let other = start(long_lease("b"), &server.store());
         store.block("provision");
         let creation = spawn_create(&creator, 2);
         // Four renewals, a third of the TTL apart, outlast the TTL.
@@ -346,7 +348,8 @@ fn peer_completes_interrupted_creation() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let (killed, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
+        let killed = start(long_lease("a"), &store);
+        let other = start(long_lease("b"), &server.store());
         store.block("provision");
         let creation = spawn_create(&killed, 3);
         eventually("the key is reserved", || async { store.calls("provision") == 1 }).await;

@@ -188,7 +188,8 @@ fn deletes_once_after_unknown_outcome() {
 fn actor_stops_after_peer_deletes_group() {
     in_system(async {
         let server = RedisServer::start();
-        let (one, other) = (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
+        let one = start(long_lease("a"), &server.store());
+        let other = start(long_lease("b"), &server.store());
         create(&one, &orders(), 4).await;
         let mut member = MemberState::new("m1");
         member.heartbeat_ok(&one, &orders()).await;
@@ -248,8 +249,8 @@ fn versions_increase_after_peer_deletes_missing_group() {
     in_system(async {
         for is_history_lost in [false, true] {
             let server = RedisServer::start();
-            let (one, other) =
-                (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
+            let one = start(long_lease("a"), &server.store());
+            let other = start(long_lease("b"), &server.store());
             create(&one, &orders(), 4).await;
             stored_group(&other, &orders()).await;
             let mut members = Vec::new();

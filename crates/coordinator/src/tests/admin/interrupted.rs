@@ -51,7 +51,8 @@ fn slow_write_renews_mutex_first() {
         create(&coordinator, &orders(), 4).await;
         let mut member = MemberState::new("m1");
         let steal = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let (should_steal, mutex) = (Arc::clone(&steal), Keys::default().mutex(&orders()));
+        let should_steal = Arc::clone(&steal);
+        let mutex = Keys::default().mutex(&orders());
         coordinator.hooks.set_before_decision(move |_| {
             std::thread::sleep(Duration::from_millis(15));
             if should_steal.swap(false, std::sync::atomic::Ordering::SeqCst) {
@@ -59,7 +60,8 @@ fn slow_write_renews_mutex_first() {
             }
         });
         let calls = |call| store.calls(call);
-        let (renewals, commits) = (calls("extend_lock"), calls("commit"));
+        let renewals = calls("extend_lock");
+        let commits = calls("commit");
         member.heartbeat_ok(&coordinator, &orders()).await;
         assert_eq!((calls("extend_lock"), calls("commit")), (renewals + 1, commits + 1));
 
@@ -87,7 +89,8 @@ fn deletion_retry_keeps_recreated_group() {
     in_system(async {
         let server = RedisServer::start();
         let store = FaultyStore::new(server.store());
-        let (one, other) = (start(long_lease("a"), &store), start(long_lease("b"), &server.store()));
+        let one = start(long_lease("a"), &store);
+        let other = start(long_lease("b"), &server.store());
         create(&one, &orders(), 4).await;
         MemberState::new("m1").heartbeat_ok(&one, &orders()).await;
         let before = stored_group(&one, &orders()).await;
@@ -178,7 +181,8 @@ fn ignores_tombstone_of_colliding_name() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
-        let (lost, other) = (key("a:b", "c"), key("a", "b:c"));
+        let lost = key("a:b", "c");
+        let other = key("a", "b:c");
         create(&coordinator, &lost, 4).await;
         server.take_metadata(&lost);
         let tombstone = [("streamPrefix", other.stream_prefix()), ("consumerGroup", other.consumer_group())];

@@ -18,7 +18,8 @@ fn batches_concurrent_heartbeats() {
         for round in 0..4 {
             let commits_before = store.calls("commit");
             let heartbeats = members.iter_mut().map(|member| {
-                let (coordinator, group) = (coordinator.clone(), orders());
+                let coordinator = coordinator.clone();
+                let group = orders();
                 async move { member.heartbeat(&coordinator, &group).await.unwrap() }
             });
             let responses = join_all(heartbeats).await;
@@ -45,10 +46,12 @@ fn older_heartbeat_in_same_batch_gets_retry() {
         twice.heartbeat_ok(&coordinator, &orders()).await;
 
         store.block("commit");
-        let (older, newer) = (twice.request(), twice.request());
+        let older = twice.request();
+        let newer = twice.request();
         let committed = store.calls("commit");
         let send = |request| {
-            let (coordinator, group) = (coordinator.clone(), orders());
+            let coordinator = coordinator.clone();
+            let group = orders();
             tokio::task::spawn_local(async move { coordinator.heartbeat(&group, "twice", request).await })
         };
         let first = spawn_join(&coordinator, "early");

@@ -108,7 +108,8 @@ fn retry_does_not_replay_older_heartbeat() {
             request.sequence = None;
         }
         let send = |id: &'static str, request| {
-            let (coordinator, group) = (coordinator.clone(), orders());
+            let coordinator = coordinator.clone();
+            let group = orders();
             tokio::task::spawn_local(async move { coordinator.heartbeat(&group, id, request).await })
         };
         let committed = store.calls("commit");
@@ -178,7 +179,8 @@ fn unverifiable_commit_fails() {
         let request = joining.request();
         let again = request.clone();
         let heartbeat = {
-            let (coordinator, group) = (coordinator.clone(), orders());
+            let coordinator = coordinator.clone();
+            let group = orders();
             tokio::task::spawn_local(async move { coordinator.heartbeat(&group, "m2", request).await })
         };
         let commits = store.calls("commit");
@@ -233,7 +235,8 @@ fn lock_timeout_is_retry_for_heartbeats_and_error_for_admin() {
         let mutex = rsc_protocol::keys::Keys::default().mutex(&orders());
         let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
         let request = m1.request();
-        let (coordinator_1, group) = (coordinator.clone(), orders());
+        let coordinator_1 = coordinator.clone();
+        let group = orders();
         let heartbeat =
             tokio::task::spawn_local(async move { coordinator_1.heartbeat(&group, "m1", request).await });
         let deleted = coordinator.groups().delete(&orders(), delete_request(true)).await;
@@ -254,7 +257,8 @@ fn limits_conflict_retries() {
         let metadata_key = Keys::default().metadata(&orders());
         let conflicts = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
         // Write between load and commit, ignoring the mutex, `conflicts` times.
-        let (counter, port) = (conflicts.clone(), server.port());
+        let counter = conflicts.clone();
+        let port = server.port();
         coordinator.hooks.set_before_decision(move |_| {
             use std::sync::atomic::Ordering::SeqCst;
             if counter.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {

@@ -21,7 +21,8 @@ fn with_lease(lease_ms: u64) -> CoordinatorSettings {
 /// Creates a group and keeps `m1` and `m2` alive until the startup grace period ends.
 async fn two_members(coordinator: &Coordinator) -> (MemberState, MemberState) {
     create(coordinator, &orders(), 4).await;
-    let (mut m1, mut m2) = (MemberState::new("m1"), MemberState::new("m2"));
+    let mut m1 = MemberState::new("m1");
+    let mut m2 = MemberState::new("m2");
     eventually("the startup grace period ends", async || {
         tokio::time::sleep(Duration::from_millis(20)).await;
         m1.heartbeat_ok(coordinator, &orders()).await;
@@ -174,7 +175,8 @@ fn peer_commits_do_not_suspend_expiry() {
     in_system(async {
         let server = RedisServer::start();
         let peer = crate::CoordinatorSettings { instance_id: "b".to_owned(), ..with_lease(4_000) };
-        let (one, other) = (start(with_lease(4_000), &server.store()), start(peer, &server.store()));
+        let one = start(with_lease(4_000), &server.store());
+        let other = start(peer, &server.store());
         let (mut m1, mut m2) = two_members(&one).await;
         for _ in 0..10 {
             m1.heartbeat_ok(&other, &orders()).await;

@@ -35,7 +35,8 @@ fn long_poll(coordinator: &Coordinator, mut member: MemberState, wait_ms: u64) -
 
 /// Starts a long poll and waits until it is parked.
 async fn park(coordinator: &Coordinator, member: MemberState, wait_ms: u64) -> LongPoll {
-    let (id, sequence) = (member.id.clone(), member.sequence + 1);
+    let id = member.id.clone();
+    let sequence = member.sequence + 1;
     let poll = long_poll(coordinator, member, wait_ms);
     eventually("the heartbeat is committed", async || {
         stored_group(coordinator, &orders()).await.members[&id].lease.sequence == Some(sequence)

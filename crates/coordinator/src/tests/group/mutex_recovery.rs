@@ -30,7 +30,8 @@ fn releases_group_mutex_without_further_requests() {
         for (call, fault) in [("lock_and_load", Fault::ReplyLost), ("unlock", Fault::RequestLost)] {
             let memory = long_mutex_store();
             let store = FaultyStore::new(memory.clone());
-            let (one, other) = (start(long_lease("a"), &store), start(long_lease("b"), &memory));
+            let one = start(long_lease("a"), &store);
+            let other = start(long_lease("b"), &memory);
             create(&one, &orders(), 4).await;
             // This heartbeat writes nothing and the group is empty, so no regular tick will be due.
             let mut unknown_member = MemberState::new("unknown");

@@ -81,7 +81,8 @@ fn peer_also_withholds_unreplicated_grants() {
         let one = start(replicated_settings("a"), &store);
         let other = start(replicated_settings("b"), &FaultyStore::new(server.replicated_store()));
         create(&one, &orders(), 4).await;
-        let (mut first, mut second) = (MemberState::new("m1"), MemberState::new("m2"));
+        let mut first = MemberState::new("m1");
+        let mut second = MemberState::new("m2");
         store.fail_next("commit_replicated", Fault::ReplyLost);
         store.block("lost");
         let joining = {

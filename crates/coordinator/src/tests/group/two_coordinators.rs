@@ -82,7 +82,8 @@ async fn churn(
     heartbeats: usize,
 ) -> Vec<MemberState> {
     let tasks = (0..members).map(|n| {
-        let (coordinators, readers) = (coordinators.to_vec(), readers.clone());
+        let coordinators = coordinators.to_vec();
+        let readers = readers.clone();
         tokio::task::spawn_local(run_member(coordinators, readers, format!("m{n:02}"), n as u64, heartbeats))
     });
     let members = join_all(tasks).await.into_iter().map(Result::unwrap).collect();

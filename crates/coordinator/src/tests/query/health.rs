@@ -60,8 +60,8 @@ fn missing_key_fails_closed_and_restore_expires_no_members() {
 fn flushed_group_is_missing_for_instance_that_served_it() {
     in_system(async {
         let server = RedisServer::start();
-        let (serving, fresh) =
-            (start(long_lease("a"), &server.store()), start(long_lease("b"), &server.store()));
+        let serving = start(long_lease("a"), &server.store());
+        let fresh = start(long_lease("b"), &server.store());
         create(&serving, &orders(), 4).await;
         let mut member = MemberState::new("m1");
         member.heartbeat_ok(&serving, &orders()).await;
@@ -167,7 +167,8 @@ fn colliding_name_is_not_found() {
     in_system(async {
         let server = RedisServer::start();
         let coordinator = start(long_lease("a"), &server.store());
-        let (owner, shadow) = (key("a:b", "c"), key("a", "b:c"));
+        let owner = key("a:b", "c");
+        let shadow = key("a", "b:c");
         create(&coordinator, &owner, 4).await;
         let created = coordinator.groups().create(&shadow, group_request(None)).await;
         assert_eq!(code(created), "GROUP_KEY_COLLISION");
@@ -223,7 +224,8 @@ fn reads_never_take_the_mutex_and_never_write() {
         let mutex = Keys::default().mutex(&orders());
         let _: () = server.run(redis::cmd("SET").arg(&mutex).arg("another:token"));
         let before = server.dump_metadata(&orders());
-        let (locks, committed) = (store.calls("lock_and_load"), store.calls("commit"));
+        let locks = store.calls("lock_and_load");
+        let committed = store.calls("commit");
         coordinator.queries().metadata(&orders()).await.unwrap();
         coordinator.queries().summary(&orders()).await.unwrap();
         let routing = coordinator.routing().through_group(&orders()).await.unwrap();

@@ -54,7 +54,8 @@ fn caches_identical_queries() {
         }
 
         // Different parameters miss the cache.
-        let (messages, histories) = (store.calls("messages"), store.calls("history"));
+        let messages = store.calls("messages");
+        let histories = store.calls("history");
         coordinator.reader().messages(&group, &MessagesQuery { shard_index: 1, ..QUERY }).await.unwrap();
         coordinator.reader().history(&group, None, 11).await.unwrap();
         assert_eq!((store.calls("messages"), store.calls("history")), (messages + 1, histories + 1));

@@ -37,8 +37,8 @@ fn in_index(server: &RedisServer) -> bool {
 fn follows_creation_and_deletion_by_peer() {
     in_system(async {
         let server = RedisServer::start();
-        let (one, other) =
-            (start(long_lease("a"), &server.store()), start(refreshing(long_lease("b")), &server.store()));
+        let one = start(long_lease("a"), &server.store());
+        let other = start(refreshing(long_lease("b")), &server.store());
         create(&one, &orders(), 4).await;
         eventually("the group is discovered", || has_actor(&other)).await;
         one.groups().delete(&orders(), delete_request(true)).await.unwrap();
