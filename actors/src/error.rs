@@ -257,9 +257,9 @@ pub enum InDoubt {
     /// Evicting the member with this ID.
     #[error("member {0} may have been evicted; check whether it is listed as FENCED")]
     Eviction(String),
-    /// Starting a migration of the stream with this prefix.
-    #[error("a migration of stream {0} may have started; check the stream's migrations")]
-    MigrationStart(String),
+    /// Starting a resize of the stream with this prefix.
+    #[error("a resize of stream {0} may have started; check the stream's migrations")]
+    ResizeStart(String),
     /// Advancing the migration with this ID, which has definitely started.
     #[error("migration {0} has started and continues in the background; check its status")]
     MigrationProgress(String),

@@ -8,8 +8,8 @@ use rsc_protocol::controls::{CancelSeekRequest, PauseRequest, ResumeRequest, See
 
 use super::error::ApiError;
 use super::handlers::{
-    audit, console, controls, events, groups, heartbeat, lag, login, migrations, monitoring, probes,
-    producer_routing, stream_reads, streams,
+    audit, console, controls, events, groups, heartbeat, lag, login, monitoring, probes, producer_routing,
+    resizes, stream_reads, streams,
 };
 use super::middleware::guard::guard;
 use super::openapi::{self, ApiDocs};
@@ -57,15 +57,15 @@ pub(super) fn table() -> Vec<Route> {
             .query(&["deadLetterKey", "after", "limit"])
             .get(streams::dead_letters),
         monitoring("streams", "/streams").filtered().query(&["after", "limit"]).get(streams::list),
-        data("scale_stream", &format!("{STREAM}/scale")).post(migrations::scale_stream),
+        data("scale_stream", &format!("{STREAM}/scale")).post(resizes::scale_stream),
         data("repair_shards", &format!("{STREAM}/repair")).post(lag::repair),
-        data("scale_group", &group("/scale")).post(migrations::scale_group),
-        data("migration", &group("/migrations/{id}")).get(migrations::read),
-        data("roll_back", &group("/migrations/{id}/rollback")).post(migrations::roll_back),
+        data("scale_group", &group("/scale")).post(resizes::scale_group),
+        data("migration", &group("/migrations/{id}")).get(resizes::read),
+        data("roll_back", &group("/migrations/{id}/rollback")).post(resizes::roll_back),
         data("settings", &group("/settings")).get(controls::read).post(controls::change::<SettingsRequest>),
         data("pause", &group("/pause")).post(controls::change::<PauseRequest>),
         data("resume", &group("/resume")).post(controls::change::<ResumeRequest>),
-        data("skip_wait", &group("/skip-wait")).post(migrations::skip_wait),
+        data("skip_wait", &group("/skip-wait")).post(resizes::skip_wait),
         data("seek", &group("/seek"))
             .post(controls::change::<SeekRequest>)
             .delete(controls::change::<CancelSeekRequest>),
@@ -89,9 +89,9 @@ pub(super) fn table() -> Vec<Route> {
         data("group_summary", MONITORED).get(monitoring::summary),
         data("members", &monitored("/members")).get(monitoring::members),
         data("assignments", &monitored("/assignments")).get(monitoring::assignments),
-        data("migrations", &monitored("/migrations")).get(migrations::list),
-        data("monitored_migration", &monitored("/migrations/{id}")).get(migrations::read),
-        data("ordering", &monitored("/ordering")).get(migrations::ordering),
+        data("migrations", &monitored("/migrations")).get(resizes::list),
+        data("monitored_migration", &monitored("/migrations/{id}")).get(resizes::read),
+        data("ordering", &monitored("/ordering")).get(resizes::ordering),
         data("offsets", &monitored("/offsets")).get(stream_reads::offsets),
         Route::new("messages", &monitored("/shards/{i}/messages"), Access::Messages)
             .query(&["from", "to", "limit", "order", "id", "key"])

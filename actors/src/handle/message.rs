@@ -127,7 +127,7 @@ pub(crate) struct ActorEnded {
     pub(crate) generation: u64,
 }
 
-/// Asks the resize watcher to watch a stream until its groups agree and no migration is running.
+/// Asks the resize watcher to watch a stream until its groups agree and no resize is running.
 pub struct WatchStream {
     /// The stream prefix.
     pub prefix: String,

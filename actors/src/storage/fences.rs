@@ -1,4 +1,4 @@
-//! Reads fences and measures a group's watermark (protocol: "Ordered streams").
+//! Reads shard fences and measures a group's watermark (protocol: "Ordered streams").
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ pub async fn read(
     group: Option<&str>,
 ) -> Result<BTreeMap<u32, ShardFence>> {
     storage.store.fences(prefix, shards, raise_to, group).await.map_err(|cause| {
-        let error = CoordinatorError::store_logged(&cause, "access the fences of a stream", prefix);
+        let error = CoordinatorError::store_logged(&cause, "access the shard fences of a stream", prefix);
         match cause.is_permission_denied() {
             true => error.with_hint(format!("allow +hgetall +hmget +hset +hdel on the keys ~{prefix}:*")),
             false => error,

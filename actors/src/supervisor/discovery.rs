@@ -1,6 +1,6 @@
 //! Follows the groups that peers create, change and delete.
 //!
-//! If a peer dies, this instance must expire its members and finish its migrations, even though it
+//! If a peer dies, this instance must expire its members and finish its resizes, even though it
 //! may never receive a request for those groups.
 
 use std::sync::Arc;

@@ -202,7 +202,7 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             read("Get the status of a migration", schema::<MigrationResponse>)
         }
         "roll_back" => mutation(
-            "Roll back a migration in all groups of the stream",
+            "Roll back a resize in all groups of the stream",
             schema::<RollbackRequest>,
             202,
             schema::<MigrationResponse>,

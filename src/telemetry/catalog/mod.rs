@@ -105,9 +105,9 @@ const COORDINATION: &[Metric] = define! {
          Outcomes: `done`, `failed`, `rolled_back`, `in_doubt` (returned an error but may have \
          succeeded).";
     Counter rsc_trimmed_messages_total() "Messages that this instance removed for retention.";
-    Counter rsc_migration_step_total(step) "Resharding steps committed, counted once per group.";
+    Counter rsc_migration_step_total(step) "Resize steps committed, counted once per group.";
     Counter rsc_migration_pass_total(outcome)
-        "Reconciliation passes over a stream that is being resharded: `done`, `failed`.";
+        "Reconciliation passes over a stream that is being resized: `done`, `failed`.";
     Counter rsc_shard_delete_total(outcome)
         "Attempts to delete the key of a removed shard: `deleted`, `kept`.";
     Counter rsc_provision_total(outcome)
@@ -138,8 +138,8 @@ const GROUPS: &[Metric] = define! {
     Gauge rsc_group_lease_remaining_seconds()
         "Shortest remaining lease of an active member. Absent without active members.";
     Gauge rsc_group_correction_running() "1 during a metadata correction after Redis lost writes.";
-    Gauge rsc_group_migration_running() "1 while the stream is being resharded.";
-    Gauge rsc_group_migration_age_seconds() "Age of the running migration, or 0.";
+    Gauge rsc_group_migration_running() "1 while the stream is being resized.";
+    Gauge rsc_group_migration_age_seconds() "Age of the running resize, or 0.";
     Gauge rsc_group_queue_depth() "Requests queued for the group on this instance.";
 };
 

@@ -63,7 +63,7 @@ pub(crate) async fn of_adoption(catalog: &Catalog, prefix: &str, target: u32) ->
     let foreign = existing.minus(&managed);
     (!foreign.is_empty()).then(|| {
         format!(
-            "the migration adopts existing Redis streams as {}: consumers read their messages, and \
+            "the resize adopts existing Redis streams as {}: consumers read their messages, and \
              retention and stream deletion remove them; rename those that belong to another application",
             foreign.describe()
         )
@@ -97,7 +97,7 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
         let is_paused = |shard| group.is_some_and(|group| group.controls.is_paused(shard));
         if let Some(left) = unread(&samples, name, |shard, _| is_removed(shard) && is_paused(shard)) {
             warnings.push(format!(
-                "the migration waits for group {name:?}, which is paused, to finish {left}; \
+                "the resize waits for group {name:?}, which is paused, to finish {left}; \
                      to continue, run rsc resume {} {}",
                 shell_quote(prefix),
                 shell_quote(name)
@@ -109,7 +109,7 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
                 unread(&samples, name, |shard, exists| exists && is_removed(shard) && !is_paused(shard))
         {
             let state = if group.is_some() { "has no consumers" } else { "is unmanaged" };
-            warnings.push(format!("the migration waits for group {name:?}, which {state}, to finish {left}"));
+            warnings.push(format!("the resize waits for group {name:?}, which {state}, to finish {left}"));
         }
         if group.is_some() {
             continue;
@@ -117,7 +117,7 @@ async fn resize_warnings(catalog: &Catalog, prefix: &str, planned: Option<u32>) 
         if let Some(left) = unread(&samples, name, |shard, exists| !exists && is_removed(shard)) {
             warnings.push(format!(
                 "unmanaged consumer group {name:?} will never read {left}, where it does not exist; \
-                     create it there with XGROUP CREATE to make the migration wait"
+                     create it there with XGROUP CREATE to make the resize wait"
             ));
         }
         let absent: ShardSet =

@@ -310,7 +310,7 @@ async fn initial_ordering(
                 Some(group) if cause.is_permission_denied() => {
                     denied(storage, group, "XGROUP CREATE or HGETALL").with_source(cause)
                 }
-                _ => CoordinatorError::store_logged(&cause, "read a fence", prefix),
+                _ => CoordinatorError::store_logged(&cause, "read a shard fence", prefix),
             })?;
             let epoch = next_epoch(&[], &fences, storage.redis_time(prefix).await?);
             // Shard fences that outlived the stream's groups still order its messages.

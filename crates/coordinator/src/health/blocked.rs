@@ -52,7 +52,7 @@ pub(crate) async fn ensure_writable(health: &Health, groups: &[Group]) -> Result
     Ok(())
 }
 
-/// Fails if Redis is full, so that a migration whose shards cannot be created does not start.
+/// Fails if Redis is full, so that a resize whose shards cannot be created does not start.
 pub(crate) async fn ensure_free_memory(health: &Health) -> Result<()> {
     match health.access.check(&BTreeSet::new(), true).await {
         Some(problem) if problem.is_current && problem.is_out_of_memory => {

@@ -36,7 +36,7 @@ impl Wait {
     }
 }
 
-/// Returns whether Redis has lost a resize or the raise of a fence.
+/// Returns whether Redis has lost a resize or the raise of a shard fence.
 ///
 /// `groups` has the state and the read set of each ordered group.
 pub(super) fn has_lost_writes(

@@ -126,7 +126,7 @@ struct StreamGroups {
 /// Reads the stream's groups according to an index that is at most `max_age` old.
 ///
 /// A damaged index or group does not stop publishing while another group is usable. It does stop
-/// migrations, so the routing cannot become stale unnoticed.
+/// resizes, so the routing cannot become stale unnoticed.
 async fn read_groups(
     catalog: &Catalog,
     prefix: &str,

@@ -32,7 +32,7 @@ use crate::stream::layouts;
 /// The result of a scale request.
 #[derive(Debug)]
 pub enum ScaleOutcome {
-    /// The migration finished or continues in the background.
+    /// The resize finished or continues in the background.
     Done(ScaleResponse),
     /// The request was a dry run.
     Planned(ScalePlan),
@@ -54,7 +54,7 @@ impl Resizes {
     ///
     /// # Errors
     /// `ACTIVE_MIGRATION_EXISTS`; see also protocol: "HTTP API". If the error is in doubt, the
-    /// migration may have started and will then continue in the background.
+    /// resize may have started and will then continue in the background.
     pub async fn scale(
         self: &Arc<Self>,
         prefix: &str,
@@ -68,7 +68,7 @@ impl Resizes {
             Some(target) => warnings::of_adoption(&self.catalog, prefix, target).await,
             None => None,
         };
-        let in_doubt = (!request.dry_run).then(|| InDoubt::MigrationStart(prefix.to_owned()));
+        let in_doubt = (!request.dry_run).then(|| InDoubt::ResizeStart(prefix.to_owned()));
         let operation = {
             let resizes = Arc::clone(self);
             let prefix = prefix.to_owned();
@@ -85,7 +85,7 @@ impl Resizes {
         Ok(outcome)
     }
 
-    /// Rolls back a migration in all groups of the stream (protocol: "Resharding").
+    /// Rolls back a resize in all groups of the stream (protocol: "Resharding").
     ///
     /// # Errors
     /// `MIGRATION_NOT_FOUND` or `ROLLBACK_NOT_ALLOWED`. See also protocol: "HTTP API".
@@ -95,8 +95,8 @@ impl Resizes {
         resharding_id: &str,
         request: RollbackRequest,
     ) -> Result<RollbackOutcome> {
-        check_reason(&request.requested_by, &request.reason, "the migration is rolled back")?;
-        self.storage.require_messages("roll back a migration")?;
+        check_reason(&request.requested_by, &request.reason, "the resize is rolled back")?;
+        self.storage.require_messages("roll back a resize")?;
         let in_doubt = Some(InDoubt::Rollback(resharding_id.to_owned()));
         let operation = {
             let resizes = Arc::clone(self);
@@ -170,7 +170,7 @@ async fn scale_locked(
         }
         None => {
             check_no_correction(&groups)?;
-            // The fences of an ordered stream can reveal a lost resize.
+            // The shard fences of an ordered stream can reveal a lost resize.
             if is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
                 groups = reconcile(resizes, prefix, token).await?.groups;
                 check_groups(prefix, &groups, only_group)?;
@@ -244,7 +244,7 @@ async fn prepare(
         let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
         if let Err(error) = commit_step(&resizes.actors, &group.key, &id, step).await {
             let is_undone = undo_prepare(&resizes.actors, groups, &id, now, &error).await;
-            let in_doubt = (!is_undone).then(|| InDoubt::MigrationStart(prefix.to_owned()));
+            let in_doubt = (!is_undone).then(|| InDoubt::ResizeStart(prefix.to_owned()));
             return Err(error.with_in_doubt(in_doubt));
         }
     }

@@ -18,7 +18,7 @@ pub(super) fn kind(groups: &[Group], ordered: bool) -> MigrationKind {
     }
 }
 
-/// Lists the ways in which a migration can reorder keys. `groups` are from before it starts.
+/// Lists the ways in which a resize can reorder keys. `groups` are from before it starts.
 pub(super) fn warnings(prefix: &str, groups: &[Group], kind: MigrationKind, resizes: bool) -> Vec<String> {
     match kind {
         MigrationKind::OrderingOff => groups.iter().filter_map(abandoned_wait).collect(),

@@ -1,8 +1,9 @@
-//! Changes a stream's shard count (protocol: "Resharding"). One such change is a *migration*.
+//! Changes a stream's shard count (protocol: "Resharding"). Such a change is a *resize*,
+//! and the record of it in each group is a *migration*.
 //!
-//! Every instance that serves a group of the stream works on its migrations, one instance at a time
+//! Every instance that serves a group of the stream works on its resizes, one instance at a time
 //! under the stream mutex. All progress is stored in the group metadata, so any instance can resume
-//! a migration that another one started.
+//! a resize that another one started.
 
 pub(crate) mod commands;
 pub(crate) mod drain;

@@ -78,7 +78,7 @@ async fn run_steps(resizes: &Resizes, prefix: &str, token: &MutexToken) -> Resul
                 Action::Delete(shards) => {
                     let retained =
                         leave_to_retention(&resizes.storage, prefix, &groups, &shards, now).await?;
-                    // The migration treats them as deleted, so that it does not wait for the window.
+                    // The resize treats them as deleted, so that it does not wait for the window.
                     let deleted = DrainCheck { is_empty: true, ..DrainCheck::default() };
                     checks.extend(retained.iter().map(|shard| (shard, deleted.clone())));
                     let shards = shards.minus(&retained);
@@ -155,7 +155,7 @@ pub(super) async fn ensure_streams(storage: &Storage, group: &GroupKey, shards: 
                 "streams.provisioning-enabled is false and consumer group {name} does not exist on stream {prefix}:{shard}"
             );
             Err(CoordinatorError::new(ErrorCode::ProvisioningFailed, message).with_hint(format!(
-                "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the migration will continue"
+                "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the resize will continue"
             )))
         }
     }

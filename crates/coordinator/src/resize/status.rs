@@ -51,7 +51,7 @@ impl Resizes {
     }
 }
 
-/// Adds progress details to `row`, using the same planner that drives the migration.
+/// Adds progress details to `row`, using the same planner that drives the resize.
 async fn explain(
     resizes: &Resizes,
     group: &Group,
@@ -159,7 +159,7 @@ pub(crate) struct StalledDrain {
     pub(crate) shards: ShardSet,
 }
 
-/// Returns the consumer groups that have blocked the stream's migration for at least `threshold`.
+/// Returns the consumer groups that have blocked the stream's resize for at least `threshold`.
 pub(crate) async fn stalled_drains(
     resizes: &Resizes,
     prefix: &str,
@@ -249,7 +249,7 @@ fn drain_row(
     }
 }
 
-/// Describes what a migration is waiting for, or else the phase that its next step belongs to.
+/// Describes what a resize is waiting for, or else the phase that its next step belongs to.
 pub(super) fn describe_wait(next: &Plan) -> String {
     const PREPARING: &str = "the shards are being prepared";
     const ROUTING: &str = "producer routing is being updated";
@@ -267,7 +267,7 @@ pub(super) fn describe_wait(next: &Plan) -> String {
             MigrationStep::BeginDrain | MigrationStep::Retire(_) | MigrationStep::Reopen(_) => DRAINING,
             MigrationStep::BeginDelete => DELETING,
             MigrationStep::Rollback { .. } => "the rollback is starting",
-            MigrationStep::Finish => "the migration is finishing",
+            MigrationStep::Finish => "the resize is finishing",
         },
     };
     phase.to_owned()

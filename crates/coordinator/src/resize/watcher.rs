@@ -1,4 +1,4 @@
-//! Drives migrations in the background, with one task per stream.
+//! Drives resizes in the background, with one task per stream.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -133,7 +133,7 @@ impl Watch {
     fn set_blocker(&self, prefix: &str, blocker: String) {
         let mut last = self.last_blocker.lock();
         if *last != blocker {
-            tracing::info!(prefix, waits_for = blocker, "migration is waiting");
+            tracing::info!(prefix, waits_for = blocker, "resize is waiting");
             *last = blocker;
         }
     }

@@ -196,7 +196,7 @@ fn times_out_within_a_third_of_a_lease() {
         store.block("commit");
         let started = Instant::now();
         let scaled = coordinator.resizes().scale("other", None, scale_request(2)).await;
-        assert_in_doubt(scaled, &["a migration of stream other may have started"]);
+        assert_in_doubt(scaled, &["a resize of stream other may have started"]);
         assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
         store.unblock("commit");
         store.block("delete");
