@@ -111,7 +111,6 @@ async fn scale_in_keeps_removed_shards_assigned_until_drained() {
             assert_eq!(row.drain.len(), 3, "{row:?}");
             assert!(row.drain.iter().all(|drain| drain.owner.is_some() && !drain.empty), "{row:?}");
         }
-        stream.expect_blocked_by(5, &id).await;
         fixture.reader.keep_pending(false);
         fixture.restart_consumers().await;
         fixture.stream.wait_for(&id, MigrationState::Deprecated).await;

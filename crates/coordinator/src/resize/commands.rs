@@ -17,7 +17,7 @@ use rsc_store::MutexToken;
 use super::drain::group_names;
 use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
-    is_ordered, migration_conflict, migration_not_found, rollback_not_allowed, running_migration,
+    is_ordered, migration_conflict, migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
 use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile};
 use super::status::describe_wait;
@@ -161,7 +161,8 @@ async fn scale_locked(
 ) -> Result<ScaleResponse> {
     let mut groups = load_stream_groups(&resizes.catalog, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
-    let running = running_migration(&groups).cloned();
+    let now = resizes.storage.redis_time(prefix).await?;
+    let running = migration_in_the_way(&resizes.storage, &groups, request, now).cloned();
     let target = requested.unwrap_or(groups[0].shard_count);
     let (id, kind, from) = match running {
         Some(running) => {
@@ -174,7 +175,7 @@ async fn scale_locked(
             if is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
                 groups = reconcile(resizes, prefix, token).await?.groups;
                 check_groups(prefix, &groups, only_group)?;
-                if let Some(running) = running_migration(&groups) {
+                if let Some(running) = migration_in_the_way(&resizes.storage, &groups, request, now) {
                     return Err(migration_conflict(prefix, running));
                 }
             }

@@ -8,7 +8,7 @@ use rsc_protocol::ShardRef;
 use rsc_protocol::resharding::{MigrationKind, ScalePlan, ScaleRequest};
 
 use super::drain::group_names;
-use super::preconditions::{check_no_correction, check_resumable, is_ordered, running_migration};
+use super::preconditions::{check_no_correction, check_resumable, is_ordered, migration_in_the_way};
 use super::status::unconsumed_groups;
 use super::{Resizes, key_order};
 
@@ -20,7 +20,8 @@ pub(super) async fn plan(
     target: u32,
     request: &ScaleRequest,
 ) -> Result<ScalePlan> {
-    let running = running_migration(groups);
+    let now = resizes.storage.redis_time(prefix).await?;
+    let running = migration_in_the_way(&resizes.storage, groups, request, now);
     let allowed = match running {
         Some(running) => check_resumable(prefix, running, target, request),
         None => check_no_correction(groups),
@@ -32,7 +33,7 @@ pub(super) async fn plan(
     };
     let ordered = request.ordered.unwrap_or(is_ordered(groups));
     let kind = continued.map_or(key_order::kind(groups, ordered), |running| running.kind());
-    // Include shards that a rollback is still draining: consumers read them until they are empty.
+    // Include shards that a replaced migration is still draining: consumers read them until they are empty.
     let mut read = ShardSet::from(0..from);
     if continued.is_none() {
         // Replayed shards are drained only if the stream becomes unordered.

@@ -2,9 +2,10 @@
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
+use rsc_core::resharding::can_replace_migration;
 use rsc_core::{CommandError, ControlError, Group, Migration};
 use rsc_protocol::resharding::{MigrationState, Retire, ScaleRequest};
-use rsc_protocol::{ErrorCode, GroupKey, pluralize};
+use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 
 /// Returns the requested shard count, or `None` to keep the current one.
 pub(super) fn check_target(storage: &Storage, request: &ScaleRequest) -> Result<Option<u32>> {
@@ -68,9 +69,24 @@ pub(super) fn check_ordered(groups: &[Group], target: u32, request: &ScaleReques
 }
 
 /// Returns the newest migration that is active in any of `groups`.
-pub(super) fn running_migration(groups: &[Group]) -> Option<&Migration> {
+fn running_migration(groups: &[Group]) -> Option<&Migration> {
     let running = groups.iter().filter_map(Group::active_migration);
     running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()))
+}
+
+/// Returns the running migration, unless `request` replaces it (protocol: "Resharding").
+pub(super) fn migration_in_the_way<'g>(
+    storage: &Storage,
+    groups: &'g [Group],
+    request: &ScaleRequest,
+    now: Timestamp,
+) -> Option<&'g Migration> {
+    let running = running_migration(groups)?;
+    let changes_count = |target| groups.iter().any(|group| i64::from(group.shard_count) != target);
+    let is_change = request.target_shard_count.is_some_and(changes_count)
+        || request.ordered.is_some_and(|ordered| ordered != is_ordered(groups));
+    let is_replaced = is_change && can_replace_migration(groups, now, &storage.settings.timing);
+    (!is_replaced).then_some(running)
 }
 
 /// Checks that `request` repeats the request that started the running migration.

@@ -11,7 +11,6 @@ use super::event::Transition;
 use super::ordering;
 use super::txn::GroupTxn;
 use crate::config::millis;
-use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
 
 /// The number of finished migrations a group retains.
@@ -26,7 +25,7 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, id: &str, step: &MigrationStep) -> R
         _ if txn.group.is_correcting() => Err(StepError::Correcting),
         _ if txn.group.provisioning_pending => Err(StepError::GroupNotReady),
         MigrationStep::Prepare { spec, catch_up } => {
-            check_running(&txn.group, spec, *catch_up)?;
+            check_running(txn, spec, *catch_up)?;
             prepare(txn, spec, *catch_up)
         }
         MigrationStep::Provisioned => provisioned(txn, id),
@@ -76,14 +75,16 @@ fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
     }
 }
 
-/// Rejects `spec` during a seek, or during another migration unless the group is catching up.
-fn check_running(group: &Group, spec: &MigrationSpec, catch_up: bool) -> Result<(), CommandError> {
+/// Rejects `spec` during a seek, or during another migration that it cannot replace.
+fn check_running(txn: &GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Result<(), CommandError> {
+    let group = &txn.group;
     // The drain check would otherwise see cursors that are about to move back.
     if group.unmoved_seek().is_some() {
         return Err(CommandError::Control { group: group.key.clone(), cause: ControlError::SeekRunning });
     }
     let Some(running) = group.active_migration() else { return Ok(()) };
-    if running.resharding_id == spec.resharding_id || (catch_up && is_older(running, spec)) {
+    let is_replaceable = catch_up || group.is_only_draining(txn.now, &txn.context.settings);
+    if running.resharding_id == spec.resharding_id || (is_replaceable && is_older(running, spec)) {
         return Ok(());
     }
     Err(CommandError::migration_running(group.key.stream_prefix(), running))
@@ -101,8 +102,8 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     if running.is_some_and(|running| running.resharding_id == *id) {
         return Ok(false);
     }
-    // If an older migration is still running, this group lost writes. Inherit its removed shards,
-    // including retired ones, whose final drain check has not run.
+    // An older migration is still running if it only drains, or if this group lost writes. Inherit
+    // its removed shards, including retired ones, whose final drain check has not run.
     let draining = running.map(Migration::removed).unwrap_or_default();
     if !catch_up && txn.group.migration(id).is_some() {
         return Err(StepError::DuplicateId);
@@ -116,7 +117,8 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     }
     if let Some(other) = txn.group.active_resharding_id.clone() {
         change(txn, &other, |running| {
-            running.state = MigrationState::Deprecated;
+            running.state =
+                if running.count_restored { MigrationState::RolledBack } else { MigrationState::Deprecated };
             running.draining = Some(ShardSet::new());
             running.retired = ShardSet::new();
             running.updated_at = now;
@@ -245,15 +247,6 @@ fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
-/// Returns whether removed shards are being drained, going forward or after a rollback.
-fn is_draining(migration: &Migration) -> bool {
-    match migration.state {
-        MigrationState::Draining => true,
-        MigrationState::RollingBack => migration.count_restored,
-        _ => false,
-    }
-}
-
 /// Removes the drained `shards` from the read set.
 fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     let migration = find(txn, id)?;
@@ -263,7 +256,7 @@ fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     if retired.is_empty() {
         return Ok(false);
     }
-    if !is_draining(migration) {
+    if !migration.is_draining() {
         return Err(StepError::WrongState(migration.state));
     }
     require_routing_expired(txn, migration)?;
@@ -289,7 +282,7 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
         if let Some(other) = txn.group.active_resharding_id.clone() {
             return Err(StepError::OtherRunning(other));
         }
-    } else if !is_draining(migration) && state != MigrationState::Active {
+    } else if !migration.is_draining() && state != MigrationState::Active {
         return Err(StepError::WrongState(migration.state));
     }
     let now = txn.now;
@@ -330,7 +323,7 @@ fn begin_delete(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     if migration.deleting {
         return Ok(false);
     }
-    if !is_draining(migration) {
+    if !migration.is_draining() {
         return Err(StepError::WrongState(migration.state));
     }
     require_routing_expired(txn, migration)?;

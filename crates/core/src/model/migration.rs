@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::group::Group;
 use super::ordering::Layouts;
+use crate::config::{Settings, millis};
 use crate::serde_util::null_is_default;
 
 const NO_SHARDS: &ShardSet = &ShardSet::new();
@@ -228,6 +229,15 @@ impl Migration {
             && self.activated_at.is_none()
     }
 
+    /// Returns whether removed shards are being drained, going forward or after a rollback.
+    pub(crate) fn is_draining(&self) -> bool {
+        match self.state {
+            MigrationState::Draining => true,
+            MigrationState::RollingBack => self.count_restored,
+            _ => false,
+        }
+    }
+
     /// Returns the removed shards that consumers still read.
     #[must_use]
     pub fn draining(&self) -> &ShardSet {
@@ -375,6 +385,27 @@ impl Group {
     #[must_use]
     pub fn active_migration(&self) -> Option<&Migration> {
         self.migration(self.active_resharding_id.as_deref()?)
+    }
+
+    /// Returns whether the running migration only waits for removed shards to drain.
+    ///
+    /// A blocked key can make that last forever, so a new migration may take over those shards.
+    #[must_use]
+    pub fn is_only_draining(&self, now: Timestamp, settings: &Settings) -> bool {
+        let Some(migration) = self.active_migration() else { return false };
+        let Some(activated_at) = migration.activated_at else { return false };
+        let mut lease_ms = migration.cache_lease_ms;
+        if migration.spec().switches_ordering() {
+            lease_ms = lease_ms.max(self.longest_lease_ms(settings));
+        }
+        let clients_follow_at =
+            activated_at.plus(millis(lease_ms.saturating_add(settings.publish_margin_ms)));
+        let is_due = migration.state.is_rollback() || migration.deprecated_after.is_none_or(|at| at <= now);
+        migration.is_draining()
+            && !migration.draining().is_empty()
+            && !migration.deleting
+            && clients_follow_at <= now
+            && is_due
     }
 
     /// A migration by its id.

@@ -5,6 +5,7 @@ use rsc_protocol::resharding::{MigrationState, RollbackNote};
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::types::Action;
+use crate::config::Settings;
 use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationSpec, MigrationStep};
 use crate::model::ordering::Layouts;
@@ -132,6 +133,15 @@ impl LatestMigration {
             vec![create, self.step(group, MigrationStep::Reopen(unread))]
         })
     }
+}
+
+/// Returns whether a new migration may replace the running one, and take over its removed shards.
+#[must_use]
+pub fn can_replace_migration(groups: &[Group], now: Timestamp, settings: &Settings) -> bool {
+    let Some(first) = groups.first() else { return false };
+    groups.iter().all(|group| {
+        group.active_resharding_id == first.active_resharding_id && group.is_only_draining(now, settings)
+    })
 }
 
 /// Returns the creation time for a new migration: `now`, but later than any existing one.

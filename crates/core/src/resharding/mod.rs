@@ -20,7 +20,7 @@ mod types;
 
 pub use dry_run::{plan_group, share_of_keys_moved};
 pub use fences::{next_epoch, plan_layouts, used_shard_limit};
-pub use latest::creation_time;
+pub use latest::{can_replace_migration, creation_time};
 pub use planner::plan_next;
 pub use routing::stream_routing;
 pub use types::{Action, DrainCheck, Plan, StreamView};

@@ -339,3 +339,23 @@ fn scattered_shard_waits_without_reopening() {
     checks.insert(2, DrainCheck { is_scattered: false, ..scattered });
     assert_eq!(stream.plan(&checks).actions, [Action::Delete([2].into())]);
 }
+
+#[test]
+fn a_new_migration_takes_over_shards_that_do_not_drain() {
+    for (target, read_set) in [(2, vec![0, 1, 2]), (4, vec![0, 1, 2, 3])] {
+        let mut stream = Stream::new(3, &GROUPS);
+        stream.publish(2);
+        let first = stream.scale(1);
+        let early = stream.spec(target);
+        assert_eq!(stream.prepare(&early), Err(ErrorCode::ActiveMigrationExists));
+        stream.advance(ROUTING_WAIT);
+        stream.drive();
+        stream.scale(target);
+        assert_eq!(stream.states(&first), [Some(MigrationState::Deprecated); 2]);
+        stream.advance(ROUTING_WAIT);
+        stream.drive();
+        assert_eq!(stream.read_sets(), vec![read_set; 2]);
+        stream.settle();
+        stream.assert_settled(target);
+    }
+}
