@@ -11,6 +11,7 @@ use actix::{Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler,
 use rsc_core::Loaded;
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
+use tokio::sync::Mutex;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::scheduler::Scheduler;
@@ -22,6 +23,7 @@ use crate::group::shared::Shared;
 use crate::handle::inbox::{CloseReason, Wake, Work};
 use crate::handle::message::{ActorEnded, Envelope, WatchStream};
 use crate::handle::registry::GroupHandle;
+use crate::storage::watermark::Measurement;
 
 /// The group is reported as unhealthy after more consecutive lock timeouts than this.
 const MAX_LOCK_TIMEOUTS: u32 = 2;
@@ -42,6 +44,8 @@ pub(crate) struct GroupActor {
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
     task: Option<RunningTask>,
+    /// What earlier tasks have learned about the current wait for a resize.
+    measurement: Option<Arc<Mutex<Measurement>>>,
     stream_check: StreamCheck,
     consecutive_lock_timeouts: u32,
     _shutdown_guard: TaskTrackerToken,
@@ -87,6 +91,7 @@ impl GroupActor {
                 wakeup: None,
                 peer_poll: None,
                 task: None,
+                measurement: None,
                 stream_check: StreamCheck::NotRequested,
                 consecutive_lock_timeouts: 0,
                 _shutdown_guard: shutdown_guard,
@@ -289,6 +294,9 @@ impl GroupActor {
     /// Starts the task that the group needs, and cancels one that it no longer needs.
     fn update_task(&mut self, state: &ActorState, ctx: &mut Context<Self>) {
         let needed = state.cache.last_seen().and_then(|seen| Task::needed_by(&seen.group));
+        if !needed.as_ref().is_some_and(Task::measures_wait) {
+            self.measurement = None;
+        }
         if needed.as_ref() == self.task.as_ref().map(|running| &running.task) {
             return;
         }
@@ -301,7 +309,8 @@ impl GroupActor {
             let storage = Arc::clone(&self.shared.storage);
             let group = self.group.clone();
             let handle = self.handle.clone();
-            async move { task.run(&storage, &group, &handle).await }
+            let measurement = Arc::clone(self.measurement.get_or_insert_default());
+            async move { task.run(&storage, &group, &handle, &measurement).await }
         };
         let future = ctx.spawn(run.into_actor(self).map(|(), actor, _| actor.task = None));
         self.task = Some(RunningTask { task, future });

@@ -7,16 +7,18 @@
 
 use std::time::Duration;
 
-use rsc_core::{Command, Group, KeyOrder, ShardSet};
+use rsc_core::{Command, Group, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::backoff::Backoff;
 use rsc_protocol::controls::Seek;
 use rsc_protocol::ordering::ShardLayout;
+use tokio::sync::Mutex;
 
 use crate::handle::message::Request;
 use crate::handle::registry::GroupHandle;
 use crate::storage::provision::provision;
-use crate::storage::{Storage, fences, seek};
+use crate::storage::watermark::{Measured, Measurement};
+use crate::storage::{Storage, seek};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_PROVISIONING_DELAY: Duration = Duration::from_secs(30);
@@ -28,8 +30,8 @@ pub(super) enum Task {
     Provision { shards: ShardSet, layout: Option<ShardLayout> },
     /// Runs the next phase of a seek.
     Seek(Seek),
-    /// Raises the watermark as the group finishes older layouts.
-    MeasureWatermark { ordering: KeyOrder, read_set: ShardSet },
+    /// Raises the watermark as the group finishes older layouts, and holds the keys that have not.
+    MeasureWatermark(Measured),
 }
 
 /// The result of one attempt at a task.
@@ -56,19 +58,34 @@ impl Task {
         if !ordering.needs_measuring() || group.metadata_correction.is_some() {
             return None;
         }
-        Some(Self::MeasureWatermark { ordering: ordering.clone(), read_set: group.read_set().to_set() })
+        Some(Self::MeasureWatermark(Measured {
+            ordering: ordering.clone(),
+            read_set: group.read_set().to_set(),
+            has_members: group.live_members().next().is_some(),
+        }))
+    }
+
+    /// Returns whether the task measures a wait for a resize.
+    pub(super) fn measures_wait(&self) -> bool {
+        matches!(self, Self::MeasureWatermark(measured) if measured.ordering.is_waiting())
     }
 
     /// Repeats the task until it is cancelled, or until it waits for a group without members.
-    pub(super) async fn run(&self, storage: &Storage, group: &GroupKey, handle: &GroupHandle) {
+    pub(super) async fn run(
+        &self,
+        storage: &Storage,
+        group: &GroupKey,
+        handle: &GroupHandle,
+        measurement: &Mutex<Measurement>,
+    ) {
         let mut backoff = match self {
             Self::Provision { .. } => {
                 Backoff::new(storage.settings.tick_interval * 2, MAX_PROVISIONING_DELAY)
             }
-            Self::Seek(_) | Self::MeasureWatermark { .. } => Backoff::new(RETRY_DELAY, RETRY_DELAY),
+            Self::Seek(_) | Self::MeasureWatermark(_) => Backoff::new(RETRY_DELAY, RETRY_DELAY),
         };
         loop {
-            match self.attempt(storage, group, handle).await {
+            match self.attempt(storage, group, handle, measurement).await {
                 // A successful commit changes the metadata, which cancels this task. Whatever else
                 // happens to the command, the task tries again.
                 Attempt::Done(command) => {
@@ -85,7 +102,13 @@ impl Task {
         }
     }
 
-    async fn attempt(&self, storage: &Storage, group: &GroupKey, handle: &GroupHandle) -> Attempt {
+    async fn attempt(
+        &self,
+        storage: &Storage,
+        group: &GroupKey,
+        handle: &GroupHandle,
+        measurement: &Mutex<Measurement>,
+    ) -> Attempt {
         match self {
             Self::Provision { shards, layout } => {
                 tracing::info!(%group, shards = shards.len(), "resuming the creation of the group's streams");
@@ -107,8 +130,8 @@ impl Task {
                 handle.inbox.request_tick();
                 Attempt::Failed
             }
-            Self::MeasureWatermark { ordering, read_set } => {
-                match fences::await_progress(storage, group, ordering, read_set).await {
+            Self::MeasureWatermark(measured) => {
+                match measurement.lock().await.await_progress(storage, group, measured).await {
                     Ok(Some(raise)) => Attempt::Done(Command::RaiseWatermark(raise)),
                     Ok(None) => Attempt::StillWaiting,
                     Err(error) => {

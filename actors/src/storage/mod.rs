@@ -8,6 +8,7 @@ pub mod manifest;
 pub mod provision;
 pub mod seek;
 pub mod trackers;
+pub(crate) mod watermark;
 
 use std::sync::Arc;
 

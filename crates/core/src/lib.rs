@@ -104,6 +104,7 @@ pub use model::group::{
     ASSUMED_ROUTING_CACHE_TTL_MS, Correction, CorrectionInitiator, CorrectionParty, Group, Hold, HoldCause,
     LongestLease, RoutingCap,
 };
+pub use model::key_scan::{KeyScan, ScanLimits, ScanReply, ScanRequest, ScannedMessage};
 pub use model::member::{Grant, LeaseState, Member, Revoking, Superseded, Termination, UnconfirmedGrants};
 pub use model::member_map::{MemberMap, Members, Targets};
 pub use model::migration::{Migration, MigrationSpec, MigrationStep, ReadSet};

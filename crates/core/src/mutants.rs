@@ -111,6 +111,16 @@ define_mutants! {
     RemovedShardsNotMeasured,
     /// The watermark stays up after a seek.
     SeekKeepsWatermark,
+    /// The scan for held keys walks only pending messages.
+    UndeliveredNotWalked,
+    /// The scan reads the last delivered ID again between its two walks.
+    CursorReadAgain,
+    /// The scan takes a fence that was read after a shard's walk as its bound.
+    FenceReadAfterWalk,
+    /// The scan passes every epoch although it stopped at a limit.
+    ScanLimitIgnored,
+    /// A key is held at its newest epoch instead of its oldest.
+    NewestEpochHeld,
     /// The actor sends responses before the commit is confirmed.
     RespondsBeforeCommit,
     /// The actor assumes that a timed-out commit succeeded.

@@ -70,6 +70,39 @@ pub struct HeldKey {
     pub epoch: u64,
 }
 
+/// Why a whole group waits after a resize, and not only its held keys (protocol: "Held keys").
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum WaitCause {
+    /// The older messages have more keys than can be held.
+    TooManyKeys,
+    /// There are more older messages than the coordinator can remember.
+    TooManyMessages,
+    /// An older message has no `rsc-key`.
+    MessageWithoutKey,
+    /// Removed shards have messages from before the stream became ordered.
+    UnorderedHistory,
+    /// The coordinator has not found the older messages' keys yet. It does not look for them while
+    /// the group has no active member. Unknown causes are also read as this one.
+    #[serde(other)]
+    NotScanned,
+}
+
+impl WaitCause {
+    /// Returns a clause that can follow "because".
+    #[must_use]
+    pub fn describe(self) -> &'static str {
+        match self {
+            WaitCause::TooManyKeys => "too many keys have older messages",
+            WaitCause::TooManyMessages => "there are too many older messages",
+            WaitCause::MessageWithoutKey => "an older message has no key",
+            WaitCause::UnorderedHistory => "some messages are from before the stream became ordered",
+            WaitCause::NotScanned => "the keys of the older messages are not known yet",
+        }
+    }
+}
+
 /// Response of `GET /monitoring/streams/{p}/groups/{g}/ordering`.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +112,12 @@ pub struct OrderStatus {
     pub watermark: Option<u64>,
     /// The epoch of the oldest resize that the group has not passed; `null` unless it is waiting.
     pub next_epoch: Option<u64>,
+    /// The number of keys whose newer messages wait while other keys continue.
+    #[serde(default)]
+    pub held_key_count: usize,
+    /// Why the newer messages of all keys wait; `null` if only held keys wait, or nothing does.
+    #[serde(default)]
+    pub wait_cause: Option<WaitCause>,
     /// Whether the group has an active member. Without one, a wait does not end.
     pub has_consumers: bool,
     /// The shards that hold back the watermark, in index order. Cached for one second.

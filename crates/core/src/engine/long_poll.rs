@@ -69,9 +69,12 @@ impl ParkedHeartbeat {
     }
 }
 
-/// Returns whether the member waits for the watermark and has not received the current one.
+/// Returns whether the member waits for the watermark and has not received the current one, or the
+/// current held keys.
 fn has_outdated_watermark(request: &HeartbeatRequest, group: &Group) -> bool {
-    request.watermark.is_some_and(|known| known != group.watermark().unwrap_or(0))
+    let Some(known) = request.watermark else { return false };
+    let Some(ordering) = &group.ordering else { return known != 0 };
+    known != ordering.watermark || Some(request.metadata_version) < ordering.key_watermark_version
 }
 
 /// The parked heartbeats of one group, at most one per member.

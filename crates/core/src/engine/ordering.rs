@@ -1,7 +1,7 @@
 //! Changes a group's layout and watermark (protocol: "Ordered streams").
 
-use rsc_protocol::ShardSet;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::{MetadataVersion, ShardSet};
 
 use super::error::{CommandError, ControlError};
 use super::event::Transition;
@@ -10,18 +10,22 @@ use crate::model::ordering::{KeyOrder, WatermarkRaise};
 
 /// Publishes `layout`, or makes the group unordered.
 pub(crate) fn set_layout(txn: &mut GroupTxn<'_>, layout: Option<ShardLayout>) {
+    let version = txn.next_version();
     let before = txn.group.ordering.take();
     let previous_watermark = before.as_ref().map(|ordering| ordering.watermark);
     txn.group.ordering = layout.map(|layout| {
-        let before = before.unwrap_or_else(|| KeyOrder::after_switch(layout));
+        let mut before = before.unwrap_or_else(|| KeyOrder::after_switch(layout));
+        if before.passed_epoch() > layout.epoch {
+            discard_key_watermark(&mut before, version);
+        }
         KeyOrder {
             layout,
             fenced: false,
             // The epoch falls if the group adopts the older migration of a group that lost writes.
             watermark: before.watermark.min(layout.epoch),
             first_epoch: before.first_epoch.min(layout.epoch),
-            seeks: before.seeks,
             replaying: before.replaying.minus(&(0..layout.shard_count).into()),
+            ..before
         }
     });
     // Without a watermark, keys continue on their new shards immediately.
@@ -54,11 +58,21 @@ pub(crate) fn replay(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
 /// Lowers the watermark until the new position has been measured.
 pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>) {
     let floor = txn.group.watermark_floor();
+    let version = txn.next_version();
     if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !mutant!(SeekKeepsWatermark)) {
         ordering.first_epoch = floor;
         ordering.watermark = floor;
+        discard_key_watermark(ordering, version);
         ordering.seeks = ordering.seeks.wrapping_add(1);
         txn.renew_fencing_tokens();
+    }
+}
+
+/// Makes all keys follow the watermark again, from metadata version `version`.
+fn discard_key_watermark(ordering: &mut KeyOrder, version: MetadataVersion) {
+    ordering.wait_cause = None;
+    if ordering.key_watermark.take().is_some() {
+        ordering.key_watermark_version = Some(version);
     }
 }
 
@@ -77,22 +91,27 @@ pub(crate) fn raise_watermark(txn: &mut GroupTxn<'_>, raise: &WatermarkRaise) ->
     if raise.is_override && !txn.group.ordering.as_ref().is_some_and(would_raise) {
         return reject(ControlError::NotWaiting);
     }
-    let Some(ordering) = txn.group.ordering.as_mut().filter(|ordering| is_current(ordering)) else {
-        return Ok(());
-    };
-    let watermark = raise.epoch.min(ordering.layout.epoch);
-    let is_raised = watermark > ordering.watermark;
-    ordering.watermark = ordering.watermark.max(watermark);
+    let Some(before) = txn.group.ordering.clone().filter(is_current) else { return Ok(()) };
+    let mut after = before.raised(raise);
     // A running seek may yet move the cursors of these shards back.
-    let replaying = ordering.replaying.minus(&raise.replayed);
-    if txn.group.controls.seek.is_none() && replaying != ordering.replaying {
-        ordering.replaying = replaying;
+    if txn.group.controls.seek.is_none() {
+        after.replaying = before.replaying.minus(&raise.replayed);
+    }
+    if after == before {
+        return Ok(());
+    }
+    txn.bump_version();
+    if after.replaying != before.replaying {
         txn.change_read_set();
-        txn.bump_version();
     }
-    if is_raised {
+    if after.key_watermark != before.key_watermark {
+        after.key_watermark_version = Some(txn.group.metadata_version);
         txn.renew_fencing_tokens();
-        txn.emit(Transition::WatermarkRaised { watermark, overridden: raise.is_override });
     }
+    if after.watermark > before.watermark {
+        txn.renew_fencing_tokens();
+        txn.emit(Transition::WatermarkRaised { watermark: after.watermark, overridden: raise.is_override });
+    }
+    txn.group.ordering = Some(after);
     Ok(())
 }

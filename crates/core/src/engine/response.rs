@@ -26,6 +26,11 @@ pub(crate) fn with_assignment(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest
     let mut response = base_response(txn, request, status);
     response.reason = reason(status).to_owned();
     response.watermark = txn.group.watermark();
+    if let Some(ordering) = &txn.group.ordering
+        && request.watermark.is_some()
+    {
+        response.key_watermark.clone_from(&ordering.key_watermark);
+    }
     let Some(member) = txn.member(id) else {
         return response;
     };

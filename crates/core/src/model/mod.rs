@@ -3,6 +3,7 @@
 pub(crate) mod controls;
 pub(crate) mod deadlines;
 pub(crate) mod group;
+pub(crate) mod key_scan;
 pub(crate) mod member;
 pub(crate) mod member_map;
 pub(crate) mod migration;

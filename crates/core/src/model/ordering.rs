@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::ShardSet;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::ordering::{MAX_SHARD_COUNT, ShardLayout};
+use rsc_protocol::ordering::{HeldKey, KeyWatermark, MAX_SHARD_COUNT, ShardLayout, WaitCause};
+use rsc_protocol::{MetadataVersion, ShardSet};
 use serde::{Deserialize, Serialize};
 
 use super::group::Group;
@@ -19,6 +19,18 @@ pub struct KeyOrder {
     pub fenced: bool,
     /// The highest epoch whose messages the group may process.
     pub watermark: u64,
+    /// A higher watermark for all but the held keys (protocol: "Held keys").
+    ///
+    /// Version 0.2.0 drops the fields of this struct that it does not know. It would preserve one of
+    /// [`Group`], and so keep the value across a seek.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_watermark: Option<KeyWatermark>,
+    /// The metadata version at which `key_watermark` last changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_watermark_version: Option<MetadataVersion>,
+    /// Why the scan for held keys last stopped short of the layout's epoch. Diagnostic only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait_cause: Option<WaitCause>,
     /// The lowest value of `watermark`. Messages up to this epoch never wait.
     pub first_epoch: u64,
     /// The number of finished seeks. A measurement from before a seek must not raise the watermark.
@@ -37,6 +49,9 @@ impl KeyOrder {
             layout,
             fenced: true,
             watermark: layout.epoch,
+            key_watermark: None,
+            key_watermark_version: None,
+            wait_cause: None,
             first_epoch: layout.epoch,
             seeks: 0,
             replaying: ShardSet::new(),
@@ -55,6 +70,32 @@ impl KeyOrder {
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         self.watermark < self.layout.epoch
+    }
+
+    /// Returns the highest epoch that keys may be processed with, unless they are held.
+    #[must_use]
+    pub fn passed_epoch(&self) -> u64 {
+        self.key_watermark.as_ref().map_or(self.watermark, |by_key| by_key.epoch)
+    }
+
+    /// Returns the keys that are held below [`Self::passed_epoch`].
+    #[must_use]
+    pub fn held_keys(&self) -> &[HeldKey] {
+        self.key_watermark.as_ref().map_or(&[], |by_key| &by_key.held_keys)
+    }
+
+    /// Returns why the whole group waits, or `None` if at most its held keys do.
+    #[must_use]
+    pub fn group_wait_cause(&self) -> Option<WaitCause> {
+        (self.passed_epoch() < self.layout.epoch).then(|| self.wait_cause.unwrap_or(WaitCause::NotScanned))
+    }
+
+    /// Returns the highest epoch that a message with this key may have when it starts.
+    fn limit_of(&self, key_hash: Option<u32>) -> u64 {
+        match (&self.key_watermark, key_hash) {
+            (Some(by_key), Some(key_hash)) => key_limit(by_key, key_hash),
+            _ => self.watermark,
+        }
     }
 
     /// Returns whether the coordinator has to watch the group's progress in its shards.
@@ -76,11 +117,11 @@ impl KeyOrder {
         fences.iter().filter(|(shard, fence)| blocks(**shard, fence)).map(|(shard, _)| *shard).collect()
     }
 
-    /// Returns the shards whose oldest unacknowledged message is above the watermark.
+    /// Returns the shards whose oldest unacknowledged message is above the watermark of its key.
     #[must_use]
     pub fn delayed(&self, fences: &BTreeMap<u32, ShardFence>) -> ShardSet {
-        let delayed = fences.iter().filter(|(_, fence)| fence.oldest_epoch > Some(self.watermark));
-        delayed.map(|(shard, _)| *shard).collect()
+        let is_delayed = |fence: &ShardFence| fence.oldest_epoch > Some(self.limit_of(fence.oldest_key_hash));
+        fences.iter().filter(|(_, fence)| is_delayed(fence)).map(|(shard, _)| *shard).collect()
     }
 
     /// Returns the epoch of the oldest resize that the group has not passed, if it is waiting.
@@ -110,6 +151,8 @@ impl KeyOrder {
     pub fn raise_to(&self, epoch: u64) -> WatermarkRaise {
         WatermarkRaise {
             epoch,
+            key_watermark: None,
+            wait_cause: None,
             replayed: ShardSet::new(),
             layout: self.layout,
             seeks: self.seeks,
@@ -117,11 +160,47 @@ impl KeyOrder {
         }
     }
 
+    /// Returns this state with the watermarks of `raise`. No key's watermark falls.
+    pub(crate) fn raised(&self, raise: &WatermarkRaise) -> KeyOrder {
+        let watermark = self.watermark.max(raise.epoch.min(self.layout.epoch));
+        let known = self.key_watermark.iter().chain(&raise.key_watermark);
+        let key_watermark = combine(watermark, &known.collect::<Vec<_>>());
+        let mut raised = KeyOrder { watermark, key_watermark, ..self.clone() };
+        let has_advanced = raised.passed_epoch() > self.passed_epoch();
+        raised.wait_cause = match raise.wait_cause {
+            _ if raised.passed_epoch() == self.layout.epoch => None,
+            None if !has_advanced => self.wait_cause,
+            cause => cause,
+        };
+        raised
+    }
+
     pub(crate) fn is_valid(&self) -> bool {
         self.layout.is_valid()
+            && (self.watermark..=self.layout.epoch).contains(&self.passed_epoch())
             && (self.first_epoch..=self.layout.epoch).contains(&self.watermark)
             && self.replaying.last().is_none_or(|shard| shard < MAX_SHARD_COUNT)
     }
+}
+
+/// Returns the highest epoch that `by_key` allows for a key.
+fn key_limit(by_key: &KeyWatermark, key_hash: u32) -> u64 {
+    let held = by_key.held_keys.iter().find(|held| held.key_hash == key_hash);
+    held.map_or(by_key.epoch, |held| held.epoch)
+}
+
+/// Gives each key the highest epoch that `watermark` or any of `values` allows.
+///
+/// Each value stays true once it was measured, so the result is true too. Returns `None` if it adds
+/// nothing to `watermark`.
+fn combine(watermark: u64, values: &[&KeyWatermark]) -> Option<KeyWatermark> {
+    let newest = values.iter().max_by_key(|value| value.epoch).filter(|newest| newest.epoch > watermark)?;
+    let held_keys = newest.held_keys.iter().map(|held| {
+        let limits = values.iter().map(|value| key_limit(value, held.key_hash));
+        HeldKey { key_hash: held.key_hash, epoch: limits.fold(watermark, u64::max) }
+    });
+    let held_keys = held_keys.filter(|held| held.epoch < newest.epoch).collect();
+    Some(KeyWatermark { epoch: newest.epoch, held_keys })
 }
 
 /// The layouts that a migration publishes. `None` makes the stream unordered.
@@ -164,6 +243,8 @@ pub struct ShardFence {
     pub boundaries: BTreeMap<u64, EntryId>,
     /// The epoch of the group's oldest unacknowledged message, or `None` if it has none.
     pub oldest_epoch: Option<u64>,
+    /// The hash of that message's key, if it has one.
+    pub oldest_key_hash: Option<u32>,
 }
 
 impl ShardFence {
@@ -201,6 +282,10 @@ impl ShardFence {
 pub struct WatermarkRaise {
     /// The new watermark.
     pub epoch: u64,
+    /// The result of a scan for held keys.
+    pub key_watermark: Option<KeyWatermark>,
+    /// Why that scan stopped.
+    pub wait_cause: Option<WaitCause>,
     /// The replayed shards that have no unacknowledged message left.
     pub replayed: ShardSet,
     /// The group's layout before the shards were read.

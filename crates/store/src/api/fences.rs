@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use async_trait::async_trait;
-use rsc_core::{ShardFence, ShardSet};
+use rsc_core::{ScanReply, ScanRequest, ShardFence, ShardSet};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::ShardLayout;
 
@@ -15,7 +15,8 @@ pub trait Fences: Send + Sync + 'static {
     /// Returns the fence of each shard, after raising it to `raise_to` if it is lower.
     ///
     /// With a `group`, also finds that group's oldest unacknowledged message. Each shard is raised and
-    /// read atomically.
+    /// read atomically. If that message is large, its deletion can go unnoticed for up to a minute
+    /// while the group's position stays the same.
     ///
     /// # Errors
     /// Fails if Redis is unavailable or rejects the script, or if a fence is damaged.
@@ -27,6 +28,21 @@ pub trait Fences: Send + Sync + 'static {
         _group: Option<&str>,
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         Ok(shards.iter().map(|shard| (shard, ShardFence::default())).collect())
+    }
+
+    /// Runs one request of a group's scan for held keys (protocol: "Held keys").
+    ///
+    /// A page ends after about 1 MiB of messages. A missing shard is empty.
+    ///
+    /// # Errors
+    /// Fails if Redis is unavailable or rejects the script.
+    async fn scan(
+        &self,
+        _group: &GroupKey,
+        _shard: u32,
+        _request: &ScanRequest,
+    ) -> Result<ScanReply, StoreError> {
+        Ok(ScanReply::default())
     }
 
     /// Raises the fence of each shard to `layout`, after creating the shard with `group` if its key

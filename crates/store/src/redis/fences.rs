@@ -1,24 +1,63 @@
-//! Runs `fence.lua` and parses its reply (protocol: "Ordered streams").
+//! Runs `fence.lua` and `scan.lua`, and parses their replies (protocol: "Ordered streams").
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use redis::Value;
-use rsc_core::{ShardFence, ShardSet};
+use rsc_core::{ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::GroupKey;
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
 use rsc_protocol::ordering::{MAX_SHARD_COUNT, OWNER_FIELD_PREFIX, ShardLayout};
 
 use super::RedisStore;
-use super::reply::{bytes, list, number, parse_id, row, unexpected};
+use super::reply::{bytes, list, number, optional, parse_id, row, unexpected};
 use super::scripts::SCRIPTS;
 use crate::api::fences::Fences;
 use crate::api::types::StoreError;
 
 /// Number of shards read concurrently.
 const MAX_IN_FLIGHT: usize = 32;
+/// A smaller message is read again with each measurement.
+const MIN_CACHED_BYTES: u64 = 64 << 10;
+/// A large message is read again at about this rate, to notice that it was deleted.
+const REREAD_BYTES_PER_MS: u64 = 256;
+const MAX_CACHE_TIME: Duration = Duration::from_secs(60);
+
+/// The oldest unacknowledged messages that are too large to read with each measurement.
+///
+/// Redis copies a whole message to return one field, and a blocked message stays the oldest for days.
+#[derive(Debug, Default)]
+pub(super) struct OldestMessages {
+    /// By shard key and consumer group.
+    entries: Mutex<HashMap<(String, String), OldestMessage>>,
+}
+
+#[derive(Clone, Debug)]
+struct OldestMessage {
+    /// The group's position, as `fence.lua` describes it.
+    position: String,
+    message: ScannedMessage,
+    expires_at: Instant,
+}
+
+impl OldestMessages {
+    fn get(&self, reader: &(String, String)) -> Option<OldestMessage> {
+        self.entries.lock().get(reader).filter(|oldest| oldest.expires_at > Instant::now()).cloned()
+    }
+
+    fn insert(&self, reader: (String, String), position: String, message: ScannedMessage, size: u64) {
+        let now = Instant::now();
+        let expires_at = now + Duration::from_millis(size / REREAD_BYTES_PER_MS).min(MAX_CACHE_TIME);
+        let mut entries = self.entries.lock();
+        entries.retain(|_, oldest| oldest.expires_at > now);
+        entries.insert(reader, OldestMessage { position, message, expires_at });
+    }
+}
 
 #[async_trait]
 impl Fences for RedisStore {
@@ -29,9 +68,38 @@ impl Fences for RedisStore {
         raise_to: Option<ShardLayout>,
         group: Option<&str>,
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
-        let mut arguments = vec![group.unwrap_or_default().to_owned()];
-        arguments.extend(raise_to.into_iter().flat_map(layout_arguments));
-        self.run_fence_script(stream_prefix, shards, &arguments).await
+        let raise: Vec<String> = raise_to.into_iter().flat_map(layout_arguments).collect();
+        self.read_fences(stream_prefix, shards, group.unwrap_or_default(), &raise).await
+    }
+
+    async fn scan(
+        &self,
+        group: &GroupKey,
+        shard: u32,
+        request: &ScanRequest,
+    ) -> Result<ScanReply, StoreError> {
+        let mut arguments = vec![group.consumer_group().to_owned()];
+        match request {
+            ScanRequest::Pending { after, limit } => {
+                arguments.extend(["PENDING".to_owned(), after.to_string(), limit.to_string()]);
+            }
+            ScanRequest::Messages { after, limit } => {
+                arguments.extend(["MESSAGES".to_owned(), after.to_string(), limit.to_string()]);
+            }
+            ScanRequest::Acknowledged(ids) => {
+                arguments.push("ACKNOWLEDGED".to_owned());
+                arguments.extend(ids.iter().map(ToString::to_string));
+            }
+        }
+        let key = shard_key(group.stream_prefix(), shard);
+        let reply = self.run_bulk(&SCRIPTS.scan, &[&key], &arguments).await?;
+        let [last_delivered, messages, resume_after, acknowledged] = row(reply)?;
+        Ok(ScanReply {
+            last_delivered: parse_id(last_delivered)?,
+            messages: list(messages)?.into_iter().map(parse_message).collect::<Result<_, _>>()?,
+            resume_after: optional(resume_after, parse_id)?,
+            acknowledged: list(acknowledged)?.into_iter().map(parse_id).collect::<Result<_, _>>()?,
+        })
     }
 
     async fn create_fenced(
@@ -40,10 +108,9 @@ impl Fences for RedisStore {
         shards: &ShardSet,
         layout: ShardLayout,
     ) -> Result<(), StoreError> {
-        let mut arguments = vec![String::new()];
-        arguments.extend(layout_arguments(layout));
-        arguments.push(group.consumer_group().to_owned());
-        self.run_fence_script(group.stream_prefix(), shards, &arguments).await.map(drop)
+        let mut raise = layout_arguments(layout).to_vec();
+        raise.push(group.consumer_group().to_owned());
+        self.read_fences(group.stream_prefix(), shards, "", &raise).await.map(drop)
     }
 }
 
@@ -53,36 +120,70 @@ pub(super) fn layout_arguments(layout: ShardLayout) -> [String; 3] {
 }
 
 impl RedisStore {
-    async fn run_fence_script(
+    /// Runs `fence.lua` on each shard. `raise` has its arguments from the third on.
+    async fn read_fences(
         &self,
         stream_prefix: &str,
         shards: &ShardSet,
-        arguments: &[String],
+        group: &str,
+        raise: &[String],
     ) -> Result<BTreeMap<u32, ShardFence>, StoreError> {
         let reads = shards.iter().map(|shard| async move {
-            let key = shard_key(stream_prefix, shard);
-            let fence = fence_key(stream_prefix, shard);
-            let reply = self.run_bulk(&SCRIPTS.fence, &[&key, &fence], arguments).await?;
-            Ok((shard, parse_reply(&fence, reply)?))
+            Ok((shard, self.read_fence(stream_prefix, shard, group, raise).await?))
         });
         stream::iter(reads).buffer_unordered(MAX_IN_FLIGHT).try_collect().await
     }
+
+    async fn read_fence(
+        &self,
+        stream_prefix: &str,
+        shard: u32,
+        group: &str,
+        raise: &[String],
+    ) -> Result<ShardFence, StoreError> {
+        let key = shard_key(stream_prefix, shard);
+        let fence_key = fence_key(stream_prefix, shard);
+        let reader = (key.clone(), group.to_owned());
+        let cached = self.oldest_messages.get(&reader);
+        let cached_position = cached.as_ref().map(|cached| cached.position.clone()).unwrap_or_default();
+        let arguments = [&[group.to_owned(), cached_position], raise].concat();
+        let reply = self.run_bulk(&SCRIPTS.fence, &[&key, &fence_key], &arguments).await?;
+
+        let [exists, fields, position, message, size] = row(reply)?;
+        let mut fence = parse_fence(&fence_key, fields)?;
+        fence.exists = number(exists)? != 0;
+        let size = number(size)?;
+        let oldest = match (optional(position, lossy_text)?, optional(message, parse_message)?) {
+            (Some(_), None) => cached.map(|cached| cached.message),
+            (Some(position), Some(message)) if size >= MIN_CACHED_BYTES => {
+                self.oldest_messages.insert(reader, position, message, size);
+                Some(message)
+            }
+            (_, message) => message,
+        };
+        if let Some(oldest) = oldest {
+            fence.oldest_epoch = Some(fence.epoch_of(oldest.id, oldest.stamp));
+            fence.oldest_key_hash = oldest.key_hash;
+        }
+        Ok(fence)
+    }
 }
 
-fn parse_reply(key: &str, reply: Value) -> Result<ShardFence, StoreError> {
-    let [exists, fields, oldest] = row(reply)?;
+fn parse_message(message: Value) -> Result<ScannedMessage, StoreError> {
+    let [id, stamp, key] = row(message)?;
+    Ok(ScannedMessage {
+        id: parse_id(id)?,
+        stamp: optional(stamp, lossy_text)?.and_then(|stamp| stamp.parse().ok()),
+        key_hash: optional(key, bytes)?.map(|key| key_hash(&key)),
+    })
+}
+
+fn parse_fence(key: &str, fields: Value) -> Result<ShardFence, StoreError> {
     let fields: Vec<String> = list(fields)?.into_iter().map(lossy_text).collect::<Result<_, _>>()?;
     let fields = fields.chunks_exact(2).map(|pair| (pair[0].as_str(), pair[1].as_str())).collect();
-    let mut fence =
-        parse_fields(&fields).ok_or_else(|| unexpected(&format!("{key} is not a valid fence")))?;
-    fence.exists = number(exists)? != 0;
-    if let Ok([id, stamp]) = <[Value; 2]>::try_from(list(oldest)?) {
-        fence.oldest_epoch = Some(fence.epoch_of(parse_id(id)?, lossy_text(stamp)?.parse().ok()));
-    }
-    Ok(fence)
+    parse_fields(&fields).ok_or_else(|| unexpected(&format!("{key} is not a valid fence")))
 }
 
-/// Decodes the hash of a shard fence. Returns `None` if it is damaged.
 fn parse_fields(fields: &BTreeMap<&str, &str>) -> Option<ShardFence> {
     // Consumers also record themselves on shards that have no layout.
     if fields.keys().all(|name| name.starts_with(OWNER_FIELD_PREFIX)) {

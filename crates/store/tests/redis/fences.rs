@@ -1,8 +1,11 @@
 //! The fence script raises fences and finds the epoch of a group's oldest unacknowledged message.
+//! The scan script lists the keys of the others.
 
-use rsc_core::{ShardFence, ShardSet};
-use rsc_protocol::Timestamp;
+use rsc_core::{ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
+use rsc_protocol::hash::key_hash;
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{Fences, RedisStore, StoreError, StreamAdmin};
 use rsc_testkit::RedisServer;
 
@@ -104,4 +107,113 @@ async fn rejects_damaged_fence() {
     server.exec(&["HSET", FENCE, "maxShardCount", "4000000000"]);
     let error = try_raise(&store, 10, 2).await.unwrap_err().to_string();
     assert!(error.contains("orders:fence:{orders:0} is not a valid fence"), "{error}");
+}
+
+fn id(milliseconds: u64) -> EntryId {
+    EntryId { milliseconds, sequence: 0 }
+}
+
+async fn scan(store: &RedisStore, request: ScanRequest) -> ScanReply {
+    store.scan(&GroupKey::new("orders", "g").unwrap(), 0, &request).await.unwrap()
+}
+
+fn ids(page: &ScanReply) -> Vec<u64> {
+    page.messages.iter().map(|message| message.id.milliseconds).collect()
+}
+
+fn deliver(server: &RedisServer, count: u32) {
+    server.exec(&["XREADGROUP", "GROUP", "g", "c", "COUNT", &count.to_string(), "STREAMS", KEY, ">"]);
+}
+
+/// Returns whether `action` makes Redis read any message.
+async fn reads_messages(server: &RedisServer, action: impl Future<Output = ()>) -> bool {
+    server.exec(&["CONFIG", "RESETSTAT"]);
+    action.await;
+    server.query::<String>(&["INFO", "commandstats"]).contains("range:")
+}
+
+#[tokio::test]
+async fn reads_a_large_oldest_message_once_per_position() {
+    let (server, store) = setup();
+    let payload = "x".repeat(4 << 20);
+    server.exec(&["XADD", KEY, "1-0", "rsc-epoch", "10", "rsc-key", "a", "payload", &payload]);
+    server.exec(&["XADD", KEY, "2-0", "rsc-epoch", "20", "rsc-key", "b", "payload", &payload]);
+    let expect = async |epoch, key: &[u8]| {
+        let fence = raise(&store, 30).await;
+        assert_eq!((fence.oldest_epoch, fence.oldest_key_hash), (Some(epoch), Some(key_hash(key))));
+    };
+    expect(10, b"a").await;
+    assert!(!reads_messages(&server, expect(10, b"a")).await, "undelivered");
+    deliver(&server, 2);
+    expect(10, b"a").await;
+    assert!(!reads_messages(&server, expect(10, b"a")).await, "pending");
+    server.exec(&["XACK", KEY, "g", "1-0"]);
+    assert!(reads_messages(&server, expect(20, b"b")).await);
+    server.exec(&["XGROUP", "SETID", KEY, "g", "0"]);
+    deliver(&server, 1);
+    expect(10, b"a").await;
+}
+
+#[tokio::test]
+async fn scan_lists_pending_and_undelivered_messages_in_pages() {
+    let (server, store) = setup();
+    for index in 1..=5 {
+        server.exec(&[
+            "XADD",
+            KEY,
+            &format!("{index}-0"),
+            "rsc-key",
+            "old",
+            "rsc-key",
+            "a",
+            "rsc-epoch",
+            "7",
+        ]);
+    }
+    server.exec(&["XADD", KEY, "6-0", "rsc-epoch", "not a number"]);
+    deliver(&server, 4);
+    server.exec(&["XACK", KEY, "g", "1-0"]);
+    server.exec(&["XDEL", KEY, "3-0"]);
+    server.exec(&["CONFIG", "SET", "maxmemory", "1"]);
+
+    let page = scan(&store, ScanRequest::Pending { after: EntryId::MIN, limit: 2 }).await;
+    assert_eq!(page.messages, [ScannedMessage { id: id(2), stamp: Some(7), key_hash: Some(key_hash(b"a")) }]);
+    assert_eq!(page.resume_after, Some(id(3)), "the entry of a deleted message counts for the limit");
+    let page = scan(&store, ScanRequest::Pending { after: id(3), limit: 2 }).await;
+    assert_eq!((ids(&page), page.resume_after, page.last_delivered), (vec![4], None, id(4)));
+    let page = scan(&store, ScanRequest::Messages { after: id(4), limit: 9 }).await;
+    assert_eq!((ids(&page), page.resume_after), (vec![5, 6], None));
+    assert_eq!(page.messages[1], ScannedMessage { id: id(6), stamp: None, key_hash: None });
+    assert!(scan(&store, ScanRequest::Messages { after: EntryId::MAX, limit: 9 }).await.messages.is_empty());
+
+    server.exec(&["XGROUP", "DESTROY", KEY, "g"]);
+    assert_eq!(scan(&store, ScanRequest::Pending { after: id(0), limit: 9 }).await, ScanReply::default());
+    server.exec(&["DEL", KEY]);
+    assert_eq!(scan(&store, ScanRequest::Messages { after: id(0), limit: 9 }).await, ScanReply::default());
+}
+
+#[tokio::test]
+async fn scan_ends_a_page_after_a_large_message() {
+    let (server, store) = setup();
+    server.exec(&["XADD", KEY, "1-0", "payload", &"x".repeat(2 << 20), "rsc-key", "a"]);
+    server.exec(&["XADD", KEY, "2-0", "rsc-key", "a"]);
+    let page = scan(&store, ScanRequest::Messages { after: EntryId::MIN, limit: 500 }).await;
+    assert_eq!((ids(&page), page.resume_after), (vec![1], Some(id(1))));
+}
+
+#[tokio::test]
+async fn scan_finds_acknowledged_messages_without_reading_them() {
+    let (server, store) = setup();
+    // The IDs differ in length, and the last two are equal as floating-point numbers.
+    let all = [9, 10, 11, u64::MAX - 1, u64::MAX].map(id);
+    for message in all {
+        server.exec(&["XADD", KEY, &message.to_string(), "n", ""]);
+    }
+    deliver(&server, 4);
+    server.exec(&["XACK", KEY, "g", "9-0", "11-0", &all[3].to_string()]);
+    let check = async {
+        let reply = scan(&store, ScanRequest::Acknowledged(all.to_vec())).await;
+        assert_eq!(reply.acknowledged, [all[0], all[2], all[3]].into());
+    };
+    assert!(!reads_messages(&server, check).await);
 }

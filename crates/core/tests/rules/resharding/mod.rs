@@ -3,6 +3,7 @@
 mod compat;
 mod drain;
 mod dry_run;
+mod key_scan;
 mod lost_writes;
 mod members;
 mod ordering;

@@ -8,6 +8,7 @@ use rsc_core::{
 use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::{HeldKey, KeyWatermark};
 use rsc_protocol::resharding::Retire;
 
 use crate::support::*;
@@ -56,6 +57,19 @@ fn ordering(fixture: &Fixture) -> KeyOrder {
 fn raise(fixture: &mut Fixture, raise: &WatermarkRaise) -> u64 {
     fixture.run(&[Command::RaiseWatermark(raise.clone())]);
     ordering(fixture).watermark
+}
+
+fn key_watermark(epoch: u64, held: &[(u32, u64)]) -> Option<KeyWatermark> {
+    let held_keys = held.iter().map(|&(key_hash, epoch)| HeldKey { key_hash, epoch });
+    Some(KeyWatermark { epoch, held_keys: held_keys.collect() })
+}
+
+/// Commits the result of a scan, and returns the stored value.
+fn hold(fixture: &mut Fixture, epoch: u64, held: &[(u32, u64)]) -> Option<KeyWatermark> {
+    let scanned =
+        WatermarkRaise { key_watermark: key_watermark(epoch, held), ..ordering(fixture).raise_to(0) };
+    raise(fixture, &scanned);
+    ordering(fixture).key_watermark
 }
 
 fn start_seek(fixture: &mut Fixture, shard: u32) {
@@ -112,6 +126,10 @@ fn every_change_raises_all_fencing_tokens_above_all_earlier_ones() {
         highest = shards.iter().filter_map(|shard| shard.fencing_token).max();
     };
     expect_higher_tokens(&mut fixture);
+    hold(&mut fixture, 20, &[(1, 10), (2, 10)]);
+    expect_higher_tokens(&mut fixture);
+    hold(&mut fixture, 20, &[(1, 10)]);
+    expect_higher_tokens(&mut fixture);
     let finished = ordering(&fixture).raise_to(20);
     raise(&mut fixture, &finished);
     expect_higher_tokens(&mut fixture);
@@ -140,4 +158,45 @@ fn ends_only_the_long_polls_of_members_that_use_it() {
         let sent = decision.long_poll_responses.first().map(|response| response.watermark);
         assert_eq!(sent, is_ended.then_some(Some(20)));
     }
+}
+
+#[test]
+fn no_key_watermark_falls_until_a_seek() {
+    let mut fixture = waiting();
+    assert_eq!(hold(&mut fixture, 20, &[(1, 10), (2, 3)]), key_watermark(20, &[(1, 10), (2, 10)]));
+    resize(&mut fixture, 3, 30);
+    // Another coordinator's scan still has key 3, and no longer has key 2.
+    assert_eq!(hold(&mut fixture, 30, &[(1, 10), (3, 10)]), key_watermark(30, &[(1, 10), (3, 20)]));
+    let version = fixture.group().metadata_version;
+    hold(&mut fixture, 20, &[(1, 10), (2, 10)]);
+    assert_eq!(fixture.group().metadata_version, version, "an outdated scan changes nothing");
+    assert_eq!(hold(&mut fixture, 30, &[(1, 10)]), key_watermark(30, &[(1, 10)]));
+    let finished = ordering(&fixture).raise_to(20);
+    raise(&mut fixture, &finished);
+    assert_eq!(ordering(&fixture).key_watermark, key_watermark(30, &[(1, 20)]));
+
+    let before_seek = WatermarkRaise { key_watermark: key_watermark(30, &[]), ..finished };
+    start_seek(&mut fixture, 0);
+    finish_seek(&mut fixture);
+    raise(&mut fixture, &before_seek);
+    assert_eq!(ordering(&fixture).key_watermark, None);
+}
+
+#[test]
+fn a_member_that_has_missed_a_change_of_the_held_keys_is_not_parked() {
+    let mut fixture = waiting();
+    let mut member = Client::new("p", "p1");
+    (0..3).for_each(|_| drop(member.heartbeat(&mut fixture)));
+    let mut is_parked = |fixture: &mut Fixture| {
+        let request =
+            HeartbeatRequest { wait_ms: Some(600), watermark: Some(10), ..member.request(fixture, true) };
+        let response = fixture.send(request.clone());
+        assert_eq!(response.key_watermark, ordering(fixture).key_watermark);
+        let parked = ParkedHeartbeat::try_park(&fixture.group(), &request, &response);
+        member.heartbeat(fixture);
+        parked.is_some()
+    };
+    hold(&mut fixture, 20, &[(1, 10)]);
+    assert!(!is_parked(&mut fixture));
+    assert!(is_parked(&mut fixture));
 }

@@ -1,19 +1,22 @@
 -- Raises and reads a shard's fence, and finds a group's oldest unacknowledged message (protocol:
 -- "Ordered streams").
 -- KEYS: 1 shard stream, 2 its fence
--- ARGV: 1 group or '', then optionally the epoch, shard count and previous shard count to raise to,
--- then optionally a group with which to create a missing shard
--- Returns { 1 if the shard exists, the fence's fields, the message's { ID, stamp or '' } or {} }.
+-- ARGV: 1 group or '', 2 the position from an earlier reply or '', then optionally the epoch, shard
+-- count and previous shard count to raise to, then optionally a group with which to create a missing
+-- shard
+-- Returns { 1 if the shard exists, the fence's fields, the group's position or nil, the message's
+-- { ID, stamp or nil, key or nil } or nil, its size in bytes }. The position names the group's oldest
+-- message. If it equals ARGV[2], the message is left out, which avoids copying its payload.
 
 -- The search for the oldest pending message skips at most this many runs of dangling entries.
 local MAX_DANGLING_RUNS = 2000
 
 local shard, fence, group = KEYS[1], KEYS[2], ARGV[1]
-if ARGV[5] and redis.call('TYPE', shard).ok == 'none' then
-  redis.call('XGROUP', 'CREATE', shard, ARGV[5], '0', 'MKSTREAM')
+if ARGV[6] and redis.call('TYPE', shard).ok == 'none' then
+  redis.call('XGROUP', 'CREATE', shard, ARGV[6], '0', 'MKSTREAM')
 end
 if redis.call('TYPE', shard).ok ~= 'stream' then
-  return { 0, redis.call('HGETALL', fence), {} }
+  return { 0, redis.call('HGETALL', fence), false, false, 0 }
 end
 
 local function first_message(start, stop)
@@ -58,32 +61,38 @@ local function record_boundary()
   end
 end
 
-if ARGV[2] then
+if ARGV[3] then
   -- A no-op write. It fails on a replica, and lets the script write at maxmemory.
   redis.call('XACK', shard, '', '0-0')
-  raise_fence(shard, fence, ARGV[2], ARGV[3], ARGV[4])
+  raise_fence(shard, fence, ARGV[3], ARGV[4], ARGV[5])
   record_boundary()
 end
 
-local oldest
-if group ~= '' then
-  -- A missing group would be recreated at ID 0.
-  local cursor = '0-0'
-  for _, info in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
-    local row = to_table(info)
-    if row.name == group then
-      cursor = row['last-delivered-id']
-      oldest = oldest_pending(shard, group, MAX_DANGLING_RUNS)
-    end
-  end
-  -- Later messages must not count: one without a stamp can have a lower epoch than the message that
-  -- its consumer is waiting with, and would then hold back the watermark forever.
-  if not oldest and after(cursor) then
-    oldest = first_message(after(cursor), '+')
-  end
+local fields = redis.call('HGETALL', fence)
+if group == '' then
+  return { 1, fields, false, false, 0 }
 end
-local id_and_stamp = {}
-if oldest then
-  id_and_stamp = { oldest[1], to_table(oldest[2])['rsc-epoch'] or '' }
+
+local cursor = last_delivered(shard, group)
+local first_pending = cursor and redis.call('XPENDING', shard, group, '-', '+', 1)[1]
+-- A missing group would be recreated at ID 0.
+cursor = cursor or '0-0'
+local position = first_pending and 'pending ' .. first_pending[1] or 'after ' .. cursor
+if position == ARGV[2] then
+  return { 1, fields, position, false, 0 }
 end
-return { 1, redis.call('HGETALL', fence), id_and_stamp }
+
+-- Later messages must not count: one without a stamp can have a lower epoch than the message that
+-- its consumer is waiting with, and would then hold back the watermark forever.
+local oldest = first_pending and oldest_pending(shard, group, MAX_DANGLING_RUNS)
+if not oldest and after(cursor) then
+  oldest = first_message(after(cursor), '+')
+end
+if not oldest then
+  return { 1, fields, false, false, 0 }
+end
+if first_pending and first_pending[1] ~= oldest[1] then
+  -- The first entry's message was deleted, so the oldest message can change while that entry stays.
+  position = false
+end
+return { 1, fields, position, summarize(oldest) }

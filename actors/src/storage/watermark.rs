@@ -1,0 +1,135 @@
+//! Measures a group's watermark and finds its held keys (protocol: "Ordered streams", "Held keys").
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use rsc_core::{KeyOrder, KeyScan, ShardFence, ShardSet, WatermarkRaise};
+use rsc_protocol::GroupKey;
+use rsc_protocol::backoff::Backoff;
+
+use super::{Storage, fences};
+use crate::error::{CoordinatorError, Result};
+
+/// A shard that holds back the watermark is polled at an interval that grows within this range.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// After this time, a wait is polled only once per [`SCAN_INTERVAL`].
+const LONG_WAIT: Duration = Duration::from_secs(30);
+/// All shards are read again after this time.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// Most waits end within this time, and need no scan.
+const SCAN_DELAY: Duration = Duration::from_secs(1);
+/// The pause between two rounds of the scan. It limits how often the held keys change.
+const SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// A longer round is interrupted, so that the watermark and finished keys do not wait for it.
+const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
+const MAX_CONCURRENT_SCANS: usize = 8;
+
+/// The state of one wait. It outlives the tasks that measure, which restart with every change.
+#[derive(Debug)]
+pub(crate) struct Measurement {
+    started_at: Instant,
+    next_round_at: Instant,
+    scan: KeyScan,
+}
+
+/// The state of a group that its measurement depends on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Measured {
+    pub(crate) ordering: KeyOrder,
+    pub(crate) read_set: ShardSet,
+    /// Without members, no key could continue, so the scan does not run.
+    pub(crate) has_members: bool,
+}
+
+impl Default for Measurement {
+    fn default() -> Self {
+        let now = Instant::now();
+        Measurement { started_at: now, next_round_at: now + SCAN_DELAY, scan: KeyScan::default() }
+    }
+}
+
+impl Measurement {
+    /// Waits until the group has finished its oldest layout or a replayed shard, or until other keys
+    /// are to be held. Cancelling it loses nothing.
+    ///
+    /// Returns the change to commit, or `None` if there is none yet and the caller should try again.
+    pub(crate) async fn await_progress(
+        &mut self,
+        storage: &Storage,
+        key: &GroupKey,
+        group: &Measured,
+    ) -> Result<Option<WatermarkRaise>> {
+        let ordering = &group.ordering;
+        let read_fences = async |shards: &ShardSet| {
+            let name = Some(key.consumer_group());
+            fences::read(storage, key.stream_prefix(), shards, Some(ordering.layout), name).await
+        };
+        let deadline = Instant::now() + MAX_WAIT;
+        let is_scanning = ordering.is_waiting() && group.has_members;
+        let mut poll_interval = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+        let mut fences = read_fences(&group.read_set).await?;
+        loop {
+            if let Some(raise) = ordering.measure(&fences) {
+                return Ok(Some(raise));
+            }
+            if is_scanning && Instant::now() >= self.next_round_at {
+                self.run_round(storage, key, ordering, &fences).await?;
+                if let Some(raise) = self.scan.result(ordering) {
+                    return Ok(Some(raise));
+                }
+            }
+            if Instant::now() >= deadline {
+                return Ok(None);
+            }
+            tokio::time::sleep(self.pause(&mut poll_interval, is_scanning)).await;
+            // Every blocking shard has to finish, so it is enough to poll until the first busy one.
+            for shard in ordering.waiting_for(&fences).iter() {
+                fences.extend(read_fences(&ShardSet::from_iter([shard])).await?);
+                if ordering.waiting_for(&fences).contains(shard) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns the time until the next poll.
+    fn pause(&self, poll_interval: &mut Backoff, is_scanning: bool) -> Duration {
+        let is_long_wait = self.started_at.elapsed() >= LONG_WAIT;
+        let pause = if is_long_wait { SCAN_INTERVAL } else { poll_interval.next_delay() };
+        let until_round = self.next_round_at.saturating_duration_since(Instant::now());
+        if is_scanning { pause.min(until_round) } else { pause }
+    }
+
+    /// Runs the scan's requests until none is left, or for [`MAX_ROUND_TIME`].
+    async fn run_round(
+        &mut self,
+        storage: &Storage,
+        key: &GroupKey,
+        ordering: &KeyOrder,
+        fences: &BTreeMap<u32, ShardFence>,
+    ) -> Result<()> {
+        let deadline = Instant::now() + MAX_ROUND_TIME;
+        self.scan.begin_round(ordering, fences);
+        while Instant::now() < deadline {
+            let requests: Vec<_> = self.scan.requests().take(MAX_CONCURRENT_SCANS).collect();
+            if requests.is_empty() {
+                self.next_round_at = Instant::now() + SCAN_INTERVAL;
+                break;
+            }
+            let sent_at = Instant::now();
+            let replies = requests.iter().map(|(shard, request)| storage.store.scan(key, *shard, request));
+            let replies = try_join_all(replies).await.map_err(|error| {
+                CoordinatorError::store_logged(&error, "scan for held keys", key.stream_prefix())
+            })?;
+            let elapsed = sent_at.elapsed();
+            for ((shard, request), reply) in requests.iter().zip(&replies) {
+                self.scan.apply(*shard, request, reply);
+            }
+            // Leaves Redis to other clients for at least a third of the time.
+            tokio::time::sleep(elapsed / 2).await;
+        }
+        Ok(())
+    }
+}

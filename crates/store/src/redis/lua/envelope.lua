@@ -1,0 +1,29 @@
+-- Functions for the scripts that measure a watermark. They follow drain.lua.
+
+-- What a field costs besides its text, so that a message of many small fields counts as large.
+local FIELD_OVERHEAD = 64
+
+-- Returns a group's last delivered ID, or nil if the shard does not have the group.
+local function last_delivered(shard, group)
+  for _, info in ipairs(redis.call('XINFO', 'GROUPS', shard)) do
+    local row = to_table(info)
+    if row.name == group then
+      return row['last-delivered-id']
+    end
+  end
+end
+
+-- Returns a message's { ID, stamp or nil, key or nil } and its size in bytes. If a field is
+-- repeated, its last value counts, as it does for consumers.
+local function summarize(message)
+  local summary, fields, bytes = { message[1], false, false }, message[2], 0
+  for i = 1, #fields, 2 do
+    bytes = bytes + #fields[i] + #fields[i + 1] + FIELD_OVERHEAD
+    if fields[i] == 'rsc-epoch' then
+      summary[2] = fields[i + 1]
+    elseif fields[i] == 'rsc-key' then
+      summary[3] = fields[i + 1]
+    end
+  end
+  return summary, bytes
+end

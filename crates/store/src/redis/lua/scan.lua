@@ -1,0 +1,73 @@
+-- Runs one request of the scan for held keys (protocol: "Held keys"). It writes nothing.
+-- KEYS: 1 shard stream
+-- ARGV: 1 group, 2 the request, then its arguments:
+--   PENDING after limit   lists the group's pending messages, up to its last delivered ID
+--   MESSAGES after limit  lists the shard's messages
+--   ACKNOWLEDGED id...    finds the IDs that are delivered and no longer pending
+-- Returns { last delivered ID, messages, ID to resume after or nil, acknowledged IDs }. Each message
+-- is { ID, stamp or nil, key or nil }.
+
+-- A page ends after this many bytes. Messages are read one at a time, because their size is unknown.
+local MAX_PAGE_BYTES = 1048576
+
+local shard, group, request = KEYS[1], ARGV[1], ARGV[2]
+if redis.call('TYPE', shard).ok ~= 'stream' then
+  return { '0-0', {}, false, {} }
+end
+local cursor = last_delivered(shard, group)
+
+-- Compares two decimal numbers, which can be too large for Lua's.
+local function is_number_above(one, other)
+  return #one > #other or (#one == #other and one > other)
+end
+
+local function is_delivered(id)
+  local time, sequence = string.match(id, '(%d+)-(%d+)')
+  local cursor_time, cursor_sequence = string.match(cursor, '(%d+)-(%d+)')
+  if time == cursor_time then
+    return not is_number_above(sequence, cursor_sequence)
+  end
+  return is_number_above(cursor_time, time)
+end
+
+if request == 'ACKNOWLEDGED' then
+  local acknowledged = {}
+  for i = 3, #ARGV do
+    local id = ARGV[i]
+    if cursor and is_delivered(id) and not redis.call('XPENDING', shard, group, id, id, 1)[1] then
+      acknowledged[#acknowledged + 1] = id
+    end
+  end
+  return { cursor or '0-0', {}, false, acknowledged }
+end
+
+-- Returns the next ID after `id` and its message. A pending entry has none if it was deleted.
+local function next_entry(id)
+  local start = after(id)
+  if start and request == 'MESSAGES' then
+    local message = redis.call('XRANGE', shard, start, '+', 'COUNT', 1)[1]
+    return message and message[1], message
+  end
+  local entry = start and cursor and redis.call('XPENDING', shard, group, start, cursor, 1)[1]
+  if entry then
+    return entry[1], redis.call('XRANGE', shard, entry[1], entry[1])[1]
+  end
+end
+
+local messages, bytes, position = {}, 0, ARGV[3]
+for _ = 1, tonumber(ARGV[4]) do
+  local message
+  position, message = next_entry(position)
+  if not position then
+    break
+  end
+  if message then
+    local summary, size = summarize(message)
+    messages[#messages + 1] = summary
+    bytes = bytes + size
+  end
+  if bytes >= MAX_PAGE_BYTES then
+    break
+  end
+end
+return { cursor or '0-0', messages, position or false, {} }
