@@ -7,6 +7,18 @@ import { confirmPlan, warnings } from "./actions.js";
 import { namedChip } from "./map.js";
 
 const MAX_ROWS = 25;
+const WAIT_CAUSES = {
+  TOO_MANY_KEYS: "too many keys have older messages",
+  TOO_MANY_MESSAGES: "there are too many older messages",
+  MESSAGE_WITHOUT_KEY: "an older message has no key",
+  UNORDERED_HISTORY: "some messages are from before the stream became ordered",
+  NOT_SCANNED: "the keys of the older messages are not known yet",
+};
+
+function describeScope({ waitCause, heldKeyCount }) {
+  if (waitCause) return `All keys wait because ${WAIT_CAUSES[waitCause] ?? waitCause}.`;
+  return `This delays ${plural(heldKeyCount, "key")}. Other keys continue.`;
+}
 
 export class OrderWait {
   /** `onSkip` gets the epoch of the displayed wait. It is null for users who may not skip it. */
@@ -36,6 +48,7 @@ export class OrderWait {
               { class: "message" },
               `To keep key order across a resize, newer messages wait for ${plural(blocking.length, "shard")}.`,
             ),
+            h("p", { class: "muted" }, describeScope(status)),
             table("Shards that the group is waiting for", ["Shard", "Owner", "Messages left"], rows),
             blocking.length > MAX_ROWS
               ? h("p", { class: "muted" }, `and ${count(blocking.length - MAX_ROWS)} more`)

@@ -1,9 +1,12 @@
 //! The operator's view of ordered streams: the mode, waiting groups, the override and repairs.
 
+use std::time::{Duration, Instant};
+
+use rsc_protocol::hash::key_hash;
 use rsc_protocol::keys::{Keys, fence_key};
 use rsc_protocol::lag::{FlowProblemKind, GroupLag};
-use rsc_protocol::ordering::OrderStatus;
-use rsc_protocol::resharding::MigrationKind;
+use rsc_protocol::ordering::{HeldKey, OrderStatus, WaitCause};
+use rsc_protocol::resharding::{MigrationKind, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest};
 use rsc_testkit::{
     Api, Cli, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, group_path, heartbeat_until_stable,
@@ -155,6 +158,83 @@ async fn shows_the_wait_and_skips_one_resize_at_a_time() {
     assert_eq!(entry["after"], json!({"watermark": fence_epoch(&redis, 0)}));
     expect(&cli, "history orders g", 0, &["an operator gave up key order", "step fenced"]).await;
     expect(&cli, "scale orders 4 --reason r --wait", 0, &[]).await;
+}
+
+/// Adds `count` stamped messages to a shard, spread over `keys`.
+fn add_keyed(redis: &RedisServer, shard: u32, keys: &[&str], count: u32) {
+    let script = "for i = 1, ARGV[1] do
+        redis.call('XADD', KEYS[1], '*', 'rsc-key', ARGV[3 + i % (#ARGV - 2)], 'rsc-epoch', ARGV[2])
+    end";
+    let key = format!("orders:{shard}");
+    let count = count.to_string();
+    let epoch = fence_epoch(redis, shard).unwrap().to_string();
+    redis.exec(&[&["EVAL", script, "1", &key, &count, &epoch], keys].concat());
+}
+
+/// Long-polls until the member is sent exactly these held keys, and returns its lowest fencing token.
+async fn await_held_keys(member: &mut Member, epoch: u64, held: &[(&str, u64)]) -> u64 {
+    let held = held.iter().map(|(key, epoch)| HeldKey { key_hash: key_hash(key.as_bytes()), epoch: *epoch });
+    let mut held: Vec<HeldKey> = held.collect();
+    held.sort_by_key(|held| held.key_hash);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let mut watermark = Some(0);
+    loop {
+        let request = HeartbeatRequest { watermark, wait_ms: Some(30_000), ..member.request() };
+        let response = member.send(&request).await;
+        if response.key_watermark.as_ref().is_some_and(|sent| sent.epoch == epoch && sent.held_keys == held) {
+            let tokens = response.assignment.assigned_shards.iter().filter_map(|shard| shard.fencing_token);
+            return tokens.min().unwrap().0;
+        }
+        assert!(Instant::now() < deadline, "expected {held:?} below {epoch}: {response:?}");
+        watermark = response.watermark;
+    }
+}
+
+#[tokio::test]
+async fn holds_only_blocked_keys_through_several_resizes() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = Stream::create(&api, "orders", 4, &["g"]).await;
+    let group = stream.group();
+    let mut member = Member::new(&api, group, "m");
+    heartbeat_until_stable(&api, group, std::slice::from_mut(&mut member)).await;
+    let epoch = || fence_epoch(&redis, 0).unwrap();
+    let first = epoch();
+    add_keyed(&redis, 3, &["a"], 100_000);
+    add_keyed(&redis, 1, &["b"], 3);
+    redis.exec(&["XREADGROUP", "GROUP", "g", "m", "COUNT", "50000", "STREAMS", "orders:3", ">"]);
+
+    let resized_at = Instant::now();
+    let scale_in = stream.scale(2).await;
+    let second = epoch();
+    await_held_keys(&mut member, second, &[("a", first), ("b", first)]).await;
+    println!("other keys continued after {:?}", resized_at.elapsed());
+    expect(&cli, "explain orders g", 0, &["newer messages of 2 keys wait", "other keys continue"]).await;
+    wait_until("health counts the keys", async || {
+        let lag = api.get(&format!("{}/lag", monitoring_path(group))).await.success().to_string();
+        lag.contains("2 keys wait") && !lag.contains("blocks the group")
+    })
+    .await;
+
+    // Shard 3 cannot drain, so the next resize replaces the scale-in.
+    add_keyed(&redis, 0, &["b"], 1);
+    stream.wait_for(&scale_in, MigrationState::Draining).await;
+    resize(&stream, 8).await;
+    let third = epoch();
+    let token = await_held_keys(&mut member, third, &[("a", first), ("b", first)]).await;
+    redis.exec(&["XGROUP", "SETID", "orders:1", "g", "$"]);
+    assert!(await_held_keys(&mut member, third, &[("a", first), ("b", second)]).await > token);
+    redis.exec(&["XGROUP", "SETID", "orders:0", "g", "$"]);
+    await_held_keys(&mut member, third, &[("a", first)]).await;
+    let held = status(&api, group).await;
+    assert_eq!((held.watermark, held.held_key_count, held.wait_cause), (Some(first), 1, None));
+
+    redis.exec(&["XADD", "orders:0", "*", "rsc-epoch", &third.to_string()]);
+    resize(&stream, 9).await;
+    let has_cause = async || status(&api, group).await.wait_cause == Some(WaitCause::MessageWithoutKey);
+    wait_until("the cause is reported", has_cause).await;
+    expect(&cli, "explain orders g", 0, &["all keys wait because an older message has no key"]).await;
 }
 
 #[tokio::test]

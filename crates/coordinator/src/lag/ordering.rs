@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use rsc_actors::storage::Storage;
 use rsc_core::{KeyOrder, ShardSet};
-use rsc_protocol::GroupKey;
+use rsc_protocol::ordering::WaitCause;
+use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::ShardSample;
 
 /// The shards that are involved in a group's wait for the watermark.
@@ -14,6 +15,9 @@ pub(super) struct Wait {
     pub(super) blocking: ShardSet,
     /// Shards whose oldest message waits for `blocking`.
     pub(super) delayed: ShardSet,
+    pub(super) held_key_count: usize,
+    /// Why the whole group waits, unless only its held keys do.
+    pub(super) cause: Option<WaitCause>,
 }
 
 impl Wait {
@@ -32,7 +36,26 @@ impl Wait {
         let fences = fences.unwrap_or_default();
         let blocking = ordering.waiting_for(&fences);
         let delayed = if blocking.is_empty() { ShardSet::new() } else { ordering.delayed(&fences) };
-        Wait { blocking, delayed }
+        Wait {
+            blocking,
+            delayed,
+            held_key_count: ordering.held_keys().len(),
+            cause: ordering.group_wait_cause(),
+        }
+    }
+
+    /// Describes what waits for a blocking shard.
+    pub(super) fn describe(&self) -> String {
+        match self.cause {
+            Some(cause) => format!(
+                "this blocks the group, whose newer messages wait to keep key order, because {}",
+                cause.describe()
+            ),
+            None => format!(
+                "the newer messages of {} wait to keep key order, and all other keys continue",
+                pluralize(self.held_key_count as u64, "key")
+            ),
+        }
     }
 }
 

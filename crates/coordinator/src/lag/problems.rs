@@ -40,7 +40,7 @@ pub(super) fn find(
             problem.hint = format!("run rsc explain {} to see why no member has it", names(key));
         }
         if blocks {
-            problem.message += "; this blocks the group, whose newer messages wait to keep key order";
+            problem.message += &format!("; {}", wait.describe());
             problem.hint +=
                 &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", names(key));
         }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use rsc_protocol::lag::FlowProblemKind::{self, MessageStuck, SeekStalled, Stalled, Trimmed};
 use rsc_protocol::monitoring::EntryId;
+use rsc_protocol::ordering::WaitCause;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
@@ -165,10 +166,15 @@ fn excludes_paused_shards_from_the_unpaused_age() {
     assert_eq!((sample.total.oldest_unacked_age_ms, sample.oldest_unpaused_age_ms), (4_900, 4_100));
 }
 
+/// Shard 1 waits for shard 0, and so does the whole group.
+fn group_wait() -> Wait {
+    Wait { blocking: [0].into(), delayed: [1].into(), held_key_count: 0, cause: Some(WaitCause::TooManyKeys) }
+}
+
 #[test]
 fn reports_the_blocking_shard_and_starts_other_timeouts_when_the_wait_ends() {
     let wait = |round| match round < 10 {
-        true => Wait { blocking: [0].into(), delayed: [1].into() },
+        true => group_wait(),
         false => Wait::default(),
     };
     let script = |round| [if round < 10 { at(5, &[5]) } else { at(1_000, &[]) }, at(7, &[7])];
@@ -187,7 +193,7 @@ fn reports_a_paused_shard_only_if_unpaused_shards_wait_for_it() {
     let run = |paused: std::ops::Range<u32>| {
         let mut group = SampledGroup::owned_by("m", 2);
         group.paused = paused.into();
-        let wait = |_| Wait { blocking: [0].into(), delayed: [1].into() };
+        let wait = |_| group_wait();
         kinds(&sample_waiting(group, 7, wait, |_| [at(5, &[]), at(7, &[7])]))
     };
     assert_eq!(run(0..1), on(Stalled, "0"));

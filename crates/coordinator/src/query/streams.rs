@@ -11,7 +11,7 @@ use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::{Catalog, Presence};
-use rsc_core::{Group, ShardSet};
+use rsc_core::{Group, KeyOrder, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
     EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
@@ -137,6 +137,8 @@ impl StreamReader {
         }
         Ok(OrderStatus {
             watermark: group.watermark(),
+            held_key_count: group.ordering.as_ref().map_or(0, |state| state.held_keys().len()),
+            wait_cause: group.ordering.as_ref().and_then(KeyOrder::group_wait_cause),
             has_consumers: group.live_members().next().is_some(),
             replaying: group.ordering.as_ref().map(|state| state.replaying.clone()).unwrap_or_default(),
             ..status

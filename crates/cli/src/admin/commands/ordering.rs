@@ -78,7 +78,20 @@ pub(super) fn describe_key_order_wait(
     filter: impl Fn(&BlockingShard) -> bool,
 ) -> Vec<String> {
     let shards = describe_shards(status.waiting_for.iter().filter(|shard| filter(shard)));
-    shards.iter().map(|shards| format!("to keep key order, newer messages wait for {shards}")).collect()
+    let describe = |shards: &String| match status.wait_cause {
+        Some(cause) => {
+            format!(
+                "to keep key order, newer messages wait for {shards}; all keys wait because {}",
+                cause.describe()
+            )
+        }
+        None if status.held_key_count > 0 => {
+            let keys = pluralize(status.held_key_count as u64, "key");
+            format!("to keep key order, newer messages of {keys} wait for {shards}; other keys continue")
+        }
+        None => format!("to keep key order, newer messages wait for {shards}"),
+    };
+    shards.iter().map(describe).collect()
 }
 
 /// The older messages that are left in some shards.
