@@ -26,6 +26,16 @@ const ORDER_MUTANTS: [(StreamMutant, &str); 8] = [
     (Model(StreamModelMutant::WaitingMessagesBuffered), "watermark-rises"),
 ];
 
+/// The mutants of the rules for held keys. `key-order` must catch each in a run with a blocked key.
+const HELD_KEY_MUTANTS: [StreamMutant; 6] = [
+    Core(CoreMutant::UndeliveredNotWalked),
+    Core(CoreMutant::CursorReadAgain),
+    Core(CoreMutant::FenceReadAfterWalk),
+    Core(CoreMutant::ScanLimitIgnored),
+    Core(CoreMutant::NewestEpochHeld),
+    Model(StreamModelMutant::EpochAdoptedFirst),
+];
+
 fn replay_hint(plan: StreamPlan) -> String {
     format!("{plan:?}; see docs/internals/simulation.md to replay it")
 }
@@ -79,6 +89,8 @@ fn runs_exercise_resizing() {
     }
     for (label, count) in [
         ("migrations started", sum.scales),
+        ("migrations replaced", sum.replaced),
+        ("changes of held keys", sum.held_key_changes),
         ("requests rejected", sum.rejected),
         ("migrations finished", sum.finished),
         ("rollbacks", sum.rolled_back),
@@ -134,8 +146,14 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
     let is_caught =
         |seed: &u64| run_stream(plan(*seed), false).violation.is_some_and(|it| it.starts_with(invariant));
     // Fences hide most faults of routing leases and deadlines, which are those that need a bad network.
-    let is_suitable = |seed: &u64| faults != FaultMix::Network || plan(*seed).stays_unordered();
-    let found = (0..).filter(is_suitable).take(seeds).find(is_caught);
+    let is_suitable = |seed: &u64| match faults {
+        _ if HELD_KEY_MUTANTS.contains(&mutant) => plan(*seed).has_blocked_key(),
+        FaultMix::Network => plan(*seed).stays_unordered(),
+        _ => true,
+    };
+    let mut tried = 0;
+    let found = (0..).filter(is_suitable).take(seeds).inspect(|_| tried += 1).find(is_caught);
+    println!("{}: {tried} seeds", mutant.name());
     assert!(found.is_some(), "mutant {} survived", mutant.name());
     let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
     assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));
@@ -144,6 +162,7 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
 fn find(part: usize, parts: usize) {
     let others =
         StreamMutant::all().into_iter().filter(|it| ORDER_MUTANTS.iter().all(|(mutant, _)| mutant != it));
+    let others = others.filter(|mutant| !HELD_KEY_MUTANTS.contains(mutant));
     for mutant in others.skip(part).step_by(parts) {
         assert_caught(mutant, fault_mix_for(mutant), MAX_SEEDS, "");
     }
@@ -153,6 +172,13 @@ fn find(part: usize, parts: usize) {
 fn catches_key_order_mutants() {
     for (mutant, invariant) in ORDER_MUTANTS {
         assert_caught(mutant, fault_mix_for(mutant), MAX_ORDER_SEEDS, invariant);
+    }
+}
+
+#[test]
+fn catches_held_key_mutants() {
+    for mutant in HELD_KEY_MUTANTS {
+        assert_caught(mutant, FaultMix::None, MAX_ORDER_SEEDS, "key-order");
     }
 }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rsc_client::state::{Action, ConsumerState, Event, Identity, Settings, ShardState, Termination};
+use rsc_client::state::{
+    Action, ConsumerState, Event, Identity, Settings, ShardState, Termination, Watermarks,
+};
 use rsc_protocol::{CapacityReport, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse, Status};
 
 use super::legacy_client::{ClientMutants, LegacyClient};
@@ -201,12 +203,12 @@ impl Process {
         }
     }
 
-    /// Returns the highest epoch that the process may process, or `None` if there is no limit.
+    /// Returns the watermarks that the process has adopted.
     #[must_use]
-    pub(crate) fn watermark(&self) -> Option<u64> {
+    pub(crate) fn watermarks(&self) -> Watermarks {
         match &self.machine {
-            Machine::Current(consumer) => consumer.watermark(),
-            Machine::Legacy(_) => None,
+            Machine::Current(consumer) => consumer.watermarks().clone(),
+            Machine::Legacy(_) => Watermarks::default(),
         }
     }
 

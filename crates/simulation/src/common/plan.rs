@@ -15,6 +15,11 @@ pub(crate) const RESIZE_MUTANTS: &[CoreMutant] = &[
     CoreMutant::FencesNotRaised,
     CoreMutant::RemovedShardsNotMeasured,
     CoreMutant::SeekKeepsWatermark,
+    CoreMutant::UndeliveredNotWalked,
+    CoreMutant::CursorReadAgain,
+    CoreMutant::FenceReadAfterWalk,
+    CoreMutant::ScanLimitIgnored,
+    CoreMutant::NewestEpochHeld,
 ];
 
 /// A disabled check in the simulated Lua scripts.

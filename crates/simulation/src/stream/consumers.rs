@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use rsc_client::state::{Admission, Watermarks};
 use rsc_core::Command;
+use rsc_protocol::ordering::HeldKey;
 use rsc_protocol::{HeartbeatRequest, HeartbeatResponse};
 
 use super::coordinators::Sender;
@@ -28,6 +30,18 @@ pub(crate) struct Reader {
     pub(crate) in_flight: BTreeMap<u32, BTreeSet<u64>>,
     draining: BTreeSet<u32>,
     max_processing_ms: i64,
+    /// The held keys of the last response, which only a mutant has yet to adopt.
+    late_held_keys: Vec<HeldKey>,
+}
+
+/// The result of going through a shard's messages in ID order.
+#[derive(Default)]
+struct Selection {
+    /// The messages that can start.
+    ids: Vec<u64>,
+    /// The keys that have a failing or held message, behind which their other messages wait.
+    parked_keys: BTreeSet<Option<usize>>,
+    is_shard_waiting: bool,
 }
 
 impl StreamWorld {
@@ -49,7 +63,13 @@ impl StreamWorld {
     pub(crate) fn reader_event(&mut self, event: Event) {
         match event {
             Event::StartMember { group, member } => self.start_member(group, member),
-            Event::Response { process, request_id, response } if self.is_running(process) => {
+            Event::Response { process, request_id, mut response } if self.is_running(process) => {
+                if self.plan.has_mutant(StreamModelMutant::EpochAdoptedFirst)
+                    && let Some(by_key) =
+                        response.as_mut().and_then(|response| response.key_watermark.as_mut())
+                {
+                    std::mem::swap(&mut by_key.held_keys, &mut self.readers[process].late_held_keys);
+                }
                 let effects = self.processes[process].on_response(self.now, &request_id, response.as_deref());
                 self.apply_effects(process, effects);
             }
@@ -103,6 +123,7 @@ impl StreamWorld {
             in_flight: BTreeMap::new(),
             draining: BTreeSet::new(),
             max_processing_ms,
+            late_held_keys: Vec::new(),
         });
         let effects = self.processes[number].on_timer(self.now);
         self.apply_effects(number, effects);
@@ -174,15 +195,16 @@ impl StreamWorld {
                 continue;
             }
             let is_buffered = self.plan.has_mutant(StreamModelMutant::WaitingMessagesBuffered);
-            let watermark = self.watermark(process).filter(|_| !is_buffered);
-            let mut ids = self.streams.claim(shard, group, process, local, self.params.drops_dangling);
-            ids.truncate(capacity);
-            if !ids.iter().any(|id| self.streams.must_wait(shard, *id, watermark)) {
-                ids.extend(self.streams.read(shard, group, process, capacity - ids.len()));
+            let watermarks = if is_buffered { Watermarks::default() } else { self.watermarks(process) };
+            let mut selection = Selection::default();
+            let claimed = self.streams.claim(shard, group, process, local, self.params.drops_dangling);
+            self.select(&mut selection, shard, &claimed, &watermarks);
+            if !selection.is_shard_waiting && selection.ids.len() < capacity {
+                let read = self.streams.read(shard, group, process, capacity - selection.ids.len());
+                self.select(&mut selection, shard, &read, &watermarks);
             }
-            // The first waiting message and all later ones stay pending in Redis.
-            let waiting = ids.iter().position(|id| self.streams.must_wait(shard, *id, watermark));
-            ids.truncate(waiting.unwrap_or(capacity));
+            let mut ids = selection.ids;
+            ids.truncate(capacity);
             for id in ids {
                 self.readers[process].in_flight.entry(shard).or_default().insert(id);
                 let delay = self.rng.between(1, max_processing_ms);
@@ -193,11 +215,29 @@ impl StreamWorld {
         self.schedule(self.now + delay, Event::Poll { process });
     }
 
-    /// Returns the watermark that the process follows.
-    fn watermark(&self, process: usize) -> Option<u64> {
+    /// Adds those of `ids` that can start. The others stay pending in Redis.
+    fn select(&self, selection: &mut Selection, shard: u32, ids: &[u64], watermarks: &Watermarks) {
+        for id in ids {
+            let key = self.order.key_of(*id);
+            let admission = self.streams.admit(shard, *id, watermarks);
+            if admission == Admission::ShardWaits {
+                selection.is_shard_waiting = true;
+                return;
+            }
+            if admission == Admission::KeyHeld || self.failing_message == Some(*id) {
+                selection.parked_keys.insert(key);
+            }
+            if !selection.parked_keys.contains(&key) {
+                selection.ids.push(*id);
+            }
+        }
+    }
+
+    /// Returns the watermarks that the process follows.
+    fn watermarks(&self, process: usize) -> Watermarks {
         let is_ignored = self.params.plain_group == Some(self.readers[process].group)
             || self.plan.has_mutant(StreamModelMutant::WatermarkIgnored);
-        self.processes[process].watermark().filter(|_| !is_ignored)
+        if is_ignored { Watermarks::default() } else { self.processes[process].watermarks() }
     }
 
     /// Finishes a message, unless an earlier one of its key and shard is still in flight.
@@ -206,7 +246,7 @@ impl StreamWorld {
         let Reader { group, in_flight, .. } = &self.readers[process];
         let Some(ids) = in_flight.get(&shard).filter(|ids| ids.contains(&id)) else { return };
         let waits = self.plan.has_mutant(StreamModelMutant::WaitingMessagesBuffered)
-            && self.streams.must_wait(shard, id, self.watermark(process));
+            && self.streams.admit(shard, id, &self.watermarks(process)) != Admission::Start;
         if waits || ids.range(..id).any(|other| self.order.key_of(*other) == self.order.key_of(id)) {
             let delay = self.rng.between(1, NORMAL_PROCESSING_MS);
             return self.schedule(self.now + delay, Event::Processed { process, shard, id });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rsc_actors::manual::Response;
-use rsc_core::{Command, Group};
+use rsc_core::{Command, Group, KeyScan};
 use rsc_protocol::HeartbeatRequest;
 
 use super::driver::Driver;
@@ -43,6 +43,8 @@ pub(crate) struct Coordinator {
     pub(crate) driver: Driver,
     /// The running task of each group's actor.
     pub(crate) tasks: BTreeMap<usize, Task>,
+    /// The scan of each waiting group, which outlives its tasks.
+    pub(crate) scans: BTreeMap<usize, KeyScan>,
 }
 
 impl StreamWorld {

@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 
+use rsc_client::state::{Admission, Watermarks};
 use rsc_core::resharding::used_shard_limit;
-use rsc_core::{Group, ShardFence, ShardSet};
+use rsc_core::{Group, ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;
 
-use super::streams::Streams;
+use super::streams::{ConsumerGroup, Streams};
 
 pub(crate) fn entry_id(id: u64) -> EntryId {
     EntryId { milliseconds: id, sequence: 0 }
@@ -69,11 +70,40 @@ impl Streams {
         (count..limit).filter(|shard| self.keys.contains_key(shard)).collect()
     }
 
-    /// Returns whether the message has a stamp above `watermark` that the shard's fence confirms.
-    pub(crate) fn must_wait(&self, shard: u32, id: u64, watermark: Option<u64>) -> bool {
+    /// Runs `scan.lua`.
+    pub(crate) fn scan(&self, shard: u32, group: usize, request: &ScanRequest) -> ScanReply {
+        let Some(stream) = self.keys.get(&shard) else { return ScanReply::default() };
+        let missing_group = ConsumerGroup::default();
+        let cursor = stream.groups.get(&group).unwrap_or(&missing_group);
+        let mut reply = ScanReply { last_delivered: entry_id(cursor.delivered), ..ScanReply::default() };
+        let (ids, after, limit): (Vec<u64>, _, _) = match request {
+            ScanRequest::Pending { after, limit } => {
+                (cursor.pending.keys().copied().collect(), after, *limit)
+            }
+            ScanRequest::Messages { after, limit } => (stream.messages.clone(), after, *limit),
+            ScanRequest::Acknowledged(ids) => {
+                let is_acknowledged = |id: u64| id <= cursor.delivered && !cursor.pending.contains_key(&id);
+                reply.acknowledged =
+                    ids.iter().copied().filter(|id| is_acknowledged(id.milliseconds)).collect();
+                return reply;
+            }
+        };
+        let page: Vec<u64> = ids.into_iter().filter(|id| entry_id(*id) > *after).take(limit).collect();
+        reply.resume_after = page.get(limit - 1).copied().map(entry_id);
+        let existing = page.into_iter().filter(|id| stream.contains(*id));
+        reply.messages.extend(existing.map(|id| ScannedMessage {
+            id: entry_id(id),
+            stamp: self.stamps.get(&id).copied(),
+            key_hash: self.key_hashes.get(&id).copied(),
+        }));
+        reply
+    }
+
+    /// Decides whether a message may start. A stamp counts only if the shard's fence confirms it.
+    pub(crate) fn admit(&self, shard: u32, id: u64, watermarks: &Watermarks) -> Admission {
         let fence = self.keys.get(&shard).map_or(0, |stream| stream.fence.epoch());
-        let stamp = self.stamps.get(&id).filter(|stamp| **stamp <= fence);
-        stamp.zip(watermark).is_some_and(|(stamp, watermark)| *stamp > watermark)
+        let stamp = self.stamps.get(&id).copied().filter(|stamp| *stamp <= fence);
+        watermarks.admit_hash(self.key_hashes.get(&id).copied(), stamp.unwrap_or(0))
     }
 
     /// Undoes the last raise of the fence, as a failover does. Returns the later messages, which the

@@ -190,14 +190,20 @@ impl StreamWorld {
                     }
                     _ => (first.shard_count, Retire::Delete, None, !is_ordered),
                 };
-                if let Some(running) = running {
+                let is_replaced = next.actions.iter().all(|action| matches!(action, Action::CheckDrained(_)))
+                    && resharding::can_replace_migration(
+                        groups,
+                        Timestamp::from_millis(now),
+                        &self.params.timing.core,
+                    );
+                if let Some(running) = running.filter(|_| !is_replaced) {
                     let same = running.to_shard_count == target && !running.state.is_rollback();
                     return if same { Ok(next.actions.clone()) } else { Err("another migration is running") };
                 }
                 if in_correction {
                     return Err("a metadata correction is running");
                 }
-                if !next.is_settled() {
+                if !next.is_settled() && !is_replaced {
                     return Err("the groups' shard counts are being reconciled");
                 }
                 if groups.iter().any(|group| group.unmoved_seek().is_some()) {
@@ -210,6 +216,7 @@ impl StreamWorld {
                     return Err("the count is unchanged");
                 }
                 self.counts.scales += 1;
+                self.counts.replaced += u64::from(is_replaced);
                 let epoch =
                     resharding::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
                 let mut layouts = resharding::plan_layouts(groups, target, ordered, epoch);

@@ -1,5 +1,6 @@
 //! The inputs of a run of the stream world.
 
+use rsc_core::ScanLimits;
 use rsc_core::mutants::Mutant as CoreMutant;
 
 use crate::common::plan::{FaultMix, RESIZE_MUTANTS, Timing};
@@ -42,6 +43,8 @@ pub enum StreamModelMutant {
     WatermarkIgnored,
     /// Messages that wait for the watermark use the buffer space of other shards.
     WaitingMessagesBuffered,
+    /// A consumer adopts the epoch of a key watermark one response before its held keys.
+    EpochAdoptedFirst,
 }
 
 impl StreamModelMutant {
@@ -64,6 +67,7 @@ impl StreamModelMutant {
         StreamModelMutant::RejectedSentLast,
         StreamModelMutant::WatermarkIgnored,
         StreamModelMutant::WaitingMessagesBuffered,
+        StreamModelMutant::EpochAdoptedFirst,
     ];
 }
 
@@ -118,6 +122,12 @@ impl StreamPlan {
         Parameters::random(&mut self.rng(), self).stays_unordered()
     }
 
+    /// Returns whether one message fails until the messages of all other keys have finished.
+    #[must_use]
+    pub fn has_blocked_key(&self) -> bool {
+        Parameters::random(&mut self.rng(), self).blocked_from.is_some()
+    }
+
     pub(crate) fn rng(&self) -> Rng {
         Rng::new(self.seed ^ 0x5eed_57e4)
     }
@@ -163,6 +173,9 @@ pub(crate) struct Parameters {
     /// The longest time between two rounds of an actor's tasks. A measurement raises the fences, so
     /// frequent ones would hide the time in which only some shard fences are raised.
     pub(crate) task_interval: i64,
+    /// The first message of the blocked key after this time keeps failing.
+    pub(crate) blocked_from: Option<i64>,
+    pub(crate) scan_limits: ScanLimits,
 }
 
 impl Parameters {
@@ -190,7 +203,7 @@ impl Parameters {
         timing.core.routing_cache_ttl_ms = unsigned(cache);
         timing.core.publish_margin_ms = unsigned(margin);
         timing.fault_period = timing.lease * rng.between(4, 12);
-        Parameters {
+        let mut params = Parameters {
             groups: if rng.chance(0.15) { 1 } else { 2 },
             routing_ttl: cache,
             max_publish_delay: flight,
@@ -205,8 +218,16 @@ impl Parameters {
             has_plain_producer: rng.chance(0.3),
             plain_group: rng.chance(0.15).then_some(1),
             task_interval: if rng.chance(0.5) { timing.heartbeat / 2 } else { timing.lease * 2 },
+            blocked_from: None,
+            scan_limits: ScanLimits::default(),
             loses_writes,
             timing,
+        };
+        if !params.stays_unordered() {
+            params.blocked_from = rng.chance(0.35).then(|| rng.between(0, params.timing.fault_period / 3));
+            params.scan_limits.keys = if rng.chance(0.3) { 2 } else { params.scan_limits.keys };
+            params.scan_limits.page = 2 + rng.below(8);
         }
+        params
     }
 }

@@ -10,9 +10,15 @@ use super::world::{Caller, Event, Op, RedisReply, RoutingReply, StreamWorld};
 
 /// The number of partition keys.
 const KEYS: usize = 24;
+/// The key of the message that keeps failing.
+pub(crate) const BLOCKED_KEY: usize = 0;
 /// The first producers, which keep key order and publish throughout a run.
 pub(crate) const ORDERED_PRODUCERS: usize = 2;
 const MAX_PRODUCERS: usize = 10;
+
+pub(crate) fn partition_key(key: usize) -> Vec<u8> {
+    format!("key-{key}").into_bytes()
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProducerKind {
@@ -148,7 +154,8 @@ impl StreamWorld {
         let max = if is_static { 3 * timing.lease } else { timing.heartbeat * 2 / 3 };
         let pause = self.rng.between(10, max);
         self.schedule(self.now + pause, Event::Publish { producer });
-        let key = self.rng.below(KEYS);
+        let is_blocked_key = self.params.blocked_from.is_some() && self.rng.chance(0.2);
+        let key = if is_blocked_key { BLOCKED_KEY } else { self.rng.below(KEYS) };
         self.publish_one(producer, key);
     }
 
@@ -168,7 +175,7 @@ impl StreamWorld {
     }
 
     pub(crate) fn submit_message(&mut self, producer: usize, publish_id: u64, key: usize) {
-        let message = Submission { publish_id, key: format!("key-{key}").into_bytes(), size: 1 };
+        let message = Submission { publish_id, key: partition_key(key), size: 1 };
         self.notify_producer(producer, ProducerEvent::Publish(vec![message]));
     }
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use rsc_client::state::{Batch, BatchOutcome, ProducerEvent};
+use rsc_protocol::hash::key_hash;
 
 use super::plan::StreamModelMutant;
-use super::producers::ORDERED_PRODUCERS;
+use super::producers::{BLOCKED_KEY, ORDERED_PRODUCERS, partition_key};
 use super::world::{Event, StreamWorld};
 use crate::common::actor::ActorWorld;
 
@@ -65,6 +66,13 @@ impl StreamWorld {
         let Some(id) = self.streams.add(shard, stamp) else { return };
         self.ledger.added(id, shard, producer, self.now);
         self.order.added(id, publish_id);
+        if let Some(key) = self.order.key_of_publish(publish_id) {
+            self.streams.key_hashes.insert(id, key_hash(&partition_key(key)));
+            let is_due = self.faults_enabled && self.params.blocked_from.is_some_and(|from| from <= self.now);
+            if key == BLOCKED_KEY && is_due {
+                self.failing_message.get_or_insert(id);
+            }
+        }
         // Only a shard fence that has lost a raise accepts this message.
         let stream = &self.streams.keys[&shard];
         if stream.fence.epoch() < stream.highest_epoch {

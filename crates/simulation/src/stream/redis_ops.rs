@@ -54,6 +54,14 @@ impl StreamWorld {
             Op::Fence { shard, layout, group } => {
                 RedisReply::Fence(shard, self.streams.raise_and_read(shard, layout, group))
             }
+            Op::Scan { shard, group, request } => {
+                let reply = self.streams.scan(shard, group, &request);
+                if self.faults_enabled && self.rng.chance(0.3) {
+                    // A delayed read moves the cursor before the scan's next request.
+                    self.streams.read(shard, group, usize::MAX, 4);
+                }
+                RedisReply::Scan(shard, request, reply)
+            }
             Op::MoveCursor { before, .. } if now >= before => RedisReply::TooLate,
             Op::MoveCursor { group, shard, cursor, .. } => {
                 self.move_cursor(group, shard, cursor);
@@ -113,6 +121,13 @@ impl StreamWorld {
             if first != layout {
                 self.report_violation(format!("one-layout-per-epoch: {first:?} and {layout:?}"));
             }
+        }
+        if let Some(ordering) = &after.ordering
+            && ordering.key_watermark_version == Some(after.metadata_version)
+            && before.metadata_version != after.metadata_version
+        {
+            self.counts.held_key_changes += 1;
+            self.log(|world| format!("{} has {:?}", world.name(group), ordering.key_watermark));
         }
         if before.ordering.is_some() != after.ordering.is_some() {
             self.counts.switches += 1;

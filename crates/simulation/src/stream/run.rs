@@ -6,6 +6,7 @@ use rsc_protocol::admin::GroupState;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{StreamMutant, StreamPlan};
+use super::producers::BLOCKED_KEY;
 use super::world::{GROUPS, StreamWorld};
 use crate::common::actor::{ActorWorld, TxnCounts};
 use crate::common::plan::FaultMix;
@@ -17,6 +18,8 @@ pub struct Counters {
     pub txns: TxnCounts,
     /// Migrations started.
     pub scales: u64,
+    /// Migrations that replaced one that was still draining.
+    pub replaced: u64,
     /// Operator requests rejected.
     pub rejected: u64,
     /// Migrations finished, counted once per group.
@@ -41,6 +44,8 @@ pub struct Counters {
     pub switches: u64,
     /// Times Redis lost a shard fence or its last raise.
     pub lost_fences: u64,
+    /// Committed changes of a key watermark.
+    pub held_key_changes: u64,
     /// Appends that a shard fence rejected.
     pub rejected_publishes: u64,
     /// Processed messages whose key order was checked, counted once per group and seek.
@@ -52,6 +57,8 @@ impl Counters {
     pub fn add(&mut self, other: &Counters) {
         self.txns.add(other.txns);
         self.scales += other.scales;
+        self.replaced += other.replaced;
+        self.held_key_changes += other.held_key_changes;
         self.rejected += other.rejected;
         self.finished += other.finished;
         self.rolled_back += other.rolled_back;
@@ -99,7 +106,17 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     if world.violation.is_none() {
         world.now = faults_end;
         let runs_at = world.stop_faults();
-        convergence_ms = converge(&mut world, runs_at);
+        let late = if plan.faults == FaultMix::None { 0 } else { 2 * world.params.timing.lease };
+        let mut quiet_from = runs_at + late;
+        if world.failing_message.is_some() {
+            converge(&mut world, quiet_from, unfinished_other_key);
+            world.log(|_| "the failing message succeeds".to_owned());
+            world.failing_message = None;
+            quiet_from = world.now;
+        }
+        converge(&mut world, quiet_from, unmet_condition);
+        convergence_ms = world.now - runs_at;
+        world.counts.stranded = u64::try_from(world.ledger.unacknowledged().count()).unwrap_or(0);
     }
     rsc_core::mutants::activate(None);
     match world.order.verify(|id| world.ledger.is_deleted(id)) {
@@ -117,15 +134,13 @@ pub fn run_stream(plan: StreamPlan, with_trace: bool) -> StreamOutcome {
     }
 }
 
-/// Runs until all migrations have finished and all messages are read. Returns the elapsed time.
-fn converge(world: &mut StreamWorld, started: i64) -> i64 {
+/// Runs until `unmet` finds nothing, and at least until `quiet_from`, when no delayed call is left.
+fn converge(world: &mut StreamWorld, quiet_from: i64, unmet: fn(&StreamWorld) -> Option<String>) {
     let params = &world.params;
-    let late = if world.plan.faults == FaultMix::None { 0 } else { 2 * params.timing.lease };
     let margin = i64::try_from(params.timing.core.publish_margin_ms).unwrap_or(0);
     // Allow for two migrations (the requested one and a repair after lost writes), each with a
     // routing TTL and a rebalance, plus the maximum `deprecatedAfter`.
-    let bound = started
-        + late
+    let bound = quiet_from
         + 2 * (params.routing_ttl + margin)
         + 2 * params.timing.convergence_bound()
         + 2 * params.timing.lease;
@@ -136,8 +151,8 @@ fn converge(world: &mut StreamWorld, started: i64) -> i64 {
         world.now = until;
         let starts = restart_members(world);
         world.repair_streams();
-        let missing = unmet_condition(world);
-        if missing.is_none() && !starts && world.now >= started + late {
+        let missing = unmet(world);
+        if missing.is_none() && !starts && world.now >= quiet_from {
             break;
         }
         if world.now >= bound {
@@ -147,13 +162,9 @@ fn converge(world: &mut StreamWorld, started: i64) -> i64 {
                     world.stored().iter().map(|stored| format!("{:#?}", stored.group)).collect();
                 groups.join("\n")
             });
-            world.report_violation(format!("{missing} {} ms after the last fault", bound - started));
+            world.report_violation(format!("{missing} {} ms after the last fault", bound - quiet_from));
         }
     }
-    if world.violation.is_none() {
-        world.counts.stranded = u64::try_from(world.ledger.unacknowledged().count()).unwrap_or(0);
-    }
-    world.now - started
 }
 
 /// Ensures that each group has a member. Returns whether one was started.
@@ -212,16 +223,40 @@ fn unmet_condition(world: &StreamWorld) -> Option<String> {
             }
         }
     }
-    let lost = world.ledger.unacknowledged().find(|(id, message, _)| {
+    unread_message(world, "message-lost", count, |_, _| true)
+}
+
+/// Returns a message that has not finished although the failing message does not have its key.
+fn unfinished_other_key(world: &StreamWorld) -> Option<String> {
+    let stored = world.stored();
+    let count = stored.first().map_or(0, |stored| stored.group.shard_count);
+    // No keys are held at watermark 0.
+    let holds_keys = |group: usize| {
+        let stored = world.groups[group].redis.stored.as_ref();
+        stored.is_some_and(|stored| stored.group.watermark() != Some(0))
+    };
+    unread_message(world, "other-keys-finish", count, |id, groups| {
+        world.order.key_of(id) != Some(BLOCKED_KEY) && groups.iter().copied().any(holds_keys)
+    })
+}
+
+/// Describes the first message that `is_due` for its groups, and that they have not acknowledged.
+fn unread_message(
+    world: &StreamWorld,
+    invariant: &str,
+    count: u32,
+    is_due: impl Fn(u64, &[usize]) -> bool,
+) -> Option<String> {
+    let lost = world.ledger.unacknowledged().find(|(id, message, groups)| {
         // The shard fences reveal a lost layout, unless they were lost too.
         let is_hidden = !world.streams.stamps.contains_key(id) || world.counts.lost_fences > 0;
         let is_documented = is_hidden && message.shard >= count && world.ledger.in_lost_activation(message);
-        !is_documented
+        !is_documented && is_due(*id, groups)
     });
     lost.map(|(id, message, groups)| {
         let groups: Vec<&str> = groups.into_iter().map(|group| world.name(group)).collect();
         format!(
-            "message-lost: message {id} of shard {} (by producer {} at {}) is not read by {groups:?}",
+            "{invariant}: message {id} of shard {} (by producer {} at {}) is not read by {groups:?}",
             message.shard, message.producer, message.added_at
         )
     })

@@ -30,7 +30,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    fn contains(&self, id: u64) -> bool {
+    pub(crate) fn contains(&self, id: u64) -> bool {
         self.messages.binary_search(&id).is_ok()
     }
 
@@ -65,6 +65,8 @@ pub(crate) struct Streams {
     pub(crate) keys: BTreeMap<u32, Stream>,
     /// The `rsc-epoch` of the messages that have one, by ID.
     pub(crate) stamps: BTreeMap<u64, u64>,
+    /// The hash of the `rsc-key` of the messages that have one, by ID.
+    pub(crate) key_hashes: BTreeMap<u64, u32>,
     pub(crate) last_id: u64,
 }
 

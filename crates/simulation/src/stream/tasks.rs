@@ -1,14 +1,14 @@
-//! The background tasks of a group actor, which measure the watermark and run a seek.
+//! The background tasks of a group actor, which measure the watermark, scan for held keys and run a seek.
 //!
 //! Every coordinator runs them. Unlike in production, a change of the group does not cancel a task,
 //! so the engine has to reject every outdated result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::{CURSOR_MOVE_WINDOW_MS, Command, ControlChange, Group, KeyOrder, ShardFence};
+use rsc_core::{CURSOR_MOVE_WINDOW_MS, Command, ControlChange, Group, KeyOrder, KeyScan, ShardFence};
 use rsc_protocol::controls::Seek;
 
-use super::coordinators::Sender;
+use super::coordinators::{Coordinator, Sender};
 use super::world::{Caller, Event, GROUPS, Op, RedisReply, StreamWorld};
 use crate::common::actor::ActorWorld;
 
@@ -17,6 +17,7 @@ const MOVE_WINDOW_MS: i64 = CURSOR_MOVE_WINDOW_MS.cast_signed();
 #[derive(Debug)]
 enum Work {
     Measure { ordering: KeyOrder, fences: BTreeMap<u32, ShardFence> },
+    Scan { ordering: KeyOrder },
     MoveCursors { seek_id: String },
     FinishSeek { seek: Seek, at: i64 },
 }
@@ -46,9 +47,17 @@ impl StreamWorld {
 
     fn start_task(&mut self, coordinator: usize, group: usize) {
         let cached = self.coordinators[coordinator].actors[group].inner.cached();
-        let Some((work, ops)) = cached.and_then(|cached| self.next_work(group, &cached.group)) else {
-            return;
-        };
+        let Some(cached) = cached else { return };
+        let next = self.next_work(group, &cached.group);
+        if !matches!(next, Some((Work::Measure { .. }, _))) {
+            self.coordinators[coordinator].scans.remove(&group);
+        }
+        if let Some((work, ops)) = next {
+            self.send_calls(coordinator, group, work, ops);
+        }
+    }
+
+    fn send_calls(&mut self, coordinator: usize, group: usize, work: Work, ops: Vec<Op>) {
         let send = |op| self.send_to_redis(coordinator, Caller::Task { group }, op);
         let calls = ops.into_iter().map(send).collect();
         self.coordinators[coordinator].tasks.insert(group, Task { work, calls });
@@ -89,12 +98,17 @@ impl StreamWorld {
         rpc: u64,
         reply: Option<RedisReply>,
     ) {
-        let tasks = &mut self.coordinators[coordinator].tasks;
+        let Coordinator { tasks, scans, .. } = &mut self.coordinators[coordinator];
         let Some(task) = tasks.get_mut(&group).filter(|task| task.calls.contains(&rpc)) else { return };
         task.calls.remove(&rpc);
         match (&mut task.work, reply) {
             (Work::Measure { fences, .. }, Some(RedisReply::Fence(shard, fence))) => {
                 fences.insert(shard, fence);
+            }
+            (_, Some(RedisReply::Scan(shard, request, reply))) => {
+                if let Some(scan) = scans.get_mut(&group) {
+                    scan.apply(shard, &request, &reply);
+                }
             }
             (_, Some(RedisReply::Done)) => {}
             _ => {
@@ -107,13 +121,40 @@ impl StreamWorld {
         }
     }
 
+    /// Sends the scan's next requests, or submits its result if the round is over or interrupted.
+    fn continue_scan(&mut self, coordinator: usize, group: usize, ordering: KeyOrder) {
+        self.coordinators[coordinator].tasks.remove(&group);
+        let Some(scan) = self.coordinators[coordinator].scans.get(&group) else { return };
+        let ops: Vec<Op> =
+            scan.requests().map(|(shard, request)| Op::Scan { shard, group, request }).collect();
+        let is_interrupted = self.faults_enabled && self.rng.chance(0.05);
+        if !ops.is_empty() && !is_interrupted {
+            self.send_calls(coordinator, group, Work::Scan { ordering }, ops);
+        } else if let Some(raise) = scan.result(&ordering) {
+            self.submit(self.actor_id(coordinator, group), Sender::Detached, Command::RaiseWatermark(raise));
+        }
+    }
+
     /// Submits the task's result if it is ready.
     fn complete_task(&mut self, coordinator: usize, group: usize) {
-        let tasks = &mut self.coordinators[coordinator].tasks;
+        let Coordinator { tasks, scans, .. } = &mut self.coordinators[coordinator];
         let Some(task) = tasks.get(&group).filter(|task| task.calls.is_empty()) else { return };
         let control = |change| Some(Command::Control(Box::new(change)));
         let command = match &task.work {
-            Work::Measure { ordering, fences } => ordering.measure(fences).map(Command::RaiseWatermark),
+            Work::Measure { ordering, fences } => {
+                let raise = ordering.measure(fences);
+                if raise.is_none() && ordering.is_waiting() {
+                    let limits = self.params.scan_limits;
+                    scans.entry(group).or_insert_with(|| KeyScan::new(limits)).begin_round(ordering, fences);
+                    let ordering = ordering.clone();
+                    return self.continue_scan(coordinator, group, ordering);
+                }
+                raise.map(Command::RaiseWatermark)
+            }
+            Work::Scan { ordering } => {
+                let ordering = ordering.clone();
+                return self.continue_scan(coordinator, group, ordering);
+            }
             Work::MoveCursors { seek_id } => control(ControlChange::CursorsMoved(seek_id.clone())),
             Work::FinishSeek { at, .. } if self.now < *at => return,
             Work::FinishSeek { seek, .. } => control(ControlChange::FinishSeek(seek.clone())),

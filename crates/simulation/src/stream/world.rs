@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use rsc_client::state::{Batch, BatchOutcome};
 use rsc_core::resharding::{DrainCheck, next_epoch};
-use rsc_core::{KeyOrder, ShardFence};
+use rsc_core::{KeyOrder, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
@@ -93,6 +93,11 @@ pub(crate) enum Op {
         layout: ShardLayout,
         group: Option<usize>,
     },
+    Scan {
+        shard: u32,
+        group: usize,
+        request: ScanRequest,
+    },
     /// Runs only if Redis time is earlier than `before`.
     MoveCursor {
         group: usize,
@@ -123,6 +128,7 @@ pub(crate) enum RedisReply {
     DrainCheck(u32, DrainCheck),
     Routing(Option<Box<ProducerRouting>>),
     Fence(u32, ShardFence),
+    Scan(u32, ScanRequest, ScanReply),
     /// The operation missed its deadline.
     TooLate,
     Done,
@@ -198,6 +204,8 @@ pub(crate) struct StreamWorld {
     pub(crate) lost_deletions: Vec<u32>,
     /// The (shard, group) pairs whose Redis consumer group was destroyed.
     pub(crate) destroyed: Vec<(u32, usize)>,
+    /// The message that fails in every group, until the other keys have finished.
+    pub(crate) failing_message: Option<u64>,
     /// Number of times Redis lost writes.
     pub(crate) losses: usize,
     pub(crate) faults_enabled: bool,
@@ -234,6 +242,7 @@ impl StreamWorld {
             activated_at: BTreeMap::new(),
             lost_deletions: Vec::new(),
             destroyed: Vec::new(),
+            failing_message: None,
             losses: 0,
             faults_enabled: true,
             violation: None,
