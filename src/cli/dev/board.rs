@@ -119,6 +119,8 @@ impl Board {
         Some(match change {
             Change::Started => {
                 self.consumers.insert(member, RunState::Running);
+                // A shard that was removed after the crash never gets another owner.
+                self.update_owned(member, Cell::Unowned);
                 EventLine::new(EventKind::Joined, format!("{id} is joining"))
             }
             Change::Leaving => EventLine::new(EventKind::Left, format!("{id} is leaving")),
@@ -131,7 +133,8 @@ impl Board {
                 EventLine::new(EventKind::Failure, format!("{id} stopped: {reason}"))
             }
             Change::Crashed => {
-                self.crash(member);
+                self.consumers.insert(member, RunState::Crashed);
+                self.update_owned(member, Cell::Crashed);
                 EventLine::new(
                     EventKind::Failure,
                     format!("{id} crashed; its shards move when its lease expires"),
@@ -174,11 +177,11 @@ impl Board {
         }
     }
 
-    fn crash(&mut self, member: Member) {
-        self.consumers.insert(member, RunState::Crashed);
+    /// Changes the cells of all shards that `member` owns.
+    fn update_owned(&mut self, member: Member, cell: Cell) {
         for state in self.shards.values_mut() {
             if state.last_owner == member && state.cell != Cell::Unowned {
-                state.cell = Cell::Crashed;
+                state.cell = cell;
             }
         }
     }
@@ -187,11 +190,10 @@ impl Board {
         !self.consumers.values().any(|state| *state == RunState::Running)
     }
 
-    /// Returns a cell for each of the stream's shards, and for removed shards that are still read.
+    /// Returns a cell for each of the stream's shards, and for removed shards that still have an owner.
     pub(super) fn cells(&self, shard_count: u32) -> Vec<Cell> {
-        let is_read = |state: &ShardState| matches!(state.cell, Cell::Reading(_) | Cell::Draining(_));
-        let last_read = self.shards.iter().rfind(|(_, state)| is_read(state));
-        let end = last_read.map_or(shard_count, |(shard, _)| shard_count.max(shard + 1));
+        let last_owned = self.shards.iter().rfind(|(_, state)| state.cell != Cell::Unowned);
+        let end = last_owned.map_or(shard_count, |(shard, _)| shard_count.max(shard + 1));
         (0..end).map(|shard| self.shards.get(&shard).map_or(Cell::Unowned, |state| state.cell)).collect()
     }
 
@@ -246,5 +248,9 @@ mod tests {
         assert_eq!(board.cells(1).len(), 2);
         apply(&mut board, A, &[Released(1)]);
         assert_eq!(board.cells(1), [Cell::Reading(A)]);
+        apply(&mut board, A, &[Assigned(1), Crashed]);
+        assert_eq!(board.cells(1), [Cell::Crashed, Cell::Crashed]);
+        apply(&mut board, A, &[Started]);
+        assert_eq!(board.cells(1), [Cell::Unowned]);
     }
 }

@@ -44,12 +44,13 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Aligns a line of the banner with the text of the line above.
 const INDENT: &str = "             ";
 
-/// Short timings that make rebalances quick to observe (protocol: "Timing").
-const TIMING: [(&str, &str); 4] = [
+/// Short timings that make rebalances and resizes quick to observe (protocol: "Timing").
+const TIMING: [(&str, &str); 5] = [
     ("coordination.heartbeat-interval", "1s"),
     ("coordination.member-lease-ttl", "6s"),
     ("coordination.rebalance-timeout", "10s"),
     ("coordination.mutex-ttl", "3s"),
+    ("producer.routing-cache-ttl", "3s"),
 ];
 
 /// Arguments of `rsc dev`.
