@@ -44,7 +44,7 @@ pub(crate) struct GroupActor {
     wakeup: Option<(Instant, SpawnHandle)>,
     peer_poll: Option<SpawnHandle>,
     task: Option<RunningTask>,
-    /// What earlier tasks have learned about the current wait for a resize.
+    /// The state of the current wait after a resize, which outlives the tasks that measure it.
     measurement: Option<Arc<Mutex<Measurement>>>,
     stream_check: StreamCheck,
     consecutive_lock_timeouts: u32,
