@@ -128,8 +128,14 @@ pub enum Probe {
 }
 
 /// The body type for [`decode`] when the caller already knows that the response is not a success.
-#[derive(Debug, Deserialize)]
+#[derive(Debug)]
 pub enum NoSuccess {}
+
+impl<'de> Deserialize<'de> for NoSuccess {
+    fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
+        Err(serde::de::Error::custom("wrong status or content type"))
+    }
+}
 
 /// Reads a response and decides whether a coordinator sent it (protocol: "HTTP API").
 ///
