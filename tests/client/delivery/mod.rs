@@ -1,5 +1,6 @@
 //! End-to-end delivery guarantees under load and failures.
 
+mod blocked_key;
 mod coordinator_update;
 mod crashes;
 mod harness;

@@ -73,6 +73,11 @@ impl Consumers {
         }
     }
 
+    /// Replaces the extra arguments for the consumers that start from now on.
+    pub(crate) fn set_arguments(&mut self, arguments: &[&str]) {
+        self.config.arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
+    }
+
     /// Makes new consumers alternate between Rust, synchronous Python and asyncio.
     pub(crate) fn mix_in_python(&mut self, interpreter: PathBuf) {
         self.python = Some(interpreter);

@@ -29,7 +29,7 @@ mod usage;
 pub(crate) use check::check;
 
 pub(crate) use consumers::{Consumers, count, now_us};
-pub(crate) use history::{ProcessExit, ProcessHistory};
+pub(crate) use history::{HandlerCall, Outcome, ProcessExit, ProcessHistory};
 pub(crate) use publisher::{Load, Published, Status};
 pub(crate) use report::{Report, unfinished_report};
 
