@@ -63,20 +63,21 @@ async fn waiting_messages_leave_room_for_older_ones() {
 }
 
 #[tokio::test]
-async fn failed_message_is_redelivered_while_later_ones_of_its_shard_wait() {
+async fn failed_message_is_redelivered_while_its_key_is_held() {
     let (redis, daemon, stream, log) = setup_with(1, short_routing).await;
     publish(&daemon, &redis, 0..1).await;
     stream.scale(2).await;
     publish(&daemon, &redis, 1..40).await;
     let builder = consumer_builder(&daemon, &redis, &log, "a").failure_mode(FailureMode::LeavePending);
     let consumer = builder.redeliver_after(ms(50)).start(failing_handler(&log, 0)).await.unwrap();
-    log.wait_for_messages(4).await;
+    let others = || log.deliveries().into_iter().filter(|(number, _)| *number > 0).collect::<Vec<_>>();
+    wait_until("the other keys are delivered", async || others().len() >= 38).await;
+    log.wait_for_messages(log.numbers().len() + 2).await;
     wait_for_heartbeats(&consumer, 1).await;
-    assert!(log.numbers().iter().all(|number| *number == 0), "{:?}", log.numbers());
+    assert!(!log.numbers().contains(&KEYS), "{:?}", log.numbers());
     let (id, ..) = pending_entries(&redis, 0).await.remove(0);
     redis.exec(&["XACK", "orders:0", "g", &id]);
-    let others = || log.deliveries().into_iter().filter(|(number, _)| *number > 0).collect::<Vec<_>>();
-    wait_until("the others are delivered", async || others().len() == 39).await;
+    wait_until("the held message is delivered", async || others().len() == 39).await;
     assert!(others().iter().all(|(_, deliveries)| *deliveries == 1), "waiting is not an attempt");
 }
 
