@@ -24,7 +24,7 @@ const SCAN_DELAY: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// A longer round is interrupted, so that the watermark and finished keys do not wait for it.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
-const MAX_CONCURRENT_SCANS: usize = 8;
+const MAX_CONCURRENT_SCANS: usize = 4;
 
 /// The state of one wait. It outlives the tasks that measure, which restart with every change.
 #[derive(Debug)]

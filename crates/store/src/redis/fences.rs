@@ -12,6 +12,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::hash::key_hash;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{MAX_SHARD_COUNT, OWNER_FIELD_PREFIX, ShardLayout};
 
 use super::RedisStore;
@@ -93,12 +94,17 @@ impl Fences for RedisStore {
         }
         let key = shard_key(group.stream_prefix(), shard);
         let reply = self.run_bulk(&SCRIPTS.scan, &[&key], &arguments).await?;
-        let [last_delivered, messages, resume_after, acknowledged] = row(reply)?;
+        let [last_delivered, queues, resume_after, acknowledged] = row(reply)?;
+        let mut messages = Vec::new();
+        for queue in list(queues)? {
+            messages.extend(parse_queue(queue)?);
+        }
+        messages.sort_by_key(|message| message.id);
         Ok(ScanReply {
             last_delivered: parse_id(last_delivered)?,
-            messages: list(messages)?.into_iter().map(parse_message).collect::<Result<_, _>>()?,
+            messages,
             resume_after: optional(resume_after, parse_id)?,
-            acknowledged: list(acknowledged)?.into_iter().map(parse_id).collect::<Result<_, _>>()?,
+            acknowledged: parse_ids(acknowledged)?.into_iter().collect(),
         })
     }
 
@@ -153,7 +159,8 @@ impl RedisStore {
         let mut fence = parse_fence(&fence_key, fields)?;
         fence.exists = number(exists)? != 0;
         let size = number(size)?;
-        let oldest = match (optional(position, lossy_text)?, optional(message, parse_message)?) {
+        let message = optional(message, parse_queue)?.and_then(|mut queue| queue.pop());
+        let oldest = match (optional(position, lossy_text)?, message) {
             (Some(_), None) => cached.map(|cached| cached.message),
             (Some(position), Some(message)) if size >= MIN_CACHED_BYTES => {
                 self.oldest_messages.insert(reader, position, message, size);
@@ -169,13 +176,17 @@ impl RedisStore {
     }
 }
 
-fn parse_message(message: Value) -> Result<ScannedMessage, StoreError> {
-    let [id, stamp, key] = row(message)?;
-    Ok(ScannedMessage {
-        id: parse_id(id)?,
-        stamp: optional(stamp, lossy_text)?.and_then(|stamp| stamp.parse().ok()),
-        key_hash: optional(key, bytes)?.map(|key| key_hash(&key)),
-    })
+/// Parses one or more messages that share a stamp and a key.
+fn parse_queue(queue: Value) -> Result<Vec<ScannedMessage>, StoreError> {
+    let [ids, stamp, key] = row(queue)?;
+    let stamp = optional(stamp, lossy_text)?.and_then(|stamp| stamp.parse().ok());
+    let key_hash = optional(key, bytes)?.map(|key| key_hash(&key));
+    Ok(parse_ids(ids)?.into_iter().map(|id| ScannedMessage { id, stamp, key_hash }).collect())
+}
+
+fn parse_ids(ids: Value) -> Result<Vec<EntryId>, StoreError> {
+    let parse = |id: &str| id.parse().map_err(|error| unexpected(&format!("{error}")));
+    lossy_text(ids)?.split_ascii_whitespace().map(parse).collect()
 }
 
 fn parse_fence(key: &str, fields: Value) -> Result<ShardFence, StoreError> {

@@ -16,7 +16,9 @@ end
 -- Returns a message's { ID, stamp or nil, key or nil } and its size in bytes. If a field is
 -- repeated, its last value counts, as it does for consumers.
 local function summarize(message)
-  local summary, fields, bytes = { message[1], false, false }, message[2], 0
+  local summary = { message[1], false, false }
+  local fields = message[2]
+  local bytes = 0
   for i = 1, #fields, 2 do
     bytes = bytes + #fields[i] + #fields[i + 1] + FIELD_OVERHEAD
     if fields[i] == 'rsc-epoch' then

@@ -4,15 +4,16 @@
 --   PENDING after limit   lists the group's pending messages, up to its last delivered ID
 --   MESSAGES after limit  lists the shard's messages
 --   ACKNOWLEDGED id...    finds the IDs that are delivered and no longer pending
--- Returns { last delivered ID, messages, ID to resume after or nil, acknowledged IDs }. Each message
--- is { ID, stamp or nil, key or nil }.
+-- Returns { last delivered ID, queues, ID to resume after or nil, acknowledged IDs }. A queue has the
+-- messages with one stamp and key: { IDs, stamp or nil, key or nil }. IDs are separated by spaces,
+-- which is several times cheaper to send and parse than an array.
 
 -- A page ends after this many bytes. Messages are read one at a time, because their size is unknown.
 local MAX_PAGE_BYTES = 1048576
 
 local shard, group, request = KEYS[1], ARGV[1], ARGV[2]
 if redis.call('TYPE', shard).ok ~= 'stream' then
-  return { '0-0', {}, false, {} }
+  return { '0-0', {}, false, '' }
 end
 local cursor = last_delivered(shard, group)
 
@@ -38,7 +39,7 @@ if request == 'ACKNOWLEDGED' then
       acknowledged[#acknowledged + 1] = id
     end
   end
-  return { cursor or '0-0', {}, false, acknowledged }
+  return { cursor or '0-0', {}, false, table.concat(acknowledged, ' ') }
 end
 
 -- Returns the next ID after `id` and its message. A pending entry has none if it was deleted.
@@ -54,7 +55,23 @@ local function next_entry(id)
   end
 end
 
-local messages, bytes, position = {}, 0, ARGV[3]
+local queues = {}
+-- By stamp and then by key. `false` stands for a missing field.
+local queue_index = {}
+
+local function add_to_queue(id, stamp, key)
+  queue_index[stamp] = queue_index[stamp] or {}
+  local queue = queue_index[stamp][key]
+  if not queue then
+    queue = { {}, stamp, key }
+    queue_index[stamp][key] = queue
+    table.insert(queues, queue)
+  end
+  table.insert(queue[1], id)
+end
+
+local bytes = 0
+local position = ARGV[3]
 for _ = 1, tonumber(ARGV[4]) do
   local message
   position, message = next_entry(position)
@@ -63,11 +80,14 @@ for _ = 1, tonumber(ARGV[4]) do
   end
   if message then
     local summary, size = summarize(message)
-    messages[#messages + 1] = summary
+    add_to_queue(unpack(summary))
     bytes = bytes + size
   end
   if bytes >= MAX_PAGE_BYTES then
     break
   end
 end
-return { cursor or '0-0', messages, position or false, {} }
+for _, queue in ipairs(queues) do
+  queue[1] = table.concat(queue[1], ' ')
+end
+return { cursor or '0-0', queues, position or false, '' }
