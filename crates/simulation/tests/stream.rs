@@ -132,8 +132,7 @@ fn fault_mix_for(mutant: StreamMutant) -> FaultMix {
         | Model(StreamModelMutant::PublishedAfterLease)
         | Model(StreamModelMutant::NoPublishMargin)
         | Model(StreamModelMutant::LateDeletion) => FaultMix::Network,
-        Core(CoreMutant::SeekKeepsWatermark)
-        | Model(StreamModelMutant::PreviousFenceNotRaised | StreamModelMutant::DanglingEntriesCounted) => {
+        Model(StreamModelMutant::PreviousFenceNotRaised | StreamModelMutant::DanglingEntriesCounted) => {
             FaultMix::Crash
         }
         _ => FaultMix::None,

@@ -14,7 +14,7 @@ use rsc_protocol::ordering::{HeldKey, KeyWatermark, WaitCause};
 
 use super::ordering::{KeyOrder, ShardFence, WatermarkRaise};
 
-/// Limits on what one group's scan remembers and asks for.
+/// The limits of one group's scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScanLimits {
     /// The most keys that can be held. Every heartbeat response lists them.
@@ -76,7 +76,7 @@ pub struct ScannedMessage {
     pub key_hash: Option<u32>,
 }
 
-/// What a coordinator knows about the older messages of one waiting group.
+/// A coordinator's record of the older messages of one waiting group.
 ///
 /// It stays valid across resizes. Discard it when a seek or a correction starts.
 #[derive(Clone, Debug, Default)]
@@ -288,7 +288,7 @@ impl KeyScan {
     }
 }
 
-/// What the queues of all shards contain.
+/// The keys and the number of messages in the queues of all shards.
 struct Usage {
     keys: BTreeSet<Option<u32>>,
     messages: usize,

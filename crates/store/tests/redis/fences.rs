@@ -186,6 +186,7 @@ async fn scan_lists_pending_and_undelivered_messages_in_pages() {
     assert_eq!(page.messages[1], ScannedMessage { id: id(6), stamp: None, key_hash: None });
     assert!(scan(&store, ScanRequest::Messages { after: EntryId::MAX, limit: 9 }).await.messages.is_empty());
 
+    server.exec(&["CONFIG", "SET", "maxmemory", "0"]);
     server.exec(&["XGROUP", "DESTROY", KEY, "g"]);
     assert_eq!(scan(&store, ScanRequest::Pending { after: id(0), limit: 9 }).await, ScanReply::default());
     server.exec(&["DEL", KEY]);
