@@ -99,6 +99,7 @@ fn runs_exercise_resizing() {
         ("fast path transactions", sum.txns.fast_path),
         ("losses", sum.losses),
         ("seeks", sum.seeks),
+        ("seeks during a resize", sum.seeks_during_resize),
         ("switches of ordering", sum.switches),
         ("lost fences", sum.lost_fences),
         ("appends rejected by a fence", sum.rejected_publishes),

@@ -78,6 +78,7 @@ pub(crate) async fn plan(admin: &GroupAdmin, key: &GroupKey, request: ControlReq
     if matches!(request, ControlRequest::Seek(_)) && group.ordering.is_some() {
         seekable.extend(seek_plan::kept_shards(&admin.storage, &group).await?.iter());
     }
+    let seekable = seekable.minus(group.shards_being_deleted());
     let mut change = to_change(settings, &group.key, seekable, request, now)?;
     let mut controls = change.preview(&group, &settings.timing, now)?;
     let mut impact = None;

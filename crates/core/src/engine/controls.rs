@@ -72,15 +72,11 @@ impl ControlChange {
                     pause.shards.is_some() || read_set.iter().any(|shard| pause.covers(shard))
                 });
             }
-            Self::StartSeek(seek) => match (&controls.seek, &group.active_resharding_id) {
-                (Some(running), _) if running.seek_id == seek.seek_id => {}
-                (Some(_), _) => return Err(ControlError::SeekRunning),
-                (None, Some(id)) => return Err(ControlError::MigrationRunning(id.clone())),
-                (None, None) => {
-                    // An ordered group also replays removed shards. The caller checks that they exist.
-                    if group.ordering.is_none() {
-                        check_shards(group, &seek.shards())?;
-                    }
+            Self::StartSeek(seek) => match &controls.seek {
+                Some(running) if running.seek_id == seek.seek_id => {}
+                Some(_) => return Err(ControlError::SeekRunning),
+                None => {
+                    check_seekable(group, &seek.shards())?;
                     controls.seek = Some(seek.clone());
                 }
             },
@@ -141,6 +137,15 @@ fn check_shards(group: &Group, shards: &ShardSet) -> Result<(), ControlError> {
     if unknown.is_empty() { Ok(()) } else { Err(ControlError::UnknownShards(unknown)) }
 }
 
+fn check_seekable(group: &Group, shards: &ShardSet) -> Result<(), ControlError> {
+    // An ordered group also replays removed shards. The caller checks that they exist.
+    if group.ordering.is_none() {
+        check_shards(group, shards)?;
+    }
+    let deleted: ShardSet = group.shards_being_deleted().iter().filter(|shard| shards.contains(*shard)).collect();
+    if deleted.is_empty() { Ok(()) } else { Err(ControlError::ShardsBeingDeleted(deleted)) }
+}
+
 /// Applies `change` to the group, together with its effects on ordering and on the members.
 pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<(), CommandError> {
     let controls = change.preview(&txn.group, txn.defaults, txn.now)?;
@@ -151,7 +156,7 @@ pub(crate) fn apply(txn: &mut GroupTxn<'_>, change: &ControlChange) -> Result<()
     replace(txn, controls, change.describe(&settings));
     match change {
         ControlChange::StartSeek(seek) => ordering::replay(txn, &seek.shards()),
-        ControlChange::FinishSeek(_) => ordering::finish_seek(txn),
+        ControlChange::FinishSeek(seek) => ordering::finish_seek(txn, &seek.shards()),
         _ => {}
     }
     if matches!(change, ControlChange::Timing { .. }) {

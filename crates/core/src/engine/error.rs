@@ -53,8 +53,8 @@ pub enum ControlError {
     NoSeek,
     #[error("its wait has ended, or its stream was resized or its cursors moved in the meantime")]
     NotWaiting,
-    #[error("a seek is not possible while migration {0} is running")]
-    MigrationRunning(String),
+    #[error("{} being deleted by a resize", .0.describe_with_verb())]
+    ShardsBeingDeleted(ShardSet),
 }
 
 /// The precondition of a migration step that was not met.
@@ -122,7 +122,7 @@ impl CommandError {
                 ControlError::UnknownShards(_) | ControlError::NoSeek => ErrorCode::NotFound,
                 ControlError::SeekRunning => ErrorCode::SeekInProgress,
                 ControlError::NotWaiting => ErrorCode::GroupNotWaiting,
-                ControlError::MigrationRunning(_) => ErrorCode::ActiveMigrationExists,
+                ControlError::ShardsBeingDeleted(_) => ErrorCode::ActiveMigrationExists,
             },
             Self::Step { cause, .. } => match **cause {
                 StepError::Correcting => ErrorCode::MetadataSyncInProgress,
@@ -149,9 +149,13 @@ impl CommandError {
                 "try again after its members have synchronised"
             }
             Self::DeleteDuringMigration { can_roll_back: true, .. } => {
-                "wait for it to finish, roll it back, or force the deletion"
+                "wait for it to finish, roll it back, or force the deletion; a deleted group's backlog \
+                 still blocks a scale-in, so seek the group to latest to give that up"
             }
-            Self::DeleteDuringMigration { .. } => "wait for it to finish, or force the deletion",
+            Self::DeleteDuringMigration { .. } => {
+                "wait for it to finish, or force the deletion; a deleted group's backlog still blocks \
+                 a scale-in, so seek the group to latest to give that up"
+            }
             Self::DeleteWithLiveMembers { .. } => "stop its consumers first, or force the deletion",
             Self::MigrationRunning { migration, .. } if migration.can_roll_back() => {
                 "wait for it to finish, or roll it back"
@@ -160,7 +164,7 @@ impl CommandError {
             Self::Control { cause, .. } => match cause {
                 ControlError::Correcting => "try again after its members have synchronised",
                 ControlError::SeekRunning => "wait for it to finish, or cancel it",
-                ControlError::MigrationRunning(_) => "wait for it to finish",
+                ControlError::ShardsBeingDeleted(_) => "seek only the other shards",
                 _ => return None,
             },
             Self::Step { cause, .. } => match **cause {

@@ -78,7 +78,7 @@ fn change(txn: &mut GroupTxn<'_>, id: &str, with: impl FnOnce(&mut Migration)) {
 /// Rejects `spec` during a seek, or during another migration that it cannot replace.
 fn check_running(txn: &GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Result<(), CommandError> {
     let group = &txn.group;
-    // The drain check would otherwise see cursors that are about to move back.
+    // The seek was resolved for the current shards, and ends within a rebalance timeout.
     if group.unmoved_seek().is_some() {
         return Err(CommandError::Control { group: group.key.clone(), cause: ControlError::SeekRunning });
     }
@@ -247,12 +247,13 @@ fn begin_drain(txn: &mut GroupTxn<'_>, id: &str) -> Applied {
     Ok(true)
 }
 
-/// Removes the drained `shards` from the read set.
+/// Removes the drained `shards` from the read set, except those whose cursors a seek is moving.
 fn retire(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
     let migration = find(txn, id)?;
     let count = txn.group.shard_count;
     let retired: ShardSet =
         migration.draining().iter().filter(|shard| *shard >= count && shards.contains(*shard)).collect();
+    let retired = retired.minus(&txn.group.seeking_shards());
     if retired.is_empty() {
         return Ok(false);
     }
@@ -307,6 +308,11 @@ fn reopen(txn: &mut GroupTxn<'_>, id: &str, shards: &ShardSet) -> Applied {
 fn require_fully_retired(txn: &GroupTxn<'_>, migration: &Migration) -> Result<(), StepError> {
     if !migration.draining().is_empty() {
         return Err(StepError::NotDrained(migration.draining().clone()));
+    }
+    let seeking: ShardSet =
+        txn.group.seeking_shards().iter().filter(|shard| migration.retired.contains(*shard)).collect();
+    if !seeking.is_empty() {
+        return Err(StepError::NotDrained(seeking));
     }
     let in_use = txn.group.shards_in_use(&migration.retired);
     if !in_use.is_empty() {

@@ -55,8 +55,20 @@ pub(crate) fn replay(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
     }
 }
 
+/// Marks the draining shards among `shards` as replayed.
+///
+/// A drain check from before the seek could otherwise retire one that has messages again, and the
+/// watermark would pass them.
+fn keep_reading_removed(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
+    let removed = txn.group.read_set().to_set().minus(&(0..txn.group.shard_count).into());
+    if let Some(ordering) = &mut txn.group.ordering {
+        ordering.replaying.extend(removed.iter().filter(|shard| shards.contains(*shard)));
+    }
+}
+
 /// Lowers the watermark until the new position has been measured.
-pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>) {
+pub(crate) fn finish_seek(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
+    keep_reading_removed(txn, shards);
     let floor = txn.group.watermark_floor();
     let version = txn.next_version();
     if let Some(ordering) = txn.group.ordering.as_mut().filter(|_| !mutant!(SeekKeepsWatermark)) {

@@ -58,6 +58,12 @@ impl Group {
         self.read_set().to_set().minus(&self.paused_shards())
     }
 
+    /// Returns the shards of the running seek.
+    #[must_use]
+    pub fn seeking_shards(&self) -> ShardSet {
+        self.controls.seek.as_ref().map(Seek::shards).unwrap_or_default()
+    }
+
     /// Returns the running seek if it still has cursors to move.
     #[must_use]
     pub fn unmoved_seek(&self) -> Option<&Seek> {

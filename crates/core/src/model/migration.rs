@@ -381,6 +381,13 @@ impl Group {
         shards
     }
 
+    /// Returns the retired shards whose keys the running migration may delete at any moment.
+    #[must_use]
+    pub fn shards_being_deleted(&self) -> &ShardSet {
+        let deleting = self.active_migration().filter(|migration| migration.deleting);
+        deleting.map_or(NO_SHARDS, |migration| &migration.retired)
+    }
+
     /// Returns the running migration.
     #[must_use]
     pub fn active_migration(&self) -> Option<&Migration> {

@@ -8,6 +8,7 @@ use rsc_protocol::{ShardSet, Timestamp};
 use super::latest::LatestMigration;
 use super::types::{Action, Plan, StreamView};
 use crate::config::millis;
+use crate::model::group::Group;
 use crate::model::migration::{Migration, MigrationStep};
 
 /// The retry delay for scattered shards. The check is expensive and only external action helps.
@@ -42,6 +43,11 @@ pub(crate) fn removed_shards(view: &StreamView<'_>, latest: &LatestMigration) ->
 
 /// Plans the next actions for the `removed` shards.
 pub(crate) fn drain(view: &StreamView<'_>, latest: &LatestMigration, removed: &ShardSet) -> Plan {
+    // A drain check says nothing about a cursor that is about to move.
+    let is_seeking = |group: &&Group| group.seeking_shards().iter().any(|shard| removed.contains(shard));
+    if let Some(group) = view.groups.iter().find(is_seeking) {
+        return Plan::wait(format!("group {} is seeking in the removed shards", group.key), None);
+    }
     let open: ShardSet = latest
         .copies(view.groups)
         .flat_map(|(_, migration)| migration.draining().iter().collect::<Vec<_>>())

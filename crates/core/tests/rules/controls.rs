@@ -173,10 +173,6 @@ fn pause_of_a_removed_shard_lasts_until_the_migration_ends() {
     let mut fixture = Fixture::new(2);
     pause(&mut fixture, Some([1].into()), None);
     assert_eq!(prepare(&mut fixture, 1), None);
-    assert_eq!(
-        rejection(&mut fixture, Command::Control(seek("s").into())),
-        Some(ErrorCode::ActiveMigrationExists)
-    );
     for step in [MigrationStep::Provisioned, MigrationStep::Activate, MigrationStep::BeginDrain] {
         assert_eq!(migrate(&mut fixture, step), None);
         fixture.advance(60_000);

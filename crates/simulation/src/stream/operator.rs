@@ -102,8 +102,8 @@ impl StreamWorld {
         let id = self.rng.between(0, self.streams.last_id.cast_signed()).cast_unsigned();
         let to = if self.rng.chance(0.5) { Position::Earliest } else { Position::Id(entry_id(id)) };
         let cursor = to.cursor(entry_id(self.streams.last_id));
-        let cursors =
-            self.seekable_shards(group, &stored.group).iter().map(|shard| (shard, cursor)).collect();
+        let shards = self.seekable_shards(group, &stored.group).minus(stored.group.shards_being_deleted());
+        let cursors = shards.iter().map(|shard| (shard, cursor)).collect();
         self.log(|world| {
             format!("operator request to coordinator {index}: seek {} to {to}", world.name(group))
         });

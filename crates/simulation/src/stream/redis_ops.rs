@@ -135,6 +135,7 @@ impl StreamWorld {
         }
         if let (None, Some(seek)) = (&before.controls.seek, &after.controls.seek) {
             self.counts.seeks += 1;
+            self.counts.seeks_during_resize += u64::from(after.active_resharding_id.is_some());
             self.schedule_failover();
             // A resize between the request and its commit has made this a seek of only some shards.
             if seek.shards() != self.seekable_shards(group, after) {

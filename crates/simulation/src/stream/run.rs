@@ -40,6 +40,8 @@ pub struct Counters {
     pub stranded: u64,
     /// Seeks started.
     pub seeks: u64,
+    /// Seeks started while a migration was running.
+    pub seeks_during_resize: u64,
     /// Times a group became ordered or unordered.
     pub switches: u64,
     /// Times Redis lost a shard fence or its last raise.
@@ -69,6 +71,7 @@ impl Counters {
         self.losses += other.losses;
         self.stranded += other.stranded;
         self.seeks += other.seeks;
+        self.seeks_during_resize += other.seeks_during_resize;
         self.switches += other.switches;
         self.lost_fences += other.lost_fences;
         self.rejected_publishes += other.rejected_publishes;

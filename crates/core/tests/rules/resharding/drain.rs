@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use rsc_core::resharding::{Action, DrainCheck};
-use rsc_core::{Command, MigrationStep, Settings, ShardSet};
+use rsc_core::{Command, ControlChange, MigrationStep, Settings, ShardSet};
 use rsc_protocol::ErrorCode;
+use rsc_protocol::controls::{Position, Seek};
+use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::resharding::{MigrationState, Retire};
 
 /// A scale-in from 3 to 1 with empty shards and expired routing leases.
@@ -61,6 +63,26 @@ fn reads_removed_shards_until_drained() {
     let migration = billing.migration(&id).unwrap();
     assert_eq!((migration.draining(), &migration.retired), (&[2].into(), &[1].into()));
     assert_eq!(migration.draining_since, Some(stream.now), "drain start time");
+    stream.settle();
+    stream.assert_settled(1);
+}
+
+#[test]
+fn seek_keeps_a_drained_shard_from_being_retired() {
+    let (mut stream, id) = draining(Retire::Delete);
+    run_until_step(&mut stream, &mut Driver::default(), "retire");
+    let cursors = [(2, EntryId::MIN)].into();
+    let seek = Seek { seek_id: "s".into(), to: Position::Earliest, cursors, moved_at: None, cancelled: false };
+    stream.groups[0].run(&[Command::Control(ControlChange::StartSeek(seek).into())]);
+
+    // This step was planned before the seek.
+    stream.step_in(0, &id, MigrationStep::Retire([1, 2].into())).unwrap();
+    assert_eq!(stream.read_sets()[0], [0, 2]);
+    assert!(stream.drive().waits_for.contains("is seeking"));
+
+    stream.groups[0].run(&[Command::Control(ControlChange::CancelSeek.into())]);
+    let seek = stream.groups[0].group().controls.seek.unwrap();
+    stream.groups[0].run(&[Command::Control(ControlChange::FinishSeek(seek).into())]);
     stream.settle();
     stream.assert_settled(1);
 }
