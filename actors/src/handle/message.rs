@@ -49,6 +49,7 @@ impl Request {
     /// Describes this request if its outcome is unknown. `None` if its sender retries anyway.
     pub fn in_doubt(&self, group: &GroupKey) -> Option<InDoubt> {
         Some(match self {
+            Self::Delete(request) if request.dry_run => return None,
             Self::Delete(_) => InDoubt::Deletion(group.clone()),
             Self::Command(Command::Evict { member_id }) => InDoubt::Eviction(member_id.clone()),
             Self::Command(Command::Migrate { resharding_id, .. }) => {

@@ -60,29 +60,52 @@ pub async fn create_streams(
     metrics::provisioned(result.is_ok());
     result.map_err(|error| {
         tracing::warn!(%group, %error, "failed to provision shard streams");
-        let code = ErrorCode::ProvisioningFailed;
-        let context = format!("failed to create the streams of group {group}");
-        match &error {
-            ProvisionError::WrongType { .. } => {
-                CoordinatorError::new(code, format!("{context}: {error}")).with_source(error)
-            }
-            ProvisionError::Store(cause) if cause.is_permission_denied() => {
-                let commands = if layout.is_some() { "XGROUP CREATE or HSET" } else { "XGROUP CREATE" };
-                denied(storage, group, commands).with_source(error)
-            }
-            ProvisionError::Store(cause)
-                if cause.server_error().is_some_and(|reply| reply.is_out_of_memory()) =>
-            {
-                CoordinatorError::new(code, format!("{context}: Redis is out of memory"))
-                    .with_hint("free memory or raise maxmemory")
-                    .with_source(error)
-            }
-            ProvisionError::Store(cause @ StoreError::Unavailable(_)) => {
-                CoordinatorError::store(cause).context(ErrorCode::RedisUnavailable, &context)
-            }
-            ProvisionError::Store(cause) => CoordinatorError::store(cause).context(code, &context),
-        }
+        provisioning_error(storage, group, layout, error)
     })
+}
+
+/// Fails with the error that [`provision`] would return, but creates nothing.
+pub async fn check_provision(
+    storage: &Storage,
+    group: &GroupKey,
+    shards: &ShardSet,
+    layout: Option<ShardLayout>,
+) -> Result<()> {
+    if !storage.settings.provisioning_enabled {
+        return Ok(());
+    }
+    let checked = storage.store.check_provision(group.stream_prefix(), group.consumer_group(), shards).await;
+    checked.map_err(|error| provisioning_error(storage, group, layout, error))
+}
+
+fn provisioning_error(
+    storage: &Storage,
+    group: &GroupKey,
+    layout: Option<ShardLayout>,
+    error: ProvisionError,
+) -> CoordinatorError {
+    let code = ErrorCode::ProvisioningFailed;
+    let context = format!("failed to create the streams of group {group}");
+    match &error {
+        ProvisionError::WrongType { .. } => {
+            CoordinatorError::new(code, format!("{context}: {error}")).with_source(error)
+        }
+        ProvisionError::Store(cause) if cause.is_permission_denied() => {
+            let commands = if layout.is_some() { "XGROUP CREATE or HSET" } else { "XGROUP CREATE" };
+            denied(storage, group, commands).with_source(error)
+        }
+        ProvisionError::Store(cause)
+            if cause.server_error().is_some_and(|reply| reply.is_out_of_memory()) =>
+        {
+            CoordinatorError::new(code, format!("{context}: Redis is out of memory"))
+                .with_hint("free memory or raise maxmemory")
+                .with_source(error)
+        }
+        ProvisionError::Store(cause @ StoreError::Unavailable(_)) => {
+            CoordinatorError::store(cause).context(ErrorCode::RedisUnavailable, &context)
+        }
+        ProvisionError::Store(cause) => CoordinatorError::store(cause).context(code, &context),
+    }
 }
 
 /// Records that the Redis user may not run `commands` on the stream's keys, and returns the error.

@@ -39,6 +39,9 @@ pub struct CreateStreamRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub start_position: Option<Position>,
+    /// Check the request and return its result without changing anything (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Response of `POST /streams/{p}`.
@@ -62,6 +65,9 @@ pub struct CreateStreamResponse {
     /// Warnings about messages that the new groups will not read (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Whether this is only a plan (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Body of `POST /streams/{p}/groups/{g}`.
@@ -91,6 +97,9 @@ pub struct CreateGroupRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub start_position: Option<Position>,
+    /// Check the request and return its result without changing anything (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Body of `DELETE /streams/{p}/groups/{g}`.
@@ -105,6 +114,9 @@ pub struct DeleteGroupRequest {
     /// Delete the group even if it has active members or unreadable metadata.
     #[serde(default)]
     pub force: bool,
+    /// Check the request and return its result without changing anything (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Body of `DELETE /streams/{p}/groups/{g}/members/{m}`.
@@ -116,6 +128,9 @@ pub struct EvictRequest {
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
     pub reason: String,
+    /// Check the request and return its result without changing anything (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// Response of `DELETE /streams/{p}/groups/{g}/members/{m}`.
@@ -138,6 +153,12 @@ pub struct EvictResponse {
     /// Active members that can take over the shards. If 0, the shards stay unread until one joins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_members: Option<usize>,
+    /// In a dry run, warnings about the member, such as that it keeps rejoining (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+    /// Whether this is only a plan (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// The state of a group (protocol: "Group lifecycle").
@@ -257,6 +278,9 @@ pub struct GroupResponse {
     /// When the group metadata was last written.
     #[serde(default)]
     pub updated_at: Timestamp,
+    /// Whether this is only the plan of a creation or deletion (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 fn yes() -> bool {

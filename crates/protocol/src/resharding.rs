@@ -154,6 +154,9 @@ pub struct RollbackRequest {
     pub requested_by: String,
     /// The reason, for the audit log. Must not be blank.
     pub reason: String,
+    /// Check the request and return its result without changing anything (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 /// One migration of one group.
@@ -215,6 +218,9 @@ pub struct MigrationResponse {
     /// Warnings about messages that stay unread, in the response to a rollback (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Whether this is the plan of a rollback. The other fields show the state before it (extension).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
 }
 
 fn yes() -> bool {

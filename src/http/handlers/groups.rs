@@ -31,6 +31,9 @@ pub(crate) async fn create_stream(
     }
     let created = state.coordinator.groups().create_stream(&stream_prefix, request).await;
     let response = created.map_err(|error| creation_error(error, &streams))?;
+    if response.dry_run {
+        return Ok(json_response(HttpResponse::Ok(), &response));
+    }
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
 }
@@ -46,6 +49,9 @@ pub(crate) async fn create(
     check_new_group(&group, &streams)?;
     let created = state.coordinator.groups().create(&group, request).await;
     let response = created.map_err(|error| creation_error(error, &streams))?;
+    if response.dry_run {
+        return Ok(json_response(HttpResponse::Ok(), &response));
+    }
     record_change(&http, (), &response);
     Ok(json_response(HttpResponse::Created(), &response))
 }
@@ -74,11 +80,10 @@ pub(crate) async fn evict(
     JsonBody(request): JsonBody<EvictRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.groups().evict(&group, &member_id, request).await?;
-    record_change(
-        &http,
-        json!({"state": response.previous_state, "holding": response.held_shards}),
-        json!({"state": response.state}),
-    );
+    if !response.dry_run {
+        let before = json!({"state": response.previous_state, "holding": response.held_shards});
+        record_change(&http, before, json!({"state": response.state}));
+    }
     Ok(json_response(HttpResponse::Ok(), &response))
 }
 
@@ -90,6 +95,8 @@ pub(crate) async fn delete(
     JsonBody(request): JsonBody<DeleteGroupRequest>,
 ) -> Result<HttpResponse, ApiError> {
     let response = state.coordinator.groups().delete(&group, request).await?;
-    record_change(&http, &response, ());
+    if !response.dry_run {
+        record_change(&http, &response, ());
+    }
     Ok(json_response(HttpResponse::Ok(), &response))
 }

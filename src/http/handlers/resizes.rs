@@ -82,6 +82,9 @@ pub(crate) async fn roll_back(
 ) -> Result<HttpResponse, ApiError> {
     let RollbackOutcome { migration, is_repeat } =
         state.coordinator.resizes().roll_back(&group, &resharding_id, request).await?;
+    if migration.dry_run {
+        return Ok(json_response(HttpResponse::Ok(), &migration));
+    }
     if !is_repeat {
         let AuditedStates { mut original, mut resized } = AuditedStates::of(&migration);
         resized["reshardingId"] = json!(migration.resharding_id);

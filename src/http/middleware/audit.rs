@@ -24,6 +24,11 @@ pub(crate) const MAX_TEXT_CHARS: usize = 1_024;
 const MAX_PATH_CHARS: usize = 5_000;
 
 const DRY_RUN_ACTIONS: &[&str] = &[
+    "create_stream",
+    "create_group",
+    "delete_group",
+    "evict_member",
+    "roll_back",
     "scale_stream",
     "scale_group",
     "repair_shards",
@@ -38,6 +43,11 @@ const DRY_RUN_ACTIONS: &[&str] = &[
     "redrive_dead_letters",
     "purge_dead_letters",
 ];
+
+fn is_misspelt_dry_run(name: &str) -> bool {
+    name != "dryRun"
+        && ["dryrun", "dry_run", "dry-run"].iter().any(|variant| name.eq_ignore_ascii_case(variant))
+}
 
 /// A request extension through which a handler reports its change.
 struct Change {
@@ -104,6 +114,11 @@ impl AuditGuard {
         let wants_dry_run = !matches!(fields["dryRun"], Value::Null | Value::Bool(false));
         if wants_dry_run && !DRY_RUN_ACTIONS.contains(&entry.action.as_str()) {
             return Err(ApiError::invalid("this request does not support dryRun; nothing was changed"));
+        }
+        // Some routes ignore unknown fields, so a misspelling would make a real change.
+        let mut names = fields.as_object().into_iter().flat_map(|object| object.keys());
+        if let Some(name) = names.find(|name| is_misspelt_dry_run(name)) {
+            return Err(ApiError::invalid(format!("unknown field `{name}`, expected `dryRun`")));
         }
         Ok(())
     }

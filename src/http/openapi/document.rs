@@ -153,11 +153,12 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             schema::<LoginResponse>,
         ),
         "create_stream" => mutation(
-            "Create a stream with its first groups",
+            "Create a stream with its first groups, or return a plan (200) if `dryRun` is true",
             schema::<CreateStreamRequest>,
             201,
             schema::<CreateStreamResponse>,
-        ),
+        )
+        .or(200, Content::Json(schema::<CreateStreamResponse>)),
         "delete_stream" => mutation(
             "Delete a stream's groups, and its messages if `deleteData` is true",
             schema::<DeleteStreamRequest>,
@@ -202,11 +203,12 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
             read("Get the status of a migration", schema::<MigrationResponse>)
         }
         "roll_back" => mutation(
-            "Roll back a resize in all groups of the stream",
+            "Roll back a resize in all groups of the stream, or return a plan (200) if `dryRun` is true",
             schema::<RollbackRequest>,
             202,
             schema::<MigrationResponse>,
-        ),
+        )
+        .or(200, Content::Json(schema::<MigrationResponse>)),
         "ordering" => {
             read("List the shards that a group is waiting for after a resize", schema::<OrderStatus>)
         }
@@ -229,11 +231,12 @@ fn operation_doc(id: &str) -> Option<OperationDoc> {
         "cancel_seek" => control("Cancel the running seek", schema::<CancelSeekRequest>),
         "group" | "group_summary" => read("Get a group summary", schema::<GroupResponse>),
         "create_group" => mutation(
-            "Create a group, and its stream if it does not exist",
+            "Create a group, and its stream if it does not exist, or return a plan (200) if `dryRun` is true",
             schema::<CreateGroupRequest>,
             201,
             schema::<GroupResponse>,
-        ),
+        )
+        .or(200, Content::Json(schema::<GroupResponse>)),
         "delete_group" => mutation(
             "Delete a group and return its last state; messages are kept",
             schema::<DeleteGroupRequest>,

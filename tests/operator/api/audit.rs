@@ -183,17 +183,14 @@ async fn limits_audited_denials() {
 }
 
 #[tokio::test]
-async fn rejects_unsupported_dry_run() {
+async fn rejects_ambiguous_dry_run() {
     let daemon = Daemon::memory().start();
     let api = daemon.api();
-    let create = json!({"initialShardCount": 2, "requestedBy": "anna", "dryRun": true});
-    api.post("/coord/v1/streams/orders", &create).await.expect_error(ErrorCode::InvalidRequest);
     api.post("/coord/v1/streams/orders", &json!({"requestedBy": "anna"})).await.success();
-    let delete = json!({"requestedBy": "anna", "reason": "r", "dryRun": true});
-    for path in ["/coord/v1/streams/orders/groups/orders", "/coord/v1/streams/orders/groups/orders/members/m"]
-    {
-        let message = api.delete(path, &delete).await.expect_error(ErrorCode::InvalidRequest);
-        assert!(message.contains("dryRun"), "{message}");
+    for (field, value) in [("dryRun", json!("true")), ("dryrun", json!(true)), ("dry_run", json!(true))] {
+        let delete = json!({"requestedBy": "anna", "reason": "r", field: value});
+        let response = api.delete("/coord/v1/streams/orders/groups/orders", &delete).await;
+        response.expect_error(ErrorCode::InvalidRequest);
     }
     // With a duplicate key the last value wins, and the other fields are still audited.
     let twice = r#"{"requestedBy": "anna", "reason": "r", "dryRun": false, "dryRun": true}"#;

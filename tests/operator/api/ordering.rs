@@ -56,7 +56,7 @@ async fn switches_the_mode_without_a_shard_count() {
     let daemon = Daemon::redis(&redis).lease(2_000, 4_000).short_routing_ttl().start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     expect(&cli, "create orders g --shards 2 --ordered false", 0, &[]).await;
-    expect(&cli, "create orders h --ordered true --dry-run", 2, &["the stream is unordered"]).await;
+    expect(&cli, "create orders h --ordered true --dry-run", 2, &["cannot add an ordered group"]).await;
     expect(&cli, "create orders h --ordered true", 2, &["cannot add an ordered group to stream orders"])
         .await;
     expect(&cli, "streams", 0, &["orders 2 unordered"]).await;

@@ -51,10 +51,6 @@ async fn expect_rejected(cli: &Cli, changes: &[&[&str]], code: &str) {
     for &change in changes {
         let (planned, real) = (cli.run(&[change, &["--dry-run"]].concat()).await, cli.run(change).await);
         assert_eq!((planned.code, real.code), (5, 5), "{change:?} {planned:?} {real:?}");
-        assert_eq!(
-            planned.stdout, "dry run, nothing was changed: the request would be rejected\n",
-            "{change:?}"
-        );
         assert!(planned.stderr.contains(code), "{change:?} {planned:?}");
     }
 }

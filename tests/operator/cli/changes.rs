@@ -1,12 +1,14 @@
 //! `rsc create`, `delete`, `evict` and `rollback`, with and without `--dry-run`.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
 use rsc_protocol::resharding::MigrationState;
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 
 #[tokio::test]
-async fn dry_run_changes_nothing() {
+async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
     let redis = RedisServer::start();
     let daemon = Daemon::redis(&redis).long_lease().set("producer", "routing-cache-ttl", "60s");
     let daemon =
@@ -16,14 +18,20 @@ async fn dry_run_changes_nothing() {
     let moving = Stream::create(&api, "moving", 2, &["g"]).await;
     let id = moving.scale(3).await;
     Stream::create(&api, "x:y", 1, &["z"]).await;
+    redis.exec(&["SET", "pay:0", "x"]);
+    redis.exec(&["SET", "orders:7", "x"]);
     let group = stream.group().clone();
     let mut members = [Member::new(&api, &group, "m1")];
     heartbeat_until_stable(&api, &group, &mut members).await;
     let cli = Cli::for_daemon(&daemon);
     let long = "r".repeat(5_000);
-    let (before, revision) = (redis.dump_all().await, api.group(&group).await.store_revision);
+    let before = dump_without_audit_log(&redis).await;
+    let mut rejected = Vec::new();
     for (arguments, code, expected) in [
         (vec!["create", "new", "--shards", "3", "--group", "x"], 0, "would be created with 3 shards"),
+        (vec!["create", "pay"], 5, "PROVISIONING_FAILED"),
+        (vec!["create", "new", "--lease", "1ms"], 2, "memberLeaseTtlMs must be at least"),
+        (vec!["scale", "orders", "8", "--reason", "r"], 5, "PROVISIONING_FAILED"),
         (vec!["create", "orders"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
         (vec!["create", "orders", "c"], 0, "with 4 shards"),
         (vec!["create", "orders", "a"], 4, "GROUP_ALREADY_EXISTS"),
@@ -36,7 +44,7 @@ async fn dry_run_changes_nothing() {
         (vec!["scale", "moving", "3", "--reason", "r"], 0, "2 -> 3"),
         (vec!["scale", "moving", "3", "--reason", "r", "--retire", "delete"], 4, "retire KEEP"),
         (vec!["create", "new", "--shards", "0"], 2, "1 to 9 are allowed"),
-        (vec!["create", "new", "--shards", "10"], 2, "--shards is 10: 1 to 9 are allowed"),
+        (vec!["create", "new", "--shards", "10"], 2, "initialShardCount is 10: 1 to 9 are allowed"),
         (vec!["create", "new"], 0, "would be created with 7 shards"),
         (vec!["create", "a{b"], 2, "INVALID_REQUEST"),
         (vec!["create", "x", "y:z"], 4, "GROUP_KEY_COLLISION"),
@@ -49,7 +57,7 @@ async fn dry_run_changes_nothing() {
         (vec!["delete", "orders", "a", "--reason", ""], 2, "reason is blank"),
         (vec!["rollback", "moving", "g", &id, "--reason", &long], 2, "reason has 5000 bytes"),
         (vec!["scale", "orders", "0", "--reason", "r"], 0, "publishing would fail"),
-        (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "shards 0-3 would be on hold for "),
+        (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "shards 0-3 would be on hold until"),
         (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "then unowned until a consumer joins"),
         (vec!["evict", "orders", "a", "m2", "--reason", "r"], 3, "no member \"m2\""),
         (vec!["delete", "orders", "a", "--reason", "r"], 4, "GROUP_HAS_ACTIVE_MEMBERS"),
@@ -63,17 +71,37 @@ async fn dry_run_changes_nothing() {
         let run = cli.run(&[arguments.as_slice(), &["--dry-run"]].concat()).await;
         assert_eq!(run.code, code, "{arguments:?} {run:?}");
         assert!(run.stdout.contains(expected) || run.stderr.contains(expected), "{arguments:?} {run:?}");
-        let is_planned = [0, 4].contains(&code);
-        assert!(!is_planned || run.stdout.contains("dry run, nothing was changed"), "{arguments:?} {run:?}");
-        let promises = ["would be created", "would be deleted", "would be rolled back"];
-        let is_promised = promises.iter().any(|promise| run.stdout.contains(promise));
-        assert!(code != 4 || !is_promised, "rejected plan predicts success: {arguments:?} {run:?}");
         let json = cli.run(&[arguments.as_slice(), &["--dry-run", "--output", "json"]].concat()).await;
         assert_eq!(json.code, code, "{json:?}");
-        assert!(!is_planned || json.json()["dryRun"] == true, "{json:?}");
+        if code == 0 {
+            assert!(run.stdout.contains("dry run, nothing was changed"), "{arguments:?} {run:?}");
+            assert_eq!(json.json()["dryRun"], true, "{json:?}");
+        } else if arguments[0] != "scale" {
+            rejected.push((arguments, run));
+        }
     }
-    assert_eq!(api.group(&group).await.store_revision, revision);
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(dump_without_audit_log(&redis).await, before);
+    let audit = cli.run(&["audit", "--output", "json"]).await.expect_success().json();
+    let entries = audit["entries"].as_array().unwrap().iter().map(|row| &row["entry"]);
+    let planned = entries.filter(|entry| entry["outcome"] == "PLANNED" && entry["after"].is_null());
+    let actions: BTreeSet<&str> = planned.map(|entry| entry["action"].as_str().unwrap()).collect();
+    let expected =
+        ["create_group", "create_stream", "delete_group", "evict_member", "roll_back", "scale_stream"];
+    assert_eq!(actions, expected.into());
+
+    for (arguments, planned) in rejected {
+        let real = cli.run(&arguments).await;
+        assert_eq!((real.code, real.stderr), (planned.code, planned.stderr), "{arguments:?}");
+    }
+    let real = cli.run(&["scale", "orders", "8", "--reason", "r"]).await;
+    assert!(real.code == 5 && real.stderr.contains("PROVISIONING_FAILED"), "{real:?}");
+}
+
+/// Dumps every key except the audit log, which also records dry runs.
+pub(super) async fn dump_without_audit_log(redis: &RedisServer) -> BTreeMap<String, Vec<u8>> {
+    let mut keys = redis.dump_all().await;
+    keys.retain(|key, _| !key.ends_with("audit"));
+    keys
 }
 
 #[tokio::test]
@@ -131,11 +159,7 @@ async fn expect_rejections_after(loss: &[&str]) {
     ] {
         let dry = cli.run(&[arguments, &["--dry-run"]].concat()).await;
         assert_eq!(dry.code, 5, "{arguments:?} {dry:?}");
-        assert_eq!(
-            dry.stdout, "dry run, nothing was changed: the request would be rejected\n",
-            "{arguments:?}"
-        );
-        assert!(dry.stderr.contains("would be rejected: GROUP_METADATA_MISSING"), "{arguments:?} {dry:?}");
+        assert!(dry.stderr.contains("GROUP_METADATA_MISSING"), "{arguments:?} {dry:?}");
         let real = cli.run(arguments).await;
         assert!(real.code == 5 && real.stderr.contains("GROUP_METADATA_MISSING"), "{arguments:?} {real:?}");
     }

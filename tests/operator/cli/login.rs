@@ -125,7 +125,7 @@ async fn dry_run_requires_write_permission() {
     let rejected = entries.filter(|entry| entry["outcome"] == "REFUSED" && entry["dryRun"] != true);
     let mut tried: Vec<&str> = rejected.map(|entry| entry["action"].as_str().unwrap()).collect();
     tried.sort_unstable();
-    // `scale` appears twice, because its dry run is also sent to the coordinator.
+    // Each action appears twice, because its dry run is also sent to the coordinator.
     tried.dedup();
     assert_eq!(
         tried,

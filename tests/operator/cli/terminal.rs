@@ -280,9 +280,9 @@ async fn declined_confirmation_changes_nothing() {
     let mut members = [Member::new(&api, stream.group(), "m1")];
     heartbeat_until_stable(&api, stream.group(), &mut members).await;
     let cli = Cli::for_daemon(&daemon);
-    let before = redis.dump_all().await;
+    let before = super::changes::dump_without_audit_log(&redis).await;
     for (arguments, expected) in [
-        (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be on hold for"),
+        (vec!["evict", "orders", "g", "m1", "--reason", "r"], "shards 0-3 would be on hold until"),
         (vec!["delete", "orders", "g", "--reason", "r", "--force"], "would be deleted"),
         // Prompt despite the conflict, because the member might leave in the meantime.
         (vec!["delete", "orders", "g", "--reason", "r"], "would be rejected: GROUP_HAS_ACTIVE_MEMBERS"),
@@ -295,7 +295,7 @@ async fn declined_confirmation_changes_nothing() {
         assert_eq!(status.code(), Some(1), "{shown}");
         assert!(shown.contains(expected) && shown.contains("nothing was changed"), "{shown}");
     }
-    assert_eq!(redis.dump_all().await, before);
+    assert_eq!(super::changes::dump_without_audit_log(&redis).await, before);
     // Scaling out needs no confirmation if all members keep key order, and --yes skips it.
     let request = rsc_protocol::HeartbeatRequest { watermark: Some(0), ..members[0].request() };
     members[0].send(&request).await;

@@ -51,8 +51,8 @@ async fn warns_about_repeatedly_fenced_member() {
     }
     report_all_shards(&mut stubborn).await;
     let plan = cli.run(&["evict", "orders", "g", "reader1", "--reason", "hangs", "--dry-run"]).await;
-    let plan = plan.expect_success().stdout;
-    assert!(plan.contains("would have no lasting effect") && plan.contains(&instance), "{plan}");
+    let plan = plan.expect_success().stderr;
+    assert!(plan.contains("evicting will not help") && plan.contains(&instance), "{plan}");
 
     // The misbehaving consumer stops sending heartbeats.
     wait_until_warning_clears(&cli, &mut good).await;
@@ -95,7 +95,8 @@ async fn all_commands_warn_about_zombie() {
         wait_until(command, async || {
             zombie.heartbeat_ignoring_response().await;
             good.heartbeat().await;
-            cli.run(&arguments).await.expect_success().stdout.contains(part)
+            let run = cli.run(&arguments).await.expect_success();
+            (run.stdout + &run.stderr).contains(part)
         })
         .await;
     }

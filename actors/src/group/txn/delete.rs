@@ -31,6 +31,8 @@ enum Deletion {
     Done(Box<GroupResponse>),
     /// An earlier attempt deleted the group, and a new group has taken its key since.
     Recreated(Box<GroupResponse>),
+    /// A dry run found that the group can be deleted.
+    Planned(Box<GroupResponse>),
     Rejected(CoordinatorError),
 }
 
@@ -42,7 +44,7 @@ pub(super) async fn run(
     let group = txn.group;
     let mut unconfirmed = None;
     let (outcome, reply) = loop {
-        let result = attempt(storage, txn, request.force, &mut unconfirmed).await;
+        let result = attempt(storage, txn, request, &mut unconfirmed).await;
         lock::unlock_if_held(txn).await;
         break match result {
             Ok(Deletion::Done(response)) => {
@@ -50,7 +52,9 @@ pub(super) async fn run(
                 storage.trackers.replication.remove(group);
                 (TxnOutcome::Deleted, Ok(Response::Deleted(response)))
             }
-            Ok(Deletion::Recreated(response)) => (TxnOutcome::Completed, Ok(Response::Deleted(response))),
+            Ok(Deletion::Recreated(response) | Deletion::Planned(response)) => {
+                (TxnOutcome::Completed, Ok(Response::Deleted(response)))
+            }
             Ok(Deletion::Rejected(error)) => (TxnOutcome::Completed, Err(error)),
             Err(error) => {
                 let Err(error) = txn.prepare_retry(error) else { continue };
@@ -59,7 +63,10 @@ pub(super) async fn run(
             }
         };
     };
-    let DeleteGroupRequest { requested_by, reason, force } = request;
+    let DeleteGroupRequest { requested_by, reason, force, dry_run } = request;
+    if *dry_run {
+        return (outcome, reply);
+    }
     metrics::admin_operation("delete", &reply);
     match &reply {
         Ok(_) => tracing::info!(%group, requested_by, reason, force, "group deleted"),
@@ -72,7 +79,7 @@ pub(super) async fn run(
 async fn attempt(
     storage: &Storage,
     txn: &mut Txn<'_>,
-    force: bool,
+    request: &DeleteGroupRequest,
     unconfirmed: &mut Option<DeletePlan>,
 ) -> Result<Deletion, TxnError> {
     let (lock, loaded) = lock::acquire(txn).await?;
@@ -80,12 +87,15 @@ async fn attempt(
         return Ok(deletion);
     }
     let plan = match loaded {
-        Ok(()) => match plan_valid(txn, force, lock.now) {
+        Ok(()) => match plan_valid(txn, request.force, lock.now) {
             Ok(plan) => plan,
             Err(error) => return Ok(Deletion::Rejected(error)),
         },
-        Err(key) => plan_unusable(storage, txn, key, force, lock.now).await?,
+        Err(key) => plan_unusable(storage, txn, key, request.force, lock.now).await?,
     };
+    if request.dry_run {
+        return Ok(Deletion::Planned(plan.response));
+    }
     // The group's shards and dead letters outlive its metadata.
     let metadata = txn.state.cache.last_seen().map(|seen| &seen.group);
     manifest::record_group(storage, txn.group, metadata, lock.now).await.map_err(TxnError::Store)?;

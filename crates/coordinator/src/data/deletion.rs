@@ -327,6 +327,7 @@ pub(super) async fn finish(data: &DataOperations, prefix: &str, token: MutexToke
         for name in stream.groups.keys() {
             let group = GroupKey::new(prefix, name).map_err(CoordinatorError::from_validation)?;
             let request = DeleteGroupRequest {
+                dry_run: false,
                 requested_by: requested_by.clone(),
                 reason: reason.clone(),
                 force: true,

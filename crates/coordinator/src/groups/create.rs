@@ -2,7 +2,7 @@
 //!
 //! Creation reserves each metadata key, provisions the shard streams and then activates the groups.
 //! It is rolled back on failure. All groups of a stream must have the same shard count, so it runs
-//! under the stream mutex.
+//! under the stream mutex. A dry run takes the same path, and stops before the first write.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
-use rsc_actors::storage::provision::{denied, provision};
+use rsc_actors::storage::provision::{check_provision, denied, provision};
 use rsc_actors::storage::{Storage, seek};
 use rsc_core::resharding::next_epoch;
 use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
@@ -29,6 +29,7 @@ use super::controls::check_limits;
 use super::reserve::{self, Reservation, Template};
 use super::{GroupAdmin, seek_plan};
 use crate::admin::validate::check_request;
+use crate::health::blocked;
 use crate::metrics;
 use crate::stream::groups::candidates_for_stream;
 use crate::stream::layouts;
@@ -69,6 +70,7 @@ pub(crate) struct CreatePlan {
     new_stream: bool,
     requested_by: String,
     reason: Option<String>,
+    dry_run: bool,
 }
 
 impl CreatePlan {
@@ -108,6 +110,7 @@ impl CreatePlan {
             new_stream: true,
             requested_by: request.requested_by,
             reason: request.reason,
+            dry_run: request.dry_run,
         })
     }
 
@@ -126,6 +129,7 @@ impl CreatePlan {
             new_stream: false,
             requested_by: request.requested_by,
             reason: request.reason,
+            dry_run: request.dry_run,
         })
     }
 }
@@ -133,9 +137,12 @@ impl CreatePlan {
 /// Executes `plan` in a task that continues if the caller disconnects.
 pub(crate) async fn create(admin: &Arc<GroupAdmin>, plan: CreatePlan) -> Result<Vec<Group>> {
     let task_admin = Arc::clone(admin);
-    let in_doubt = InDoubt::creation(&plan.groups);
+    let in_doubt = if plan.dry_run { None } else { InDoubt::creation(&plan.groups) };
     let operation = async move {
         let result = lock_and_create(&task_admin, &plan).await;
+        if plan.dry_run {
+            return result;
+        }
         let CreatePlan { prefix, requested_by, reason, .. } = &plan;
         metrics::admin_operation("create", &result);
         match &result {
@@ -159,6 +166,7 @@ pub(crate) fn stream_response(prefix: &str, groups: &[Group], warnings: Vec<Stri
         metadata_version: groups.iter().map(|group| group.metadata_version).max().unwrap_or_default(),
         consumer_groups: groups.iter().map(|group| group.key.consumer_group().to_owned()).collect(),
         warnings,
+        dry_run: false,
     }
 }
 
@@ -197,6 +205,10 @@ async fn create_locked(
     let ordering = initial_ordering(&admin.storage, plan, &others, shard_count).await?;
     let seek = initial_seek(&admin.storage, plan, shard_count, ordering.as_ref()).await?;
     let controls = Controls { seek, ..plan.timing.clone() };
+    let template = Template { shard_count, controls, ordering };
+    if plan.dry_run {
+        return preview(admin, plan, &template, &others).await;
+    }
     if settings.retention_window_ms.is_some() {
         // A running retention pass has already read the index, and finds the new groups here.
         let keys = others.iter().map(|group| &group.key).chain(&plan.groups);
@@ -205,7 +217,6 @@ async fn create_locked(
         stream_lock::renew(&admin.storage, &plan.prefix, stream_token).await?;
         admin.storage.store.set_stream_settings(&plan.prefix, Some(&settings)).await.map_err(failed)?;
     }
-    let template = Template { shard_count, controls, ordering };
     let mut reservations: Vec<Reservation> = Vec::with_capacity(plan.groups.len());
     for group in &plan.groups {
         // The shard count is valid only while the stream mutex is still held.
@@ -279,6 +290,26 @@ async fn initial_seek(
         report_progress();
     }
     Ok(Some(seek))
+}
+
+/// Returns the groups that would be created, or the error of the first write that would fail.
+async fn preview(
+    admin: &GroupAdmin,
+    plan: &CreatePlan,
+    template: &Template,
+    others: &[Group],
+) -> Result<Vec<Group>> {
+    let mut groups = Vec::with_capacity(plan.groups.len());
+    for key in &plan.groups {
+        groups.push(reserve::preview(admin, key, template, others).await?);
+        report_progress();
+    }
+    blocked::ensure_free_memory(&admin.health).await?;
+    // The groups share their shards, so one check covers all of them.
+    if let Some(first) = groups.first() {
+        check_provision(&admin.storage, &first.key, &first.read_set().to_set(), first.layout()).await?;
+    }
+    Ok(groups)
 }
 
 /// Returns the state of a new group whose stream is ordered (protocol: "Ordered streams").

@@ -12,7 +12,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::{Actors, Reply, Request, Response};
-use rsc_core::Command;
+use rsc_core::{Command, Evicted};
 use rsc_protocol::admin::{
     CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, DeleteGroupRequest, EvictRequest,
     EvictResponse, GroupResponse,
@@ -26,13 +26,15 @@ use self::create::CreatePlan;
 use crate::admin::task::AdminTasks;
 use crate::admin::validate::check_reason;
 use crate::admin::warnings;
-use crate::health::Health;
+use crate::health::{Health, blocked};
 use crate::lag::sampler::Sampler;
 use crate::query::streams::StreamReader;
 use crate::stream::groups::load_group;
 use crate::stream::stream_lock::StreamLocks;
 
 /// Creates, changes and deletes groups.
+///
+/// A request with `dry_run` has the same checks and errors, but changes nothing (protocol: "Dry runs").
 pub struct GroupAdmin {
     pub(crate) storage: Arc<Storage>,
     pub(crate) catalog: Arc<Catalog>,
@@ -54,13 +56,11 @@ impl GroupAdmin {
         stream_prefix: &str,
         request: CreateStreamRequest,
     ) -> Result<CreateStreamResponse> {
+        let dry_run = request.dry_run;
         let plan = CreatePlan::stream(&self.storage, stream_prefix, request)?;
         let groups = create::create(self, plan).await?;
-        Ok(create::stream_response(
-            stream_prefix,
-            &groups,
-            warnings::of_creation(&self.storage, &groups).await,
-        ))
+        let warnings = warnings::of_creation(&self.storage, &groups).await;
+        Ok(CreateStreamResponse { dry_run, ..create::stream_response(stream_prefix, &groups, warnings) })
     }
 
     /// Creates a group, and its stream if this is the stream's first group.
@@ -72,9 +72,11 @@ impl GroupAdmin {
         group: &GroupKey,
         request: CreateGroupRequest,
     ) -> Result<GroupResponse> {
+        let dry_run = request.dry_run;
         let plan = CreatePlan::group(&self.storage, group, request)?;
         let groups = create::create(self, plan).await?;
-        create::group_response(&groups, warnings::of_creation(&self.storage, &groups).await)
+        let warnings = warnings::of_creation(&self.storage, &groups).await;
+        Ok(GroupResponse { dry_run, ..create::group_response(&groups, warnings)? })
     }
 
     /// Deletes a group and returns its final state.
@@ -84,16 +86,16 @@ impl GroupAdmin {
     /// "HTTP API".
     pub async fn delete(&self, group: &GroupKey, request: DeleteGroupRequest) -> Result<GroupResponse> {
         check_reason(&request.requested_by, &request.reason, "the group is deleted")?;
-        match self.submit_admin(group, Request::Delete(request)).await? {
-            Response::Deleted(mut response) => {
-                self.sampler.forget(group);
-                response
-                    .warnings
-                    .extend(warnings::of_deletion(&self.storage, group, response.shard_count).await);
-                Ok(*response)
-            }
-            _ => Err(CoordinatorError::internal()),
+        let dry_run = request.dry_run;
+        let Response::Deleted(mut response) = self.submit_admin(group, Request::Delete(request)).await?
+        else {
+            return Err(CoordinatorError::internal());
+        };
+        if !dry_run {
+            self.sampler.forget(group);
         }
+        response.warnings.extend(warnings::of_deletion(&self.storage, group, response.shard_count).await);
+        Ok(GroupResponse { dry_run, ..*response })
     }
 
     /// Fences a member. Its shards stay on hold until its lease would have expired.
@@ -108,19 +110,26 @@ impl GroupAdmin {
         request: EvictRequest,
     ) -> Result<EvictResponse> {
         check_reason(&request.requested_by, &request.reason, "the member is evicted")?;
+        if request.dry_run {
+            return self.preview_eviction(group, member_id).await;
+        }
         let command = Command::Evict { member_id: member_id.to_owned() };
         match self.submit_admin(group, Request::Command(command)).await? {
-            Response::Evicted(evicted) => Ok(EvictResponse {
-                stream_prefix: group.stream_prefix().to_owned(),
-                consumer_group: group.consumer_group().to_owned(),
-                member_id: member_id.to_owned(),
-                previous_state: evicted.previous_state,
-                state: evicted.state,
-                held_shards: evicted.held.iter().map(|shard_index| ShardRef { shard_index }).collect(),
-                remaining_members: Some(evicted.remaining_members),
-            }),
+            Response::Evicted(evicted) => Ok(evict_response(group, member_id, &evicted)),
             _ => Err(CoordinatorError::internal()),
         }
+    }
+
+    async fn preview_eviction(&self, key: &GroupKey, member_id: &str) -> Result<EvictResponse> {
+        let group = load_group(&self.catalog, key).await?;
+        blocked::ensure_writable(&self.health, std::slice::from_ref(&group)).await?;
+        let evicted = Evicted::preview(&group, member_id)?;
+        let warnings = group.warnings.iter().filter(|warning| warning.member_id == member_id);
+        Ok(EvictResponse {
+            warnings: warnings.map(|warning| warning.message(&group)).collect(),
+            dry_run: true,
+            ..evict_response(key, member_id, &evicted)
+        })
     }
 
     /// Returns a group's controls and the timing that results from them.
@@ -170,5 +179,19 @@ impl GroupAdmin {
         tokio::time::timeout(self.storage.settings.admin_idle_timeout(), reply)
             .await
             .unwrap_or_else(|_| Err(CoordinatorError::store_timeout().with_in_doubt(in_doubt)))
+    }
+}
+
+fn evict_response(group: &GroupKey, member_id: &str, evicted: &Evicted) -> EvictResponse {
+    EvictResponse {
+        stream_prefix: group.stream_prefix().to_owned(),
+        consumer_group: group.consumer_group().to_owned(),
+        member_id: member_id.to_owned(),
+        previous_state: evicted.previous_state,
+        state: evicted.state,
+        held_shards: evicted.held.iter().map(|shard_index| ShardRef { shard_index }).collect(),
+        remaining_members: Some(evicted.remaining_members),
+        warnings: Vec::new(),
+        dry_run: false,
     }
 }

@@ -76,6 +76,35 @@ pub(crate) async fn reserve(
     result
 }
 
+/// Returns the group that [`reserve`] would store.
+pub(crate) async fn preview(
+    admin: &GroupAdmin,
+    group: &GroupKey,
+    template: &Template,
+    others: &[Group],
+) -> Result<Group> {
+    let metadata_token = new_metadata_token();
+    let KeyState::Free { now, tombstone } = inspect_key(&admin.catalog, group, &metadata_token).await? else {
+        return Err(CoordinatorError::already_exists(group));
+    };
+    let timing = &admin.storage.settings.timing;
+    let former = tombstone.as_ref();
+    let creation = lifecycle::create_in_stream(
+        group,
+        template.shard_count,
+        now,
+        &metadata_token,
+        former,
+        timing,
+        others,
+    );
+    Ok(creation.with(template.controls.clone(), template.ordering.clone()).group)
+}
+
+fn new_metadata_token() -> String {
+    uuid::Uuid::new_v4().simple().to_string()
+}
+
 async fn try_reserve(
     admin: &GroupAdmin,
     group: &GroupKey,
@@ -84,7 +113,7 @@ async fn try_reserve(
     unconfirmed: &mut UnconfirmedAttempts,
 ) -> Result<Reservation> {
     let deadline = Instant::now() + admin.storage.settings.mutex_acquire_timeout;
-    let metadata_token = uuid::Uuid::new_v4().simple().to_string();
+    let metadata_token = new_metadata_token();
     let mut backoff = Backoff::new();
     let mut unknown_outcomes = 0;
     let mut tombstone_read = None;

@@ -19,7 +19,7 @@ use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
     is_ordered, migration_conflict, migration_in_the_way, migration_not_found, rollback_not_allowed,
 };
-use super::reconcile::{PassResult, commit_step, ensure_streams, new_migration_id, reconcile};
+use super::reconcile::{PassResult, check_streams, commit_step, ensure_streams, new_migration_id, reconcile};
 use super::status::describe_wait;
 use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_reason;
@@ -97,7 +97,8 @@ impl Resizes {
     ) -> Result<RollbackOutcome> {
         check_reason(&request.requested_by, &request.reason, "the resize is rolled back")?;
         self.storage.require_messages("roll back a resize")?;
-        let in_doubt = Some(InDoubt::Rollback(resharding_id.to_owned()));
+        let dry_run = request.dry_run;
+        let in_doubt = (!dry_run).then(|| InDoubt::Rollback(resharding_id.to_owned()));
         let operation = {
             let resizes = Arc::clone(self);
             let group = group.clone();
@@ -105,7 +106,9 @@ impl Resizes {
             async move { lock_and_roll_back(&resizes, &group, &id, &request).await }
         };
         let mut outcome = self.tasks.run_detached(in_doubt, operation).await?;
-        outcome.migration.warnings = warnings::of_resize(&self.catalog, group.stream_prefix(), None).await;
+        let planned_count = (dry_run && !outcome.is_repeat).then_some(outcome.migration.from_shard_count);
+        let unread = warnings::of_resize(&self.catalog, group.stream_prefix(), planned_count).await;
+        outcome.migration.warnings.extend(unread);
         Ok(outcome)
     }
 }
@@ -321,6 +324,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         can_be_rolled_back: false,
         rollback_blocked_by: Vec::new(),
         warnings: Vec::new(),
+        dry_run: false,
     };
     ScaleResponse { migrations: groups.iter().map(row).collect(), ..response(prefix, NOOP, count, groups) }
 }
@@ -335,7 +339,10 @@ async fn lock_and_roll_back(
     let token = resizes.locks.lock(prefix).await?;
     let result = roll_back_locked(resizes, group, id, request, &token).await;
     resizes.locks.unlock(prefix, token).await;
-    let RollbackRequest { requested_by, reason } = request;
+    let RollbackRequest { requested_by, reason, dry_run } = request;
+    if *dry_run {
+        return result;
+    }
     metrics::admin_operation("rollback", &result);
     match &result {
         Ok(RollbackOutcome { migration: MigrationResponse { state, .. }, .. }) => {
@@ -364,20 +371,30 @@ async fn roll_back_locked(
     check_no_correction(&groups)?;
     let mark_in_doubt = |error: CoordinatorError| error.with_in_doubt(InDoubt::Rollback(id.to_owned()));
     let is_repeat = migrations().any(|(_, migration)| migration.state.is_rollback());
+    let published = migrations().any(|(_, migration)| migration.activated_at.is_some());
+    let shards = ShardSet::from(0..migration.from_shard_count.max(migration.to_shard_count));
+    // Check every group before changing any.
+    if !is_repeat
+        && let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible())
+    {
+        return Err(rollback_not_allowed(migration));
+    }
+    if request.dry_run {
+        blocked::ensure_writable(&resizes.health, &groups).await?;
+        if published && !is_repeat {
+            check_streams(&resizes.storage, &first.key, &shards).await?;
+        }
+        let migration = MigrationResponse { dry_run: true, ..resizes.migration(group, id).await? };
+        return Ok(RollbackOutcome { migration, is_repeat });
+    }
     if !is_repeat {
-        let published = migrations().any(|(_, migration)| migration.activated_at.is_some());
         let note = RollbackNote {
             requested_by: request.requested_by.clone(),
             reason: request.reason.clone(),
             requested_at: resizes.storage.redis_time(prefix).await?,
         };
-        // Check every group before changing any.
-        if let Some((_, migration)) = migrations().find(|(_, migration)| migration.is_irreversible()) {
-            return Err(rollback_not_allowed(migration));
-        }
         if published {
-            let known = migration.from_shard_count.max(migration.to_shard_count);
-            ensure_streams(&resizes.storage, &first.key, &ShardSet::from(0..known)).await?;
+            ensure_streams(&resizes.storage, &first.key, &shards).await?;
         }
         let step = MigrationStep::Rollback { note: Box::new(note), published, catch_up: false };
 

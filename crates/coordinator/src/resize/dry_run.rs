@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use rsc_actors::error::Result;
+use rsc_actors::runtime::timeout::report_progress;
 use rsc_core::{Group, ShardSet, resharding as planning};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resharding::{MigrationKind, ScalePlan, ScaleRequest};
 
 use super::drain::group_names;
 use super::preconditions::{check_no_correction, check_resumable, is_ordered, migration_in_the_way};
+use super::reconcile::check_streams;
 use super::status::unconsumed_groups;
 use super::{Resizes, key_order};
 
@@ -42,6 +44,9 @@ pub(super) async fn plan(
         groups.iter().for_each(|group| read.extend(read_set(group).iter()));
     }
     let wanted = ShardSet::from(0..target);
+    if allowed.is_ok() && continued.is_none() && (from != target || kind != MigrationKind::Resize) {
+        check_shards(resizes, groups, &(0..from.max(target)).into()).await?;
+    }
     let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
     let to_drain = read.minus(&wanted);
     let found = match to_drain.is_empty() {
@@ -68,4 +73,13 @@ pub(super) async fn plan(
         warnings: key_order::warnings(prefix, groups, kind, from != target),
         refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
     })
+}
+
+/// Fails if the migration could not provision `shards`.
+async fn check_shards(resizes: &Resizes, groups: &[Group], shards: &ShardSet) -> Result<()> {
+    for group in groups {
+        check_streams(&resizes.storage, &group.key, shards).await?;
+        report_progress();
+    }
+    Ok(())
 }

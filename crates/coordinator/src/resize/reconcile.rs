@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::timeout::report_progress;
-use rsc_actors::storage::provision::provision;
+use rsc_actors::storage::provision::{check_provision, provision};
 use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
 use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
@@ -158,6 +158,15 @@ pub(super) async fn ensure_streams(storage: &Storage, group: &GroupKey, shards: 
                 "create it (XGROUP CREATE {prefix}:{shard} {name} 0 MKSTREAM) and the resize will continue"
             )))
         }
+    }
+}
+
+/// Fails with the error that [`ensure_streams`] would return, but creates nothing.
+pub(super) async fn check_streams(storage: &Storage, group: &GroupKey, shards: &ShardSet) -> Result<()> {
+    if storage.settings.provisioning_enabled {
+        check_provision(storage, group, shards, None).await
+    } else {
+        ensure_streams(storage, group, shards).await
     }
 }
 

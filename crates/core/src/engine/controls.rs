@@ -142,7 +142,8 @@ fn check_seekable(group: &Group, shards: &ShardSet) -> Result<(), ControlError> 
     if group.ordering.is_none() {
         check_shards(group, shards)?;
     }
-    let deleted: ShardSet = group.shards_being_deleted().iter().filter(|shard| shards.contains(*shard)).collect();
+    let deleted: ShardSet =
+        group.shards_being_deleted().iter().filter(|shard| shards.contains(*shard)).collect();
     if deleted.is_empty() { Ok(()) } else { Err(ControlError::ShardsBeingDeleted(deleted)) }
 }
 

@@ -291,6 +291,7 @@ impl Migration {
             can_be_rolled_back: !self.is_irreversible(),
             rollback_blocked_by: Vec::new(),
             warnings: Vec::new(),
+            dry_run: false,
         }
     }
 

@@ -204,6 +204,14 @@ pub trait StreamAdmin: Send + Sync + 'static {
         shards: &ShardSet,
     ) -> Result<(), ProvisionError>;
 
+    /// Checks that Redis would accept [`Self::provision`], without creating anything.
+    ///
+    /// # Errors
+    /// Those of [`Self::provision`].
+    async fn check_provision(&self, _: &str, _: &str, _: &ShardSet) -> Result<(), ProvisionError> {
+        Ok(())
+    }
+
     /// Checks whether each shard is drained (protocol: "Resharding").
     ///
     /// A shard is drained if its stream does not exist, or if all `coordinated` groups exist on it

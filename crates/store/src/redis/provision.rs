@@ -14,6 +14,33 @@ use crate::api::types::ProvisionError;
 /// Shards per round trip. Each batch gets the full command timeout.
 const BATCH_SIZE: usize = 250;
 
+/// Whether [`provision`] changes anything.
+#[derive(Clone, Copy)]
+pub(super) enum Mode {
+    Create,
+    /// Sends the command with an empty ID. Redis checks permissions, memory and the key's type
+    /// first, and then rejects it.
+    Check,
+}
+
+impl Mode {
+    fn arguments(self) -> &'static [&'static str] {
+        match self {
+            Mode::Create => &["0", "MKSTREAM"],
+            Mode::Check => &[""],
+        }
+    }
+
+    /// Returns the error code that does not indicate a problem.
+    fn expected_error(self) -> &'static str {
+        match self {
+            // The group exists already.
+            Mode::Create => "BUSYGROUP",
+            Mode::Check => "ERR",
+        }
+    }
+}
+
 /// Creates `consumer_group` at the start of each shard, creating missing streams.
 pub(super) async fn provision(
     client: &RedisClient,
@@ -21,6 +48,7 @@ pub(super) async fn provision(
     consumer_group: &str,
     shards: &ShardSet,
     command_timeout: Duration,
+    mode: Mode,
 ) -> Result<(), ProvisionError> {
     let shards: Vec<u32> = shards.iter().collect();
     for batch in shards.chunks(BATCH_SIZE) {
@@ -30,7 +58,7 @@ pub(super) async fn provision(
             .map(|shard| {
                 let key = shard_key(stream_prefix, *shard);
                 let mut command = redis::cmd("XGROUP");
-                command.arg("CREATE").arg(&key).arg(consumer_group).arg("0").arg("MKSTREAM");
+                command.arg("CREATE").arg(&key).arg(consumer_group).arg(mode.arguments());
                 (key, command)
             })
             .collect();
@@ -40,9 +68,8 @@ pub(super) async fn provision(
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
         let mut failures: Vec<(String, ServerError)> = Vec::new();
         for ((key, _), reply) in commands.into_iter().zip(replies) {
-            // `BUSYGROUP` means that the group exists already.
             if let Err(error) = reply
-                && error.code != "BUSYGROUP"
+                && error.code != mode.expected_error()
             {
                 failures.push((key, error));
             }

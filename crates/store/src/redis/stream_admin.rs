@@ -62,7 +62,34 @@ impl StreamAdmin for RedisStore {
         consumer_group: &str,
         shards: &ShardSet,
     ) -> Result<(), ProvisionError> {
-        provision::provision(&self.client, stream_prefix, consumer_group, shards, self.command_timeout).await
+        let timeout = self.command_timeout;
+        provision::provision(
+            &self.client,
+            stream_prefix,
+            consumer_group,
+            shards,
+            timeout,
+            provision::Mode::Create,
+        )
+        .await
+    }
+
+    async fn check_provision(
+        &self,
+        stream_prefix: &str,
+        consumer_group: &str,
+        shards: &ShardSet,
+    ) -> Result<(), ProvisionError> {
+        let timeout = self.command_timeout;
+        provision::provision(
+            &self.client,
+            stream_prefix,
+            consumer_group,
+            shards,
+            timeout,
+            provision::Mode::Check,
+        )
+        .await
     }
 
     async fn check_drained(

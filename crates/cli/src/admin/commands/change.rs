@@ -6,20 +6,24 @@ use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
 use rsc_protocol::controls::Position;
 use rsc_protocol::resharding::MigrationResponse;
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::controls::TimingArguments;
-use super::dry_run::{self, Creation, Plan, REJOIN_NOTE, Requester};
-use super::mutation::Mutation;
+use super::migrations::predicted_blockers;
+use super::mutation::{Mutation, Outcome};
+use super::status::has_metadata;
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments, GroupArguments};
 use crate::admin::error::CommandResult;
-use crate::admin::output::format::{escaped, migration_state, mode, wire_name};
+use crate::admin::output::format::{migration_state, mode, wire_name};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
-use crate::admin::prompt::confirm;
-use crate::process::log_writer::print_line;
+
+const CONSUMER_GROUP_KEPT_NOTE: &str = "The Redis consumer group remains on every shard, and its \
+     backlog blocks a scale-in: remove it with XGROUP DESTROY if it is no longer needed";
+/// See protocol: "Holds".
+const REJOIN_NOTE: &str =
+    "it can rejoin, which may end the hold early, so stop its process if it ignores fencing";
 
 /// Create a stream, or add a group to a stream.
 #[derive(Args, Clone, Debug)]
@@ -108,78 +112,9 @@ pub struct EvictArguments {
     pub(crate) common: CommonArguments,
 }
 
-/// Sends a change whose endpoint has no dry run, using `plan` for `--dry-run` and the prompt.
-///
-/// Returns the response if the caller still has to describe it. A request that is predicted to fail
-/// is still sent, so that the attempt is audited. `action` completes the hint "state why ...".
-async fn send<T: DeserializeOwned>(
-    client: &Client,
-    screen: &Screen,
-    change: &ChangeArguments,
-    Mutation { method, path, mut body }: Mutation<'_>,
-    action: &str,
-    plan: impl Future<Output = CommandResult<Plan>>,
-) -> CommandResult<Option<T>> {
-    let requested_by = change.requested_by(client.user())?;
-    body["requestedBy"] = json!(requested_by);
-    let requester =
-        Requester { requested_by: &requested_by, reason: body["reason"].as_str(), action: Some(action) };
-    let plan = dry_run::preflight(client, &requester, plan);
-    if change.dry_run {
-        return dry_run::show(screen, plan.await).map(|()| None);
-    }
-    if change.needs_confirmation() {
-        confirm(&match plan.await {
-            Ok(Plan::Accepted(summary)) => summary,
-            // Prompt anyway: the conflict may have cleared by the time the request is sent.
-            Ok(Plan::Rejected(reason)) => dry_run::would_be_rejected(reason).message,
-            Err(reason) if reason.code.is_some_and(|code| code != ErrorCode::Unauthorized) => {
-                dry_run::would_be_rejected(reason).message
-            }
-            Err(error) => return Err(error),
-        })?;
-    }
-    let response = client.mutate(method, path, &body).await?;
-
-    print_response_warnings(&response.text);
-    if screen.is_json() {
-        screen.json(&response.text)?;
-        return Ok(None);
-    }
-    Ok(Some(response.value))
-}
-
-/// Prints the `warnings` of a mutation's JSON response to standard error.
-pub(crate) fn print_response_warnings(response: &str) {
-    let response: Value = serde_json::from_str(response).unwrap_or_default();
-    let Some(warnings) = response["warnings"].as_array() else { return };
-    for warning in warnings.iter().filter_map(Value::as_str) {
-        print_line(&escaped(&format!("warning: {warning}")));
-    }
-}
-
 pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateArguments) -> CommandResult {
     let stream = arguments.stream.as_str();
-    let requested_by = arguments.change.requested_by(client.user())?;
-    if arguments.change.dry_run {
-        let group = arguments.group.as_deref();
-        let groups = arguments.groups.as_slice();
-        let creation =
-            Creation { stream, group, groups, shards: arguments.shards, ordered: arguments.ordered };
-        let requester =
-            Requester { requested_by: &requested_by, reason: arguments.reason.as_deref(), action: None };
-        let plan = dry_run::preflight(client, &requester, dry_run::plan_creation(client, &creation));
-        let TimingArguments { lease, rebalance_timeout } = arguments.timing;
-        let mut plan = plan.await;
-        if let Ok(Plan::Accepted(text)) = &mut plan
-            && (lease.or(rebalance_timeout).is_some() || arguments.start.is_some())
-        {
-            text.push_str("; its timing and start position are checked only when it is created");
-        }
-        return dry_run::show(screen, plan);
-    }
     let mut body = json!({
-        "requestedBy": requested_by,
         "reason": arguments.reason,
         "initialShardCount": arguments.shards,
         "ordered": arguments.ordered,
@@ -187,54 +122,51 @@ pub(crate) async fn create(client: &Client, screen: &Screen, arguments: &CreateA
         "memberLeaseTtlMs": arguments.timing.lease,
         "rebalanceTimeoutMs": arguments.timing.rebalance_timeout,
     });
+    if let Some(group) = &arguments.group {
+        let mutation = Mutation { method: Method::POST, path: &["streams", stream, "groups", group], body };
+        return mutation.send(client, screen, &arguments.change, describe_new_group).await;
+    }
     if !arguments.groups.is_empty() {
         body["consumerGroups"] = json!(arguments.groups);
     }
-    let created = match &arguments.group {
-        Some(group) => add_group(client, stream, group, &body).await?,
-        None => create_stream(client, arguments, &body).await?,
-    };
-    print_response_warnings(&created.json);
-    if screen.is_json() {
-        return screen.json(&created.json);
-    }
-    screen.print(&escaped(&created.summary))
-}
-
-/// The result of `rsc create`, in both output formats.
-struct Created {
-    json: String,
-    summary: String,
-}
-
-async fn add_group(client: &Client, stream: &str, group: &str, body: &Value) -> CommandResult<Created> {
-    let response =
-        client.mutate::<GroupResponse>(Method::POST, &["streams", stream, "groups", group], body).await?;
-    let shards = pluralize(response.value.shard_count, "shard");
-    Ok(Created { json: response.text, summary: format!("created group {stream}/{group} with {shards}") })
-}
-
-async fn create_stream(client: &Client, arguments: &CreateArguments, body: &Value) -> CommandResult<Created> {
-    let stream = arguments.stream.as_str();
-    let response = match client.mutate::<CreateStreamResponse>(Method::POST, &["streams", stream], body).await
-    {
+    let mutation = Mutation { method: Method::POST, path: &["streams", stream], body };
+    match mutation.send(client, screen, &arguments.change, describe_new_stream).await {
         Err(error) if error.code == Some(ErrorCode::StreamPrefixAlreadyExists) => {
             let group = arguments.groups.first().map_or("GROUP", String::as_str);
             let command = shell_command("create", &[stream, group], "");
-            return Err(error.with_hint(&format!("to add a group, run {command}")));
+            Err(error.with_hint(&format!("to add a group, run {command}")))
         }
-        response => response?,
-    };
-    let shards = pluralize(response.value.shard_count, "shard");
-    let groups = response.value.consumer_groups.join(", ");
-    Ok(Created {
-        json: response.text,
-        summary: format!("created stream {stream} with {shards}, groups: {groups}"),
+        result => result,
+    }
+}
+
+fn describe_new_group(group: GroupResponse) -> Outcome {
+    let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
+    let shards = pluralize(group.shard_count, "shard");
+    Outcome::line(if group.dry_run {
+        format!("group {name} would be created with {shards}")
+    } else {
+        format!("created group {name} with {shards}")
+    })
+}
+
+fn describe_new_stream(stream: CreateStreamResponse) -> Outcome {
+    let name = &stream.stream_prefix;
+    let shards = pluralize(stream.shard_count, "shard");
+    let groups = stream.consumer_groups.join(", ");
+    Outcome::line(if stream.dry_run {
+        format!("stream {name} would be created with {shards}, groups: {groups}")
+    } else {
+        format!("created stream {name} with {shards}, groups: {groups}")
     })
 }
 
 pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
-    try_delete(client, screen, arguments).await.map_err(|error| match error.code {
+    let GroupArguments { stream, group } = &arguments.group;
+    let body = json!({"reason": arguments.reason, "force": arguments.force});
+    let mutation = Mutation { method: Method::DELETE, path: &["streams", stream, "groups", group], body };
+    let result = mutation.run(client, screen, &arguments.change, describe_deletion).await;
+    result.map_err(|error| match error.code {
         Some(
             ErrorCode::GroupHasActiveMembers
             | ErrorCode::ActiveMigrationExists
@@ -244,17 +176,21 @@ pub(crate) async fn delete(client: &Client, screen: &Screen, arguments: &DeleteA
     })
 }
 
-async fn try_delete(client: &Client, screen: &Screen, arguments: &DeleteArguments) -> CommandResult {
-    let GroupArguments { stream, group } = &arguments.group;
-    let plan = dry_run::plan_deletion(client, stream, group, arguments.force);
-    let body = json!({"reason": arguments.reason, "force": arguments.force});
-    let mutation = Mutation { method: Method::DELETE, path: &["streams", stream, "groups", group], body };
-    let sent = send(client, screen, &arguments.change, mutation, "the group is deleted", plan);
-    let Some(GroupResponse { .. }) = sent.await? else { return Ok(()) };
-    screen.print(&escaped(&format!(
-        "deleted group {stream}/{group}; messages are kept. {}",
-        dry_run::CONSUMER_GROUP_KEPT_NOTE
-    )))
+fn describe_deletion(group: GroupResponse) -> Outcome {
+    let name = format!("{}/{}", group.stream_prefix, group.consumer_group);
+    if !group.dry_run {
+        return Outcome::line(format!("deleted group {name}; messages are kept. {CONSUMER_GROUP_KEPT_NOTE}"));
+    }
+    let details = if has_metadata(&group) {
+        let shards = pluralize(group.shard_count, "shard");
+        let members = pluralize(group.live_members as u64, "live member");
+        format!("{}, {shards}, {members}", wire_name(group.state))
+    } else {
+        "state, shards and members unknown".to_owned()
+    };
+    Outcome::line(format!(
+        "group {name} ({details}) would be deleted; messages would be kept. {CONSUMER_GROUP_KEPT_NOTE}"
+    ))
 }
 
 pub(crate) async fn roll_back(
@@ -267,50 +203,78 @@ pub(crate) async fn roll_back(
     let path = ["streams", stream, "groups", group, "migrations", id];
     let was_running =
         client.fetch::<MigrationResponse>(&path).await.is_ok_and(|row| !row.state.is_terminal());
-    let plan = dry_run::plan_rollback(client, &path, stream);
+    let describe = |row: MigrationResponse| {
+        Outcome::line(if row.dry_run {
+            describe_rollback_plan(&row)
+        } else {
+            describe_rollback(&row, was_running)
+        })
+    };
     let path = ["streams", stream, "groups", group, "migrations", id, "rollback"];
     let mutation = Mutation { method: Method::POST, path: &path, body: json!({"reason": arguments.reason}) };
-    let sent = send(client, screen, &arguments.change, mutation, "the resize is rolled back", plan);
-    let Some(row): Option<MigrationResponse> = sent.await? else { return Ok(()) };
+    mutation.run(client, screen, &arguments.change, describe).await
+}
+
+fn describe_rollback_plan(row: &MigrationResponse) -> String {
+    let id = &row.resharding_id;
+    let state = migration_state(row.state);
+    if row.state.is_rollback() {
+        return format!("migration {id} is already {state}: nothing would be changed");
+    }
+    let change = match row.kind.ordered() {
+        Some(ordered) => format!("{} to {}", mode(ordered), mode(!ordered)),
+        None => row.kind.describe(row.to_shard_count, row.from_shard_count),
+    };
+    let stream = &row.stream_prefix;
+    let mut parts = vec![format!(
+        "migration {id} of stream {stream} ({state}) would be rolled back from {change} in all groups"
+    )];
+    parts.extend(predicted_blockers(&row.rollback_blocked_by));
+    parts.join("; ")
+}
+
+fn describe_rollback(row: &MigrationResponse, was_running: bool) -> String {
+    let status = format!("migration {} is {}", row.resharding_id, migration_state(row.state));
     if row.state.is_terminal() && !was_running {
         // The rollback may be old, and later resizes may have changed the stream again.
-        return screen.print(&escaped(&format!("migration {id} is {}", migration_state(row.state))));
+        return status;
     }
     let effect = match row.kind.ordered() {
         Some(ordered) => format!("the stream is {} again", mode(!ordered)),
         None => format!("producers are back at {}", pluralize(row.from_shard_count, "shard")),
     };
-    screen.print(&escaped(&format!(
-        "migration {id} is {}: {effect}; run {} to follow progress",
-        migration_state(row.state),
-        shell_command("migrations", &[stream], "")
-    )))
+    let command = shell_command("migrations", &[&row.stream_prefix], "");
+    format!("{status}: {effect}; run {command} to follow progress")
 }
 
 pub(crate) async fn evict(client: &Client, screen: &Screen, arguments: &EvictArguments) -> CommandResult {
     let GroupArguments { stream, group } = &arguments.group;
-    let id = arguments.member.as_str();
-    let plan = dry_run::plan_eviction(client, stream, group, id);
-    let path = ["streams", stream, "groups", group, "members", id];
+    let path = ["streams", stream, "groups", group, "members", &arguments.member];
     let mutation =
         Mutation { method: Method::DELETE, path: &path, body: json!({"reason": arguments.reason}) };
-    let sent = send(client, screen, &arguments.change, mutation, "the member is evicted", plan);
-    let Some(evicted): Option<EvictResponse> = sent.await? else { return Ok(()) };
-    let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
-    let text = if evicted.previous_state.is_live() {
-        let held = if held.is_empty() {
-            "it owned no shards".to_owned()
+    mutation.run(client, screen, &arguments.change, describe_eviction).await
+}
+
+fn describe_eviction(evicted: EvictResponse) -> Outcome {
+    let id = &evicted.member_id;
+    let state = wire_name(evicted.state);
+    if !evicted.previous_state.is_live() {
+        return Outcome::line(if evicted.dry_run {
+            format!("member {id:?} is already {state}: nothing would be changed")
         } else {
-            let afterwards = if evicted.remaining_members == Some(0) {
-                ", then unowned until a consumer joins"
-            } else {
-                ""
-            };
-            format!("{} on hold until its lease expires{afterwards}", held.describe_with_verb())
-        };
-        format!("member {id:?} is {}: {held}; {REJOIN_NOTE}", wire_name(evicted.state))
+            format!("member {id:?} was already {state}: nothing was changed")
+        });
+    }
+    let held: ShardSet = evicted.held_shards.iter().map(|shard| shard.shard_index).collect();
+    let afterwards =
+        if evicted.remaining_members == Some(0) { ", then unowned until a consumer joins" } else { "" };
+    let shards = if held.is_empty() {
+        "it has no shards".to_owned()
+    } else if evicted.dry_run {
+        format!("{} would be on hold until its lease expires{afterwards}", held.describe())
     } else {
-        format!("member {id:?} was already {}: nothing was changed", wire_name(evicted.state))
+        format!("{} on hold until its lease expires{afterwards}", held.describe_with_verb())
     };
-    screen.print(&escaped(&text))
+    let verb = if evicted.dry_run { "would be" } else { "is" };
+    Outcome::line(format!("member {id:?} {verb} {state}: {shards}; {REJOIN_NOTE}"))
 }

@@ -4,7 +4,6 @@ pub(crate) mod change;
 pub(crate) mod controls;
 pub(crate) mod dlq;
 pub(crate) mod drains;
-pub(crate) mod dry_run;
 pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod history;

@@ -1,17 +1,19 @@
-//! Sends a change whose endpoint has a server-side dry run.
+//! Sends a change, or asks the coordinator for its dry run.
 
 use reqwest::Method;
-use rsc_protocol::ErrorBody;
+use rsc_protocol::{ErrorBody, ErrorCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::dry_run::{WOULD_BE_REJECTED, would_be_rejected};
 use crate::admin::api::client::Client;
 use crate::admin::args::ChangeArguments;
-use crate::admin::error::{CommandResult, api_error};
+use crate::admin::error::{CommandError, CommandResult, Exit, api_error};
 use crate::admin::output::format::escaped;
 use crate::admin::output::screen::Screen;
 use crate::admin::prompt::confirm;
+use crate::process::log_writer::print_line;
+
+pub(super) const WOULD_BE_REJECTED: &str = "the request would be rejected";
 
 /// A request without its `requestedBy` and `dryRun` fields.
 pub(super) struct Mutation<'a> {
@@ -26,27 +28,37 @@ pub(super) struct Outcome {
     pub(super) rejection: Option<ErrorBody>,
 }
 
+impl Outcome {
+    pub(super) fn line(text: String) -> Self {
+        Outcome { lines: vec![text], rejection: None }
+    }
+}
+
 impl Mutation<'_> {
-    /// Sends the request and prints the response. On a terminal, confirms a dry run first.
+    /// Like [`Self::send`], but on a terminal the user confirms a dry run first.
     pub(super) async fn run<T: DeserializeOwned>(
-        mut self,
+        self,
         client: &Client,
         screen: &Screen,
         change: &ChangeArguments,
         describe: impl Fn(T) -> Outcome,
     ) -> CommandResult {
-        self.body["requestedBy"] = change.requested_by(client.user())?.into();
         if !change.dry_run && change.needs_confirmation() {
-            self.body["dryRun"] = true.into();
-            let plan = describe(client.mutate(self.method.clone(), self.path, &self.body).await?.value);
-            let mut summary = plan.lines.join(" ");
-            if let Some(rejection) = plan.rejection {
-                summary.push_str(&format!(" - {WOULD_BE_REJECTED}: {}", rejection.message));
-            }
-            confirm(&summary)?;
+            confirm(&self.summarize(client, change, &describe).await?)?;
         }
-        self.body["dryRun"] = change.dry_run.into();
-        let response = client.mutate(self.method, self.path, &self.body).await?;
+        self.send(client, screen, change, describe).await
+    }
+
+    /// Sends the request, or its dry run with `--dry-run`, and prints the response.
+    pub(super) async fn send<T: DeserializeOwned>(
+        self,
+        client: &Client,
+        screen: &Screen,
+        change: &ChangeArguments,
+        describe: impl Fn(T) -> Outcome,
+    ) -> CommandResult {
+        let body = self.full_body(client, change, change.dry_run)?;
+        let response = client.mutate(self.method, self.path, &body).await?;
         let Outcome { lines, rejection } = describe(response.value);
         if screen.is_json() {
             screen.json(&response.text)?;
@@ -55,7 +67,60 @@ impl Mutation<'_> {
             let lines: Vec<String> = lines.iter().map(|line| escaped(line)).collect();
             screen.print(&format!("{note}{}", lines.join("\n")))?;
         }
+        print_warnings(&warnings_of(&response.text));
         let Some(rejection) = rejection else { return Ok(()) };
         Err(would_be_rejected(api_error(rejection.error_code, &rejection.message)))
+    }
+
+    /// Describes the request's dry run for the confirmation prompt.
+    async fn summarize<T: DeserializeOwned>(
+        &self,
+        client: &Client,
+        change: &ChangeArguments,
+        describe: impl Fn(T) -> Outcome,
+    ) -> CommandResult<String> {
+        let body = self.full_body(client, change, true)?;
+        let response = match client.mutate(self.method.clone(), self.path, &body).await {
+            Ok(response) => response,
+            // The conflict may clear in the meantime, and version 0.2.0 rejects some dry runs as invalid.
+            Err(error) if error.exit == Exit::Conflict || error.code == Some(ErrorCode::InvalidRequest) => {
+                return Ok(would_be_rejected(error).message);
+            }
+            Err(error) => return Err(error),
+        };
+        let plan = describe(response.value);
+        let mut parts = vec![plan.lines.join(" ")];
+        parts.extend(warnings_of(&response.text));
+        parts.extend(plan.rejection.map(|rejection| format!("{WOULD_BE_REJECTED}: {}", rejection.message)));
+        Ok(parts.join(" - "))
+    }
+
+    fn full_body(&self, client: &Client, change: &ChangeArguments, dry_run: bool) -> CommandResult<Value> {
+        let mut body = self.body.clone();
+        body["requestedBy"] = change.requested_by(client.user())?.into();
+        // On some routes, version 0.2.0 rejects the field even if it is false.
+        if dry_run {
+            body["dryRun"] = true.into();
+        }
+        Ok(body)
+    }
+}
+
+/// Marks `error` as the prediction of a dry run, keeping its exit code.
+pub(super) fn would_be_rejected(error: CommandError) -> CommandError {
+    CommandError { message: format!("{WOULD_BE_REJECTED}: {error}"), ..error }
+}
+
+/// Returns the `warnings` of a JSON response.
+fn warnings_of(response: &str) -> Vec<String> {
+    let mut response: Value = serde_json::from_str(response).unwrap_or_default();
+    let warnings = response.get_mut("warnings").map(Value::take).unwrap_or_default();
+    serde_json::from_value(warnings).unwrap_or_default()
+}
+
+/// Prints warnings to standard error.
+pub(super) fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_line(&escaped(&format!("warning: {warning}")));
     }
 }

@@ -10,11 +10,10 @@ use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::resharding::{
     MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
 };
-use rsc_protocol::{ErrorCode, ShardSet, Timestamp, pluralize};
+use rsc_protocol::{ErrorCode, ShardRef, ShardSet, Timestamp, pluralize};
 
-use super::change::print_response_warnings;
-use super::dry_run;
 use super::migrations::{Blockers, awaits_release, describe_blockers, fetch_warnings, predicted_blockers};
+use super::mutation::{WOULD_BE_REJECTED, print_warnings, would_be_rejected};
 use super::ordering::describe_key_order_wait;
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{ChangeArguments, CommonArguments};
@@ -81,52 +80,45 @@ fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
     serde_json::from_value(text.into()).map_err(|error| error.to_string())
 }
 
-pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
-    let path = ["streams", arguments.stream.as_str(), "scale"];
-    let request = |dry_run| -> CommandResult<serde_json::Value> {
+impl ScaleArguments {
+    fn path(&self) -> [&str; 3] {
+        ["streams", &self.stream, "scale"]
+    }
+
+    fn request(&self, client: &Client, dry_run: bool) -> CommandResult<serde_json::Value> {
         let request = ScaleRequest {
-            ordered: arguments.ordered,
-            target_shard_count: arguments.count,
-            requested_by: arguments.change.requested_by(client.user())?,
-            reason: arguments.reason.clone(),
-            deprecated_after: arguments.deprecated_after,
-            retire: arguments.retire.map(|retire| match retire {
+            ordered: self.ordered,
+            target_shard_count: self.count,
+            requested_by: self.change.requested_by(client.user())?,
+            reason: self.reason.clone(),
+            deprecated_after: self.deprecated_after,
+            retire: self.retire.map(|retire| match retire {
                 RetireMode::Keep => Retire::Keep,
                 RetireMode::Delete => Retire::Delete,
             }),
             dry_run,
         };
         serde_json::to_value(request).map_err(|error| CommandError::failed(error.to_string()))
-    };
-    if arguments.change.dry_run {
-        let response = match client.mutate(Method::POST, &path, &request(true)?).await {
-            Ok(response) => response,
-            Err(error) => return dry_run::show(screen, Err(error)),
-        };
-        let plan: ScalePlan = response.value;
-        if screen.is_json() {
-            screen.json(&response.text)?;
-        } else {
-            print_plan(screen, &plan)?;
-        }
-        return match plan.refusals.as_slice() {
-            [] => Ok(()),
-            conflicts => {
-                let reason = escaped(&conflicts.join("; "));
-                Err(dry_run::would_be_rejected(CommandError::new(Exit::Conflict, reason)))
-            }
-        };
     }
+}
+
+pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
+    if arguments.change.dry_run {
+        return dry_run(client, screen, arguments).await;
+    }
+    let path = arguments.path();
     if arguments.change.needs_confirmation() {
-        let plan: ScalePlan = client.mutate(Method::POST, &path, &request(true)?).await?.value;
+        let plan: ScalePlan =
+            client.mutate(Method::POST, &path, &arguments.request(client, true)?).await?.value;
         // Also prompt on a conflict: it may clear, and the request could then remove shards.
         if !plan.shards_to_drain.is_empty() || !plan.refusals.is_empty() || !plan.warnings.is_empty() {
             confirm(&summary(&plan))?;
         }
     }
-    let response = client.mutate(Method::POST, &path, &request(false)?).await?;
+    let response = client.mutate(Method::POST, &path, &arguments.request(client, false)?).await?;
     let accepted: ScaleResponse = response.value;
-    let (stream, id) = (&arguments.stream, &accepted.resharding_id);
+    let stream = &arguments.stream;
+    let id = &accepted.resharding_id;
     let count = pluralize(accepted.target_shard_count, "shard");
     let outcome = match arguments.ordered {
         Some(ordered) => format!("has {count} and is {}", mode(ordered)),
@@ -142,12 +134,12 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
         let groups = accepted.affected_consumer_groups.join(", ");
         screen.print(&escaped(&format!("migration {id} {goal} is in progress for groups: {groups}")))?;
     }
-    print_response_warnings(&response.text);
+    print_warnings(&accepted.warnings);
     if accepted.target_shard_count == 0 && id != NOOP {
         print_line("warning: publishing will fail because the stream has no shards");
     }
     if arguments.wait {
-        MigrationWaiter { client, arguments, accepted: &accepted }.wait().await?;
+        ResizeWaiter { client, arguments, accepted: &accepted }.wait().await?;
         if !screen.is_json() && id != NOOP {
             screen.print(&escaped(&format!("migration {id} completed: {stream} {outcome}")))?;
         }
@@ -155,35 +147,63 @@ pub(crate) async fn scale(client: &Client, screen: &Screen, arguments: &ScaleArg
     Ok(())
 }
 
-fn zero_shards_warning(from: u32, to: u32) -> Option<&'static str> {
-    (from > 0 && to == 0).then_some("publishing would fail because the stream would have no shards")
+async fn dry_run(client: &Client, screen: &Screen, arguments: &ScaleArguments) -> CommandResult {
+    let response = client.mutate(Method::POST, &arguments.path(), &arguments.request(client, true)?).await?;
+    let plan: ScalePlan = response.value;
+    if screen.is_json() {
+        screen.json(&response.text)?;
+    } else {
+        print_plan(screen, &plan)?;
+    }
+    if plan.refusals.is_empty() {
+        return Ok(());
+    }
+    Err(would_be_rejected(CommandError::new(Exit::Conflict, escaped(&plan.refusals.join("; ")))))
 }
 
+fn shard_set(shards: &[ShardRef]) -> ShardSet {
+    shards.iter().map(|shard| shard.shard_index).collect()
+}
+
+/// Returns everything in the plan that needs the operator's attention.
+fn concerns(plan: &ScalePlan) -> Vec<String> {
+    let mut concerns = Vec::new();
+    if plan.from_shard_count > 0 && plan.target_shard_count == 0 {
+        concerns.push("publishing would fail because the stream would have no shards".to_owned());
+    }
+    concerns.extend(predicted_blockers(&plan.blocked_by));
+    concerns.extend(plan.warnings.iter().cloned());
+    concerns
+}
+
+/// Describes the plan for the confirmation prompt.
 fn summary(plan: &ScalePlan) -> String {
-    let drained: ShardSet = plan.shards_to_drain.iter().map(|shard| shard.shard_index).collect();
+    let mut parts = vec![describe_change(plan)];
+    parts.extend(concerns(plan));
+    let summary = parts.join("; ");
+    if plan.refusals.is_empty() {
+        return summary;
+    }
+    format!("{WOULD_BE_REJECTED}: {}. Otherwise, {summary}", plan.refusals.join("; "))
+}
+
+fn describe_change(plan: &ScalePlan) -> String {
+    let stream = &plan.stream_prefix;
+    if plan.kind.ordered().is_some() {
+        return format!("stream {stream} becomes {}", mode(plan.ordered));
+    }
     let retire = match plan.retire {
         Retire::Keep => "keeping the Redis keys",
         Retire::Delete => "deleting the Redis keys",
     };
-    let drained = match drained.is_empty() {
-        true => "no shards are removed".to_owned(),
-        false => format!("{} drained and removed, {retire}", drained.describe_with_verb()),
+    let drained = shard_set(&plan.shards_to_drain);
+    let removal = if drained.is_empty() {
+        "no shards are removed".to_owned()
+    } else {
+        format!("{} drained and removed, {retire}", drained.describe_with_verb())
     };
-    let rejected = match plan.refusals.as_slice() {
-        [] => String::new(),
-        conflicts => format!("{}: {}. Otherwise, ", dry_run::WOULD_BE_REJECTED, conflicts.join("; ")),
-    };
-    let no_shards = zero_shards_warning(plan.from_shard_count, plan.target_shard_count).map(str::to_owned);
-    let blockers =
-        no_shards.into_iter().chain(predicted_blockers(&plan.blocked_by)).chain(plan.warnings.clone());
-    let blockers: String = blockers.map(|message| format!("; {message}")).collect();
-    if plan.kind.ordered().is_some() {
-        return format!("{rejected}stream {} becomes {}{blockers}", plan.stream_prefix, mode(plan.ordered));
-    }
     format!(
-        "{rejected}stream {} goes from {} to {}: {drained}; {:.0} % of partition keys move to \
-         another shard{blockers}",
-        plan.stream_prefix,
+        "stream {stream} goes from {} to {}: {removal}; {:.0} % of partition keys move to another shard",
         plan.from_shard_count,
         pluralize(plan.target_shard_count, "shard"),
         plan.keys_changing_shard * 100.0
@@ -191,116 +211,111 @@ fn summary(plan: &ScalePlan) -> String {
 }
 
 fn print_plan(screen: &Screen, plan: &ScalePlan) -> CommandResult {
-    let shards =
-        |shards: &[rsc_protocol::ShardRef]| ranges(&shards.iter().map(|it| it.shard_index).collect());
-    screen.print(match plan.refusals.is_empty() {
-        true => "dry run, nothing was changed",
-        false => "dry run, nothing was changed; the request would be rejected now, otherwise the plan is:",
+    screen.print(if plan.refusals.is_empty() {
+        "dry run, nothing was changed"
+    } else {
+        "dry run, nothing was changed; the request would be rejected now, otherwise the plan is:"
     })?;
+    print_overview(screen, plan)?;
+    print_moves(screen, plan)?;
+    let concerns = concerns(plan);
+    for concern in &concerns {
+        screen.print(&escaped(concern))?;
+    }
+    // Without this condition, the line would read as an all-clear below a warning.
+    if plan.ordered && concerns.is_empty() {
+        screen
+            .print("all live members keep key order; producers cannot be listed, so check their clients")?;
+    }
+    Ok(())
+}
+
+fn print_overview(screen: &Screen, plan: &ScalePlan) -> CommandResult {
     let title = escaped(&plan.stream_prefix);
     let mut table = TableBuilder::new(screen, &["STREAM", &title]).wrappable(&[(&title, 0)]);
-    let (from, to) = (plan.from_shard_count, plan.target_shard_count);
-    table.row([
-        plain("shards"),
-        plain(if from == to { format!("{to}, unchanged") } else { format!("{from} -> {to}") }),
-    ]);
+    let from = plan.from_shard_count;
+    let to = plan.target_shard_count;
+    let count = if from == to { format!("{to}, unchanged") } else { format!("{from} -> {to}") };
+    table.row([plain("shards"), plain(count)]);
     let former = plan.kind.ordered().map(|ordered| format!("{} -> ", mode(!ordered))).unwrap_or_default();
     table.row([plain("mode"), plain(former + mode(plan.ordered))]);
     table.row([plain("groups"), field(plan.affected_consumer_groups.join(", "))]);
-    table.row([plain("added"), plain(shards(&plan.added_shards))]);
-    table.row([plain("to be drained"), plain(shards(&plan.shards_to_drain))]);
+    table.row([plain("added"), plain(ranges(&shard_set(&plan.added_shards)))]);
+    table.row([plain("to be drained"), plain(ranges(&shard_set(&plan.shards_to_drain)))]);
     let retire = if plan.retire == Retire::Delete { "deleted" } else { "kept" };
     table.row([plain("removed keys"), plain(retire)]);
     table.row([plain("partition keys moved"), plain(format!("{:.1} %", plan.keys_changing_shard * 100.0))]);
     let wait = i64::try_from(plan.producer_cache_wait_ms).unwrap_or(i64::MAX);
     table.row([plain("producer cache wait"), plain(duration(wait))]);
-    table.print()?;
-    let mut moves = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
+    table.print()
+}
+
+fn print_moves(screen: &Screen, plan: &ScalePlan) -> CommandResult {
+    let mut table = TableBuilder::new(screen, &["GROUP", "SHARD", "FROM", "TO"]).abbreviated(&["FROM", "TO"]);
     for group in &plan.groups {
-        for one in &group.moves {
-            moves.row([
+        for shard in &group.moves {
+            table.row([
                 field(&group.consumer_group),
-                plain(one.shard_index),
-                or_none(one.from.as_ref()),
-                or_none(one.to.as_ref()),
+                plain(shard.shard_index),
+                or_none(shard.from.as_ref()),
+                or_none(shard.to.as_ref()),
             ]);
         }
     }
-    if !moves.is_empty() {
-        moves.print()?;
-    }
-    if let Some(message) = zero_shards_warning(plan.from_shard_count, plan.target_shard_count) {
-        screen.print(message)?;
-    }
-    if plan.ordered && plan.groups.iter().all(|group| group.unordered_members.is_empty()) {
-        screen
-            .print("all live members keep key order; producers cannot be listed, so check their clients")?;
-    }
-    predicted_blockers(&plan.blocked_by)
-        .iter()
-        .chain(&plan.warnings)
-        .try_for_each(|message| screen.print(&escaped(message)))
+    if table.is_empty() { Ok(()) } else { table.print() }
 }
 
 /// Implements `--wait`.
-struct MigrationWaiter<'a> {
+struct ResizeWaiter<'a> {
     client: &'a Client,
     arguments: &'a ScaleArguments,
     accepted: &'a ScaleResponse,
 }
 
-impl MigrationWaiter<'_> {
+impl ResizeWaiter<'_> {
     async fn wait(&self) -> CommandResult {
+        let mut progress = Progress::new();
+        let result = self.follow(&mut progress).await;
+        progress.end();
+        for wait in result? {
+            print_line(&format!("warning: {wait}"));
+        }
+        Ok(())
+    }
+
+    /// Polls until the resize is complete. Returns the waits of the groups that have no consumers.
+    async fn follow(&self, progress: &mut Progress) -> CommandResult<Vec<String>> {
         let started = Instant::now();
         let mut last_response = Instant::now();
-        let mut progress = Progress::new();
         let mut rows = self.accepted.migrations.clone();
-        let (mut warned, mut waits) = (Vec::new(), Vec::new());
+        let mut warnings = Vec::new();
+        let mut waits = Vec::new();
         loop {
             match self.poll().await {
-                Ok((found, waiting)) => {
+                Ok((current_rows, waiting)) => {
                     last_response = Instant::now();
-                    rows = found;
-                    if let Some(row) = rows.iter().find(|row| row.state.is_rollback()) {
-                        progress.end();
-                        let reason = row
-                            .rollback
-                            .as_ref()
-                            .map(|note| format!("{}: {}", note.requested_by, note.reason));
-                        let reason = escaped(&reason.unwrap_or_default());
-                        let message =
-                            format!("migration {} is being rolled back ({reason})", row.resharding_id);
-                        return Err(CommandError::new(Exit::Conflict, message));
-                    }
+                    rows = current_rows;
+                    check_not_rolled_back(&rows)?;
+                    waits = describe_waiting_groups(&waiting);
                     let is_finished = rows.iter().all(|row| row.state == MigrationState::Deprecated);
                     if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
-                        progress.end();
-                        describe_waiting_groups(&waiting)
-                            .iter()
-                            .for_each(|line| print_line(&format!("warning: {line}")));
-                        return Ok(());
+                        return Ok(waits);
                     }
-                    (warned, waits) =
-                        (fetch_warnings(self.client, &rows).await, describe_waiting_groups(&waiting));
-                    progress.show(&rows, &[warned.as_slice(), &waits].concat());
+                    warnings = fetch_warnings(self.client, &rows).await;
+                    progress.show(&rows, &[warnings.as_slice(), &waits].concat());
                 }
                 Err(error)
                     if error.exit == Exit::Unreachable && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
                 {
                     progress.show_error(&error.message);
                 }
-                Err(error) => {
-                    progress.end();
-                    return Err(error);
-                }
+                Err(error) => return Err(error),
             }
-            let remaining = self.arguments.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
-            if remaining.is_some_and(|remaining| remaining.is_zero()) {
-                progress.end();
-                return Err(self.timeout_error(&rows, &warned, &waits));
+            let remaining = self.arguments.timeout.unwrap_or(Duration::MAX).saturating_sub(started.elapsed());
+            if remaining.is_zero() {
+                return Err(self.timeout_error(&rows, &warnings, &waits));
             }
-            tokio::time::sleep(remaining.map_or(POLL_INTERVAL, |remaining| remaining.min(POLL_INTERVAL)))
-                .await;
+            tokio::time::sleep(remaining.min(POLL_INTERVAL)).await;
         }
     }
 
@@ -309,7 +324,9 @@ impl MigrationWaiter<'_> {
     /// Skips groups that have been deleted, and fails if none is left.
     async fn poll(&self) -> CommandResult<(Vec<MigrationResponse>, Vec<(&str, OrderStatus)>)> {
         let groups = &self.accepted.affected_consumer_groups;
-        let (mut rows, mut waiting, mut deleted) = (Vec::new(), Vec::new(), 0);
+        let mut rows = Vec::new();
+        let mut waiting = Vec::new();
+        let mut deleted = 0;
         for group in groups {
             match self.poll_group(group).await {
                 Ok((row, status)) => {
@@ -357,6 +374,14 @@ impl MigrationWaiter<'_> {
     }
 }
 
+fn check_not_rolled_back(rows: &[MigrationResponse]) -> CommandResult {
+    let Some(row) = rows.iter().find(|row| row.state.is_rollback()) else { return Ok(()) };
+    let reason = row.rollback.as_ref().map(|note| format!("{}: {}", note.requested_by, note.reason));
+    let reason = escaped(&reason.unwrap_or_default());
+    let message = format!("migration {} is being rolled back ({reason})", row.resharding_id);
+    Err(CommandError::new(Exit::Conflict, message))
+}
+
 /// Describes the shards that each group is waiting for, as escaped lines.
 fn describe_waiting_groups(waiting: &[(&str, OrderStatus)]) -> Vec<String> {
     let of_group = |(group, status): &(&str, OrderStatus)| {
@@ -402,7 +427,7 @@ impl Progress {
         let lines = lines_at(local_time());
         let Some(bar) = &self.bar else {
             // Compare at a fixed time, so that a countdown alone is not a change.
-            let status = lines_at(rsc_protocol::Timestamp::MAX);
+            let status = lines_at(Timestamp::MAX);
             if self.last_printed != status {
                 let head = if all > 0 {
                     vec![format!("{done} of {} drained", pluralize(all, "shard"))]

@@ -386,6 +386,6 @@ pub(crate) fn find_member<'a>(
 }
 
 /// Returns the warnings about a member, each prefixed with "; ".
-pub(crate) fn warning_suffix(assignments: &Assignments, id: &str) -> String {
+fn warning_suffix(assignments: &Assignments, id: &str) -> String {
     assignments.warnings().filter(|row| row.is_about(id)).map(|row| format!("; {}", row.message)).collect()
 }

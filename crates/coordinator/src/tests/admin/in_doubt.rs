@@ -63,7 +63,8 @@ fn unverifiable_eviction_is_in_doubt() {
         let coordinator = start(long_lease("a"), &store);
         create(&coordinator, &orders(), 1).await;
         MemberState::new("m1").heartbeat_ok(&coordinator, &orders()).await;
-        let request = || EvictRequest { requested_by: "test".into(), reason: "a test".into() };
+        let request =
+            || EvictRequest { requested_by: "test".into(), reason: "a test".into(), dry_run: false };
         store.fail_next("lock_and_load", Fault::Pass);
         store.fail_next("lock_and_load", Fault::NotSent);
         store.fail_next("commit", Fault::ReplyLost);

@@ -72,7 +72,8 @@ fn seek_keeps_a_drained_shard_from_being_retired() {
     let (mut stream, id) = draining(Retire::Delete);
     run_until_step(&mut stream, &mut Driver::default(), "retire");
     let cursors = [(2, EntryId::MIN)].into();
-    let seek = Seek { seek_id: "s".into(), to: Position::Earliest, cursors, moved_at: None, cancelled: false };
+    let seek =
+        Seek { seek_id: "s".into(), to: Position::Earliest, cursors, moved_at: None, cancelled: false };
     stream.groups[0].run(&[Command::Control(ControlChange::StartSeek(seek).into())]);
 
     // This step was planned before the seek.
