@@ -15,6 +15,7 @@ use crate::admin::task::AdminTasks;
 use crate::data::{self, DataOperations};
 use crate::groups::GroupAdmin;
 use crate::health::Health;
+use crate::lag::forecast::Forecaster;
 use crate::lag::sampler::Sampler;
 use crate::query::routing::Routing;
 use crate::query::streams::StreamReader;
@@ -84,6 +85,7 @@ impl Coordinator {
             tasks: tasks.clone(),
             health: Arc::clone(&health),
             drains: DrainChecker::new(Arc::clone(&storage.store)),
+            forecaster: Forecaster::new(Arc::clone(storage)),
             watches: Watches::default(),
         });
         let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&resizes)));

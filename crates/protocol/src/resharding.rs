@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::heartbeat::ShardRef;
-use crate::pluralize;
 use crate::time::Timestamp;
+use crate::{ShardSet, pluralize};
 
 /// The migration ID returned when the stream already has the requested count.
 pub const NOOP: &str = "noop";
@@ -347,6 +347,9 @@ pub struct ScaleResponse {
     /// drain (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The groups that will wait after the resize. `warnings` has the same as text (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_groups: Vec<WaitingGroup>,
 }
 
 /// Response of a scale request with `dryRun`.
@@ -393,6 +396,71 @@ pub struct ScalePlan {
     /// (extension).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The groups that will wait after the resize. `warnings` has the same as text (extension).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting_groups: Vec<WaitingGroup>,
+}
+
+/// A group that will not finish its older messages promptly (protocol: "Waiting groups").
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WaitingGroup {
+    /// The group.
+    pub consumer_group: String,
+    /// What waits for those messages.
+    pub scope: WaitScope,
+    /// The shards that have them, with one row per reason.
+    pub causes: Vec<WaitingShards>,
+}
+
+/// Shards whose messages a group will not finish promptly, for the same reason.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WaitingShards {
+    /// Why the messages remain.
+    pub reason: WaitReason,
+    /// The shards.
+    pub shards: ShardSet,
+    /// Their undelivered and pending messages. A large count can be an estimate.
+    pub messages: u64,
+}
+
+/// Why a group will not finish a shard's messages promptly.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum WaitReason {
+    /// A seek is moving the shard's cursor.
+    Seeking,
+    /// The shard is paused.
+    Paused,
+    /// The group has no active member.
+    NoConsumer,
+    /// A message stays pending while later ones are acknowledged.
+    MessageStuck,
+    /// The shard's owner acknowledges nothing.
+    Stalled,
+    /// The messages are many or old. Unknown reasons are also read as this one.
+    #[serde(other)]
+    Backlog,
+}
+
+/// What waits until a group has finished its messages from before a resize.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum WaitScope {
+    /// No message waits, because the stream is unordered. The resize does not complete.
+    ResizeOnly,
+    /// The newer messages of the same keys.
+    BlockedKeys,
+    /// All newer messages if the older ones have more keys than can be held, or else as `BLOCKED_KEYS`.
+    GroupIfManyKeys,
+    /// All newer messages. Unknown scopes are also read as this one.
+    #[serde(other)]
+    Group,
 }
 
 /// The effect of a resize on one group's assignment.

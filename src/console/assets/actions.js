@@ -265,8 +265,22 @@ function showPlan(result, tags) {
   ];
 }
 
+/** Returns a dialog action that shows the coordinator's dry run of `send`, and the element for it. */
+function optionalPlan(send) {
+  const element = h("div", { class: "plan", "aria-live": "polite" });
+  const run = async () => {
+    replace(element);
+    const result = await send({ dryRun: true });
+    replace(element, h("p", {}, "The coordinator would accept this request."), warnings(result));
+  };
+  return { element, action: { text: "Show plan", run } };
+}
+
 export function rollBack({ group, migration, session, onDone }) {
   const audit = auditFields(session);
+  const endpoint = adminPath(group, "migrations", migration.reshardingId, "rollback");
+  const send = (options) => post(endpoint, { ...audit.body(), ...options });
+  const plan = optionalPlan(send);
   new Dialog(
     ["Roll back the resize of ", isolated(group.stream)],
     [
@@ -288,21 +302,20 @@ export function rollBack({ group, migration, session, onDone }) {
       ),
       blockers(migration.rollbackBlockedBy),
       audit.fields,
+      plan.element,
     ],
     [
       {
         text: "Roll back",
         danger: true,
         run: async (dialog) => {
-          const result = await post(
-            adminPath(group, "migrations", migration.reshardingId, "rollback"),
-            audit.body(),
-          );
+          const result = await send();
           dialog.close();
           onDone();
           showWarnings(result.warnings);
         },
       },
+      plan.action,
     ],
   );
 }
@@ -310,6 +323,8 @@ export function rollBack({ group, migration, session, onDone }) {
 export function evict({ group, member, remainingMembers, session, tags, onDone }) {
   const audit = auditFields(session);
   const owned = [...new Set([...member.reads, ...member.draining])].sort((a, b) => a - b);
+  const send = (options) => remove(adminPath(group, "members", member.id), { ...audit.body(), ...options });
+  const plan = optionalPlan(send);
   new Dialog(
     ["Evict a member of ", isolated(group.name), " of ", isolated(group.stream)],
     [
@@ -330,17 +345,19 @@ export function evict({ group, member, remainingMembers, session, tags, onDone }
         "The member can rejoin, which may end the hold early. Stop its process if it keeps reading or must not rejoin.",
       ),
       audit.fields,
+      plan.element,
     ],
     [
       {
         text: "Evict",
         danger: true,
         run: async (dialog) => {
-          await remove(adminPath(group, "members", member.id), audit.body());
+          await send();
           dialog.close();
           onDone();
         },
       },
+      plan.action,
     ],
   );
 }
@@ -403,6 +420,9 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
     spellcheck: "false",
   });
   const force = checkField("Force deletion despite live members, a running resize or corrupt metadata");
+  const send = (options) =>
+    remove(adminPath(group), { ...audit.body(), force: force.input.checked, ...options });
+  const plan = optionalPlan(send);
   new Dialog(
     ["Delete the group ", isolated(group.name), " of ", isolated(group.stream)],
     [
@@ -433,6 +453,7 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
       name.element,
       force.element,
       audit.fields,
+      plan.element,
     ],
     [
       {
@@ -442,11 +463,12 @@ export function removeGroup({ group, liveMembers, backlog, session, onDone }) {
           // Compare escaped names, because invisible characters cannot be typed.
           if (escapeInvisible(name.input.value) !== escapeInvisible(group.name))
             throw new Error("The name does not match the group.");
-          await remove(adminPath(group), { ...audit.body(), force: force.input.checked });
+          await send();
           dialog.close();
           onDone();
         },
       },
+      plan.action,
     ],
   );
 }

@@ -15,5 +15,6 @@ mod scale;
 pub(crate) mod stalls;
 pub(crate) mod status;
 pub(crate) mod terminal;
+mod waiting_resize;
 pub(crate) mod warnings;
 pub(crate) mod watch;

@@ -2,8 +2,9 @@
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
 //! `problems` describes the result. `ordering` adds the state of an ordered stream. Views are served
-//! from memory.
+//! from memory. `forecast` predicts the waits after a resize.
 
+pub(crate) mod forecast;
 mod ordering;
 mod problems;
 pub(crate) mod sampler;

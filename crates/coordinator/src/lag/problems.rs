@@ -114,7 +114,7 @@ fn describe_trimmed(states: &[(u32, &ShardState)]) -> String {
 }
 
 /// Returns the stream and the group as shell arguments.
-fn names(key: &GroupKey) -> String {
+pub(super) fn names(key: &GroupKey) -> String {
     format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()))
 }
 

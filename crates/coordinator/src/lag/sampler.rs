@@ -35,7 +35,7 @@ pub struct Sampler {
     catalog: Arc<Catalog>,
     resizes: Arc<Resizes>,
     pub(super) settings: LagSettings,
-    pub(super) groups: DashMap<GroupKey, Entry>,
+    pub(super) groups: Arc<DashMap<GroupKey, Entry>>,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
@@ -135,8 +135,8 @@ impl Sampler {
             storage: Arc::clone(&catalog.storage),
             settings: catalog.storage.settings.lag,
             catalog,
+            groups: Arc::clone(&resizes.forecaster.samples),
             resizes,
-            groups: DashMap::new(),
             spent_until: Mutex::new(Instant::now()),
         }
     }

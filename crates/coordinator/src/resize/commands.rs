@@ -25,6 +25,7 @@ use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_reason;
 use crate::admin::warnings;
 use crate::health::blocked;
+use crate::lag::forecast::Forecast;
 use crate::metrics;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::layouts;
@@ -135,9 +136,14 @@ async fn check_and_scale(
     if groups.iter().any(|group| target > group.shard_count) {
         blocked::ensure_free_memory(&resizes.health).await?;
     }
+    // This comes first, because the backlog afterwards includes messages that nothing waits for.
+    let forecast = forecast(resizes, &groups, target, ordered).await;
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
-        return dry_run::plan(resizes, prefix, &groups, target, request).await.map(ScaleOutcome::Planned);
+        let mut plan = dry_run::plan(resizes, prefix, &groups, target, request).await?;
+        plan.waiting_groups = forecast.groups;
+        plan.warnings.extend(forecast.warnings);
+        return Ok(ScaleOutcome::Planned(plan));
     }
     let token = resizes.locks.lock(prefix).await?;
     let result = scale_locked(resizes, prefix, only_group, requested, request, &token).await;
@@ -151,7 +157,20 @@ async fn check_and_scale(
         }
         Err(error) => error.log_admin_failure("scale", prefix, requested_by),
     }
-    result.map(ScaleOutcome::Done)
+    let mut response = result?;
+    response.waiting_groups = forecast.groups;
+    response.warnings.extend(forecast.warnings);
+    Ok(ScaleOutcome::Done(response))
+}
+
+/// Predicts the waits that follow if `groups` change to `shard_count` and `ordered`.
+async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32, ordered: bool) -> Forecast {
+    let is_unchanged =
+        ordered == is_ordered(groups) && groups.iter().all(|group| group.shard_count == shard_count);
+    if is_unchanged {
+        return Forecast::default();
+    }
+    resizes.forecaster.of_change(groups, shard_count, ordered).await
 }
 
 async fn scale_locked(
@@ -294,6 +313,7 @@ fn response(prefix: &str, id: &str, target: u32, groups: &[Group]) -> ScaleRespo
         target_shard_count: target,
         affected_consumer_groups: group_names(groups),
         migrations: rows.collect(),
+        waiting_groups: Vec::new(),
         warnings: Vec::new(),
     }
 }
@@ -379,12 +399,18 @@ async fn roll_back_locked(
     {
         return Err(rollback_not_allowed(migration));
     }
+    let ordered = migration.layouts.rollback.is_some();
+    let warnings = if is_repeat {
+        Vec::new()
+    } else {
+        forecast(resizes, &groups, migration.from_shard_count, ordered).await.warnings
+    };
     if request.dry_run {
         blocked::ensure_writable(&resizes.health, &groups).await?;
         if published && !is_repeat {
             check_streams(&resizes.storage, &first.key, &shards).await?;
         }
-        let migration = MigrationResponse { dry_run: true, ..resizes.migration(group, id).await? };
+        let migration = MigrationResponse { dry_run: true, warnings, ..resizes.migration(group, id).await? };
         return Ok(RollbackOutcome { migration, is_repeat });
     }
     if !is_repeat {
@@ -421,5 +447,5 @@ async fn roll_back_locked(
         row.waits_for = describe_wait(&pass.next);
         row.waits_until = pass.next.wake_at;
     }
-    Ok(RollbackOutcome { migration: row, is_repeat })
+    Ok(RollbackOutcome { migration: MigrationResponse { warnings, ..row }, is_repeat })
 }

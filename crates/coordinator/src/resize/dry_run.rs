@@ -71,6 +71,7 @@ pub(super) async fn plan(
         groups: groups.iter().map(|group| planning::plan_group(group, target)).collect(),
         blocked_by: unconsumed_groups(groups, &found),
         warnings: key_order::warnings(prefix, groups, kind, from != target),
+        waiting_groups: Vec::new(),
         refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
     })
 }

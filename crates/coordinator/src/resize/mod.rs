@@ -26,6 +26,7 @@ use self::drain::DrainChecker;
 use self::watcher::Watches;
 use crate::admin::task::AdminTasks;
 use crate::health::Health;
+use crate::lag::forecast::Forecaster;
 use crate::stream::stream_lock::StreamLocks;
 
 /// Starts, drives, rolls back and reports resizes.
@@ -38,5 +39,6 @@ pub struct Resizes {
     pub(crate) tasks: AdminTasks,
     pub(crate) health: Arc<Health>,
     pub(crate) drains: DrainChecker,
+    pub(crate) forecaster: Forecaster,
     pub(crate) watches: Watches,
 }

@@ -1,0 +1,217 @@
+//! Predicts which groups will wait after a resize, and why (protocol: "Waiting groups").
+//!
+//! The backlog is read now. Whether a consumer is stuck shows only over time, so that comes from the
+//! sampler's memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dashmap::DashMap;
+use rsc_actors::error::{CoordinatorError, Result};
+use rsc_actors::storage::Storage;
+use rsc_core::{Group, ShardSet};
+use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind};
+use rsc_protocol::resharding::{WaitReason, WaitScope, WaitingGroup, WaitingShards};
+use rsc_protocol::{GroupKey, pluralize};
+use rsc_store::ShardSample;
+
+use super::problems;
+use super::sampler::Entry;
+use crate::stream::samples::{backlog, sample_now};
+
+/// A shard is worth a warning once its oldest message is this old. Health waits longer, because it
+/// pages someone.
+const NOTICEABLE_DELAY: Duration = Duration::from_secs(5);
+/// A backlog of this many messages is worth a warning, however new it is.
+const LARGE_BACKLOG: u64 = 1_000;
+const MAX_HELD_KEYS: u64 = 256;
+
+/// The groups that will wait after a change, and a warning about each.
+#[derive(Debug, Default)]
+pub(crate) struct Forecast {
+    pub(crate) groups: Vec<WaitingGroup>,
+    pub(crate) warnings: Vec<String>,
+}
+
+pub(crate) struct Forecaster {
+    storage: Arc<Storage>,
+    /// Written by the sampler.
+    pub(super) samples: Arc<DashMap<GroupKey, Entry>>,
+}
+
+impl Forecaster {
+    pub(crate) fn new(storage: Arc<Storage>) -> Self {
+        Forecaster { storage, samples: Arc::default() }
+    }
+
+    /// Predicts the waits if the stream of `groups` changed to `shard_count` shards and to `ordered`.
+    ///
+    /// A failure to read the backlog becomes a warning, so that it does not prevent the change.
+    pub(crate) async fn of_change(&self, groups: &[Group], shard_count: u32, ordered: bool) -> Forecast {
+        let mut forecast = Forecast::default();
+        let samples = match self.read_shards(groups).await {
+            Ok(samples) => samples,
+            Err(error) => {
+                forecast.warnings.push(format!("could not check which groups will wait: {error}"));
+                return forecast;
+            }
+        };
+        for group in groups {
+            // Without key order, only the drain of the removed shards waits for a group.
+            let first_shard = if ordered { 0 } else { shard_count };
+            let causes = self.causes(group, samples.range(first_shard..));
+            if causes.is_empty() {
+                continue;
+            }
+            let scope = if ordered { scope(group, &causes) } else { WaitScope::ResizeOnly };
+            let consumer_group = group.key.consumer_group().to_owned();
+            let waiting = WaitingGroup { consumer_group, scope, causes };
+            forecast.warnings.extend(describe(&group.key, &waiting, shard_count));
+            forecast.groups.push(waiting);
+        }
+        forecast
+    }
+
+    async fn read_shards(&self, groups: &[Group]) -> Result<BTreeMap<u32, ShardSample>> {
+        let Some(first) = groups.first().filter(|_| self.storage.store.kind() != "memory") else {
+            return Ok(BTreeMap::new());
+        };
+        let prefix = first.key.stream_prefix();
+        let mut shards = ShardSet::new();
+        for group in groups {
+            shards.extend(group.read_set().iter());
+        }
+        let names: Vec<String> = groups.iter().map(|group| group.key.consumer_group().to_owned()).collect();
+        let samples = sample_now(&self.storage, prefix, &shards, &names).await;
+        samples.map_err(|error| CoordinatorError::store_logged(&error, "inspect shards", prefix))
+    }
+
+    /// Sorts the shards that `group` will not finish promptly by their reason.
+    fn causes<'s>(
+        &self,
+        group: &Group,
+        samples: impl Iterator<Item = (&'s u32, &'s ShardSample)>,
+    ) -> Vec<WaitingShards> {
+        let read_set = group.read_set();
+        let seeking = group.seeking_shards();
+        let has_members = group.live_members().next().is_some();
+        let problems = self.problems(&group.key);
+        let mut by_reason: BTreeMap<WaitReason, Vec<(u32, Backlog)>> = BTreeMap::new();
+        for (&shard, sample) in samples.filter(|(shard, _)| read_set.contains(**shard)) {
+            let ShardSample::Stream(stream) = sample else { continue };
+            let left = backlog(stream, group.key.consumer_group());
+            // The latest sample may show a problem that has ended since.
+            let has_problem = |kind| {
+                self.is_delayed(&left)
+                    && problems.iter().any(|problem| problem.kind == kind && problem.shards.contains(shard))
+            };
+            let reason = if seeking.contains(shard) {
+                WaitReason::Seeking
+            } else if left.unacked() == 0 {
+                continue;
+            } else if group.controls.is_paused(shard) {
+                WaitReason::Paused
+            } else if !has_members {
+                WaitReason::NoConsumer
+            } else if has_problem(FlowProblemKind::MessageStuck) {
+                WaitReason::MessageStuck
+            } else if has_problem(FlowProblemKind::Stalled) {
+                WaitReason::Stalled
+            } else {
+                WaitReason::Backlog
+            };
+            by_reason.entry(reason).or_default().push((shard, left));
+        }
+        let mut causes = Vec::new();
+        for (reason, shards) in by_reason {
+            let total = Backlog::sum(shards.iter().map(|(_, left)| *left));
+            if reason != WaitReason::Backlog || total.unacked() >= LARGE_BACKLOG || self.is_delayed(&total) {
+                let shards = shards.iter().map(|(shard, _)| *shard).collect();
+                causes.push(WaitingShards { reason, shards, messages: total.unacked() });
+            }
+        }
+        causes
+    }
+
+    fn problems(&self, key: &GroupKey) -> Vec<FlowProblem> {
+        let sample = self.samples.get(key).and_then(|entry| entry.sample.clone());
+        sample.map(|sample| problems::find(key, &sample, &[], self.delay())).unwrap_or_default()
+    }
+
+    fn delay(&self) -> Duration {
+        NOTICEABLE_DELAY.min(self.storage.settings.lag.stall_timeout)
+    }
+
+    fn is_delayed(&self, backlog: &Backlog) -> bool {
+        Duration::from_millis(backlog.oldest_unacked_age_ms) >= self.delay()
+    }
+}
+
+/// Returns what waits in a group whose stream is ordered afterwards (protocol: "Held keys").
+fn scope(group: &Group, causes: &[WaitingShards]) -> WaitScope {
+    // Nobody looks for held keys without members or during a seek. After a switch to ordered, the
+    // older messages may have no key.
+    if group.live_members().next().is_none() || group.controls.seek.is_some() || group.ordering.is_none() {
+        return WaitScope::Group;
+    }
+    let most_keys = causes.iter().map(|cause| match cause.reason {
+        // The other keys of these shards are being acknowledged.
+        WaitReason::MessageStuck => cause.shards.len() as u64,
+        _ => cause.messages,
+    });
+    if most_keys.fold(0, u64::saturating_add) <= MAX_HELD_KEYS {
+        WaitScope::BlockedKeys
+    } else {
+        WaitScope::GroupIfManyKeys
+    }
+}
+
+/// Returns the warning about a waiting group, unless the warnings about the drain already cover it.
+fn describe(key: &GroupKey, waiting: &WaitingGroup, shard_count: u32) -> Option<String> {
+    let is_covered = |cause: &&WaitingShards| {
+        waiting.scope == WaitScope::ResizeOnly
+            && matches!(cause.reason, WaitReason::Paused | WaitReason::NoConsumer)
+    };
+    let causes = waiting.causes.iter().filter(|cause| !is_covered(cause));
+    let causes: Vec<String> = causes.map(|cause| describe_cause(key, cause)).collect();
+    if causes.is_empty() {
+        return None;
+    }
+    let name = key.consumer_group();
+    let causes = causes.join(", and ");
+    let effect = match waiting.scope {
+        WaitScope::ResizeOnly => return Some(format!("the resize will wait for group {name:?}: {causes}")),
+        WaitScope::Group => "the whole group waits".to_owned(),
+        WaitScope::GroupIfManyKeys => format!(
+            "the whole group waits while these messages have more than {MAX_HELD_KEYS} keys, and then \
+             only their keys"
+        ),
+        WaitScope::BlockedKeys => {
+            "only the blocked keys wait, unless a message has no key or a consumer's client is too old"
+                .to_owned()
+        }
+    };
+    let is_removed = waiting.causes.iter().any(|cause| cause.shards.last() >= Some(shard_count));
+    let drain = if is_removed { "; the resize does not complete until then" } else { "" };
+    Some(format!("group {name:?} will wait to keep key order: {causes}; {effect}{drain}"))
+}
+
+fn describe_cause(key: &GroupKey, cause: &WaitingShards) -> String {
+    let names = problems::names(key);
+    let shards = cause.shards.describe();
+    let shards_are = cause.shards.describe_with_verb();
+    let messages = pluralize(cause.messages, "unprocessed message");
+    match cause.reason {
+        WaitReason::Seeking => format!("it is seeking in {shards}"),
+        WaitReason::Paused => format!("{shards_are} paused with {messages} (run rsc resume {names})"),
+        WaitReason::NoConsumer => format!("it has no consumer for {messages} in {shards}"),
+        WaitReason::MessageStuck => {
+            format!("a message keeps failing or hangs in {shards} (see rsc lag {names})")
+        }
+        WaitReason::Stalled => {
+            format!("its consumer is stalled on {shards} with {messages} (see rsc lag {names})")
+        }
+        WaitReason::Backlog => format!("it must first finish a backlog of {messages} in {shards}"),
+    }
+}

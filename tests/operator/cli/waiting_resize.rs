@@ -1,0 +1,108 @@
+//! A resize that has to wait: the warning before it, and the commands that unblock it.
+
+use rsc_protocol::resharding::{MigrationState, WaitReason, WaitScope, WaitingGroup};
+use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
+use serde_json::json;
+
+fn start(redis: &RedisServer) -> Daemon {
+    let daemon = Daemon::redis(redis).long_lease().short_routing_ttl();
+    daemon.set("lag", "sample-interval", "50ms").set("lag", "stall-timeout", "300ms").start()
+}
+
+/// Runs a command that must succeed, and returns all of its output.
+async fn run(cli: &Cli, line: &str) -> String {
+    let run = cli.run(&Vec::from_iter(line.split(' '))).await.expect_success();
+    run.stdout + &run.stderr
+}
+
+/// Adds messages to a shard, and returns the last ID.
+fn publish(redis: &RedisServer, shard: u32, count: u32) -> String {
+    let script = "local id for i = 1, ARGV[1] do id = redis.call('XADD', KEYS[1], '*', 'n', i) end return id";
+    redis.query(&["EVAL", script, "1", &format!("orders:{shard}"), &count.to_string()])
+}
+
+fn deliver(redis: &RedisServer, group: &str, shard: u32) {
+    redis.exec(&["XREADGROUP", "GROUP", group, "m", "STREAMS", &format!("orders:{shard}"), ">"]);
+}
+
+fn reasons(group: &WaitingGroup) -> Vec<(WaitReason, Vec<u32>)> {
+    group.causes.iter().map(|cause| (cause.reason, cause.shards.iter().collect())).collect()
+}
+
+#[tokio::test]
+async fn says_which_groups_will_wait_and_why() {
+    let redis = RedisServer::start();
+    let daemon = start(&redis);
+    let api = daemon.api();
+    let cli = Cli::for_daemon(&daemon);
+    let stream = Stream::create(&api, "orders", 4, &["busy", "idle"]).await;
+    run(&cli, "pause orders busy --shard 0 --reason r").await;
+    heartbeat_until_stable(&api, stream.group(), &mut [Member::new(&api, stream.group(), "m")]).await;
+    assert_eq!(stream.plan(8).await.waiting_groups, []);
+
+    publish(&redis, 0, 3);
+    publish(&redis, 1, 3);
+    publish(&redis, 2, 1);
+    deliver(&redis, "busy", 2);
+    let expected =
+        [(WaitReason::Paused, vec![0]), (WaitReason::MessageStuck, vec![2]), (WaitReason::Stalled, vec![1])];
+    wait_until("the stuck shards are recognized", async || {
+        // Later messages overtake the first one of shard 2.
+        let id = publish(&redis, 2, 1);
+        deliver(&redis, "busy", 2);
+        redis.exec(&["XACK", "orders:2", "busy", &id]);
+        reasons(&stream.plan(8).await.waiting_groups[0]) == expected
+    })
+    .await;
+    let [busy, idle] = stream.plan(8).await.waiting_groups.try_into().unwrap();
+    assert_eq!((busy.scope, idle.scope), (WaitScope::BlockedKeys, WaitScope::Group));
+    assert_eq!(reasons(&idle), [(WaitReason::NoConsumer, vec![0, 1, 2])]);
+    publish(&redis, 3, 1_000);
+    assert_eq!(stream.plan(8).await.waiting_groups[0].scope, WaitScope::GroupIfManyKeys);
+    assert_eq!(stream.plan(4).await.waiting_groups, [], "the count does not change");
+
+    for line in ["scale orders 8 --reason r --dry-run", "scale orders 8 --reason r"] {
+        let shown = run(&cli, line).await;
+        for part in ["group \"busy\" will wait", "shard 0 is paused with 3", "it has no consumer"] {
+            assert!(shown.contains(part), "{line}: {shown}");
+        }
+        assert!(!shown.contains("all live members keep key order"), "{shown}");
+    }
+}
+
+#[tokio::test]
+async fn blocked_rollback_accepts_the_commands_that_unblock_it() {
+    let redis = RedisServer::start();
+    let daemon = start(&redis);
+    let cli = Cli::for_daemon(&daemon);
+    let stream = Stream::create(&daemon.api(), "orders", 2, &["g"]).await;
+    let options = json!({"deprecatedAfter": "2100-01-01T00:00:00Z", "retire": "DELETE"});
+    let id = stream.scale_with(4, &options).await.resharding_id;
+    publish(&redis, 3, 2);
+    deliver(&redis, "g", 3);
+    let rollback = format!("rollback orders g {id} --reason r");
+    for line in [&format!("{rollback} --dry-run"), &rollback] {
+        let shown = run(&cli, line).await;
+        assert!(shown.contains("group \"g\" will wait"), "{line}: {shown}");
+    }
+    stream.wait_until("shard 2 is retired", &id, |row| !row.retired_shards.is_empty()).await;
+
+    for line in [
+        "pause orders g --shard 3",
+        "resume orders g --shard 3",
+        "skip-wait orders g --dry-run",
+        "dlq redrive orders g --all",
+        "dlq purge orders g --all",
+        "delete orders g --force --dry-run",
+        // Going back neither loses the messages nor lets the rollback delete them.
+        "seek orders g --to earliest",
+    ] {
+        run(&cli, &format!("{line} --reason r")).await;
+    }
+    assert_eq!(stream.migration(&id).await[0].state, MigrationState::RollingBack);
+    assert_eq!(redis.query::<u64>(&["XLEN", "orders:3"]), 2);
+
+    run(&cli, "seek orders g --to latest --shard 3 --reason r").await;
+    stream.wait_for(&id, MigrationState::RolledBack).await;
+    assert!(!redis.exists("orders:3"));
+}
