@@ -408,7 +408,7 @@ pub struct ScalePlan {
 pub struct WaitingGroup {
     /// The group.
     pub consumer_group: String,
-    /// What waits for those messages.
+    /// The extent of the wait.
     pub scope: WaitScope,
     /// The shards that have them, with one row per reason.
     pub causes: Vec<WaitingShards>,
@@ -447,7 +447,7 @@ pub enum WaitReason {
     Backlog,
 }
 
-/// What waits until a group has finished its messages from before a resize.
+/// The extent of the wait until a group has finished its messages from before a resize.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]

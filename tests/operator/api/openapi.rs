@@ -153,6 +153,9 @@ async fn responses_match_schemas() {
 
     // A group goes through handoff, resharding and eviction.
     let new = json!({"initialShardCount": 3, "requestedBy": "t", "consumerGroups": ["g"]});
+    let plan = json!({"requestedBy": "t", "reason": "r", "dryRun": true});
+    contract.check_as("create_stream", 200, &api.post(&format!("{root}/p"), &plan).await);
+    contract.check_as("create_group", 200, &api.post(&format!("{root}/p/groups/h"), &plan).await);
     contract.check_as("create_stream", 201, &api.post(&format!("{root}/p"), &new).await);
     contract.check("create_stream", &api.post(&format!("{root}/p"), &new).await);
     let new = json!({"initialShardCount": 3, "requestedBy": "t"});
@@ -211,6 +214,7 @@ async fn responses_match_schemas() {
     stream.wait_for(&id, MigrationState::Active).await;
     contract.check_as("ordering", 200, &api.get("/coord/v1/monitoring/streams/s/groups/s/ordering").await);
     contract.check_as("skip_wait", 200, &api.post(&format!("{path}/skip-wait"), &audit_fields).await);
+    contract.check_as("roll_back", 200, &api.post(&format!("{path}/migrations/{id}/rollback"), &plan).await);
     contract.check_as("roll_back", 202, &stream.try_roll_back(&id).await);
     contract.read_everything(&api, "s", "s", &id).await;
     stream.wait_for(&id, MigrationState::RolledBack).await;

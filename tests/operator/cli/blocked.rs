@@ -130,7 +130,7 @@ async fn dry_run_detects_rejected_writes_without_prior_write() {
         // The write probe is cached for one second.
         wait_until(&format!("{change:?} is rejected"), async || {
             let planned = cli.run(&[change, &["--dry-run"]].concat()).await;
-            planned.code == 5 && planned.stderr.contains("NOREPLICAS")
+            planned.code == 5 && planned.stderr.contains("REDIS_UNAVAILABLE")
         })
         .await;
     }

@@ -59,7 +59,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
         (vec!["scale", "orders", "0", "--reason", "r"], 0, "publishing would fail"),
         (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "shards 0-3 would be on hold until"),
         (vec!["evict", "orders", "a", "m1", "--reason", "r"], 0, "then unowned until a consumer joins"),
-        (vec!["evict", "orders", "a", "m2", "--reason", "r"], 3, "no member \"m2\""),
+        (vec!["evict", "orders", "a", "m2", "--reason", "r"], 3, "no member m2"),
         (vec!["delete", "orders", "a", "--reason", "r"], 4, "GROUP_HAS_ACTIVE_MEMBERS"),
         (vec!["delete", "orders", "a", "--reason", "r", "--force"], 0, "1 live member"),
         (vec!["delete", "orders", "c", "--reason", "r"], 3, "GROUP_NOT_FOUND"),

@@ -105,6 +105,7 @@ async fn dry_run_requires_write_permission() {
     let operator = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw ops");
     operator.run(&["create", "orders", "--group", "g", "--user", "ops"]).await.expect_success();
     let reader = Cli::for_daemon(&daemon).env("RSC_PASSWORD", "pw-eye");
+    let mut rejected = Vec::new();
     for arguments in [
         &["create", "other"][..],
         &["delete", "orders", "g", "--force", "--reason", "r"],
@@ -113,11 +114,14 @@ async fn dry_run_requires_write_permission() {
         &["scale", "orders", "2", "--reason", "r"],
     ] {
         let command = [arguments, &["--user", "eye"]].concat();
-        let (planned, done) =
-            (reader.run(&[&command[..], &["--dry-run"]].concat()).await, reader.run(&command).await);
+        let done = reader.run(&command).await;
         let forbidden = "FORBIDDEN: user \"eye\" has READ, but this operation requires one of ADMIN, WRITE";
-        assert!(planned.code == 1 && planned.stderr.contains(forbidden), "{arguments:?} {planned:?}");
-        assert_eq!((planned.code, &planned.stderr), (done.code, &done.stderr), "{arguments:?}");
+        assert!(done.code == 1 && done.stderr.contains(forbidden), "{arguments:?} {done:?}");
+        rejected.push((command, done));
+    }
+    for (command, done) in rejected {
+        let planned = reader.run(&[&command[..], &["--dry-run"]].concat()).await;
+        assert_eq!((planned.code, planned.stderr), (done.code, done.stderr), "{command:?}");
     }
     // Every rejected attempt is audited.
     let trail = reader.run(&["audit", "--user", "eye", "--output", "json"]).await.expect_success().json();
@@ -125,7 +129,7 @@ async fn dry_run_requires_write_permission() {
     let rejected = entries.filter(|entry| entry["outcome"] == "REFUSED" && entry["dryRun"] != true);
     let mut tried: Vec<&str> = rejected.map(|entry| entry["action"].as_str().unwrap()).collect();
     tried.sort_unstable();
-    // Each action appears twice, because its dry run is also sent to the coordinator.
+    // The dry runs repeat the actions, unless the limit on audited denials drops them.
     tried.dedup();
     assert_eq!(
         tried,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use dashmap::DashMap;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_core::{Group, ShardSet};
+use rsc_core::{Group, ScanLimits, ShardSet};
 use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind};
 use rsc_protocol::resharding::{WaitReason, WaitScope, WaitingGroup, WaitingShards};
 use rsc_protocol::{GroupKey, pluralize};
@@ -25,7 +25,6 @@ use crate::stream::samples::{backlog, sample_now};
 const NOTICEABLE_DELAY: Duration = Duration::from_secs(5);
 /// A backlog of this many messages is worth a warning, however new it is.
 const LARGE_BACKLOG: u64 = 1_000;
-const MAX_HELD_KEYS: u64 = 256;
 
 /// The groups that will wait after a change, and a warning about each.
 #[derive(Debug, Default)]
@@ -150,8 +149,8 @@ impl Forecaster {
 
 /// Returns what waits in a group whose stream is ordered afterwards (protocol: "Held keys").
 fn scope(group: &Group, causes: &[WaitingShards]) -> WaitScope {
-    // Nobody looks for held keys without members or during a seek. After a switch to ordered, the
-    // older messages may have no key.
+    // The scan for held keys does not run without members or during a seek. After a switch to
+    // ordered, the older messages may have no key.
     if group.live_members().next().is_none() || group.controls.seek.is_some() || group.ordering.is_none() {
         return WaitScope::Group;
     }
@@ -160,7 +159,7 @@ fn scope(group: &Group, causes: &[WaitingShards]) -> WaitScope {
         WaitReason::MessageStuck => cause.shards.len() as u64,
         _ => cause.messages,
     });
-    if most_keys.fold(0, u64::saturating_add) <= MAX_HELD_KEYS {
+    if most_keys.fold(0, u64::saturating_add) <= ScanLimits::default().keys as u64 {
         WaitScope::BlockedKeys
     } else {
         WaitScope::GroupIfManyKeys
@@ -184,8 +183,8 @@ fn describe(key: &GroupKey, waiting: &WaitingGroup, shard_count: u32) -> Option<
         WaitScope::ResizeOnly => return Some(format!("the resize will wait for group {name:?}: {causes}")),
         WaitScope::Group => "the whole group waits".to_owned(),
         WaitScope::GroupIfManyKeys => format!(
-            "the whole group waits while these messages have more than {MAX_HELD_KEYS} keys, and then \
-             only their keys"
+            "the whole group waits while these messages have more than {} keys, and then only their keys",
+            ScanLimits::default().keys
         ),
         WaitScope::BlockedKeys => {
             "only the blocked keys wait, unless a message has no key or a consumer's client is too old"
