@@ -32,7 +32,7 @@ async fn dry_run_changes_nothing_and_agrees_with_the_real_command() {
         (vec!["create", "pay"], 5, "PROVISIONING_FAILED"),
         (vec!["create", "new", "--lease", "1ms"], 2, "memberLeaseTtlMs must be at least"),
         (vec!["scale", "orders", "8", "--reason", "r"], 5, "PROVISIONING_FAILED"),
-        (vec!["create", "orders"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
+        (vec!["create", "moving"], 4, "STREAM_PREFIX_ALREADY_EXISTS"),
         (vec!["create", "orders", "c"], 0, "with 4 shards"),
         (vec!["create", "orders", "a"], 4, "GROUP_ALREADY_EXISTS"),
         (vec!["create", "orders", "c", "--shards", "9"], 4, "SHARD_COUNT_MISMATCH"),

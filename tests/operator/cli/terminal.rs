@@ -319,7 +319,8 @@ async fn scale_prompts_despite_predicted_conflict() {
     let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl().start();
     let stream = Stream::create(&daemon.api(), "orders", 3, &["g"]).await;
     redis.command::<String>(&["XADD", &stream.key(2), "*", "a", "b"]).await;
-    stream.scale(2).await;
+    // A migration that only waits for its drain could be replaced.
+    stream.scale_with(2, &serde_json::json!({"deprecatedAfter": "2100-01-01T00:00:00Z"})).await;
     let cli = Cli::for_daemon(&daemon);
     for count in ["1", "4"] {
         let mut prompt = PtyCommand::run(&cli, &["scale", "orders", count, "--reason", "r"], 400);
