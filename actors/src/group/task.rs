@@ -132,7 +132,7 @@ impl Task {
             }
             Self::MeasureWatermark(measured) => {
                 match measurement.lock().await.await_progress(storage, group, measured).await {
-                    Ok(Some(raise)) => Attempt::Done(Command::RaiseWatermark(raise)),
+                    Ok(Some(raise)) => Attempt::Done(Command::RaiseWatermark(Box::new(raise))),
                     Ok(None) => Attempt::StillWaiting,
                     Err(error) => {
                         tracing::warn!(%group, %error, "failed to measure the watermark; retrying");

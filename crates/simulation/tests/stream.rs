@@ -151,9 +151,7 @@ fn assert_caught(mutant: StreamMutant, faults: FaultMix, seeds: usize, invariant
         FaultMix::Network => plan(*seed).stays_unordered(),
         _ => true,
     };
-    let mut tried = 0;
-    let found = (0..).filter(is_suitable).take(seeds).inspect(|_| tried += 1).find(is_caught);
-    println!("{}: {tried} seeds", mutant.name());
+    let found = (0..).filter(is_suitable).take(seeds).find(is_caught);
     assert!(found.is_some(), "mutant {} survived", mutant.name());
     let without = StreamPlan { mutant: None, ..plan(found.unwrap_or(0)) };
     assert_eq!(run_stream(without, false).violation, None, "{}", replay_hint(without));

@@ -166,7 +166,7 @@ impl GroupAdmin {
     pub async fn skip_wait(&self, group: &GroupKey, request: SkipWaitRequest) -> Result<SkipWaitResponse> {
         let (raise, response) = skip_wait::plan(self, group, &request).await?;
         if !request.dry_run {
-            self.submit_admin(group, Request::Command(Command::RaiseWatermark(raise))).await?;
+            self.submit_admin(group, Request::Command(Command::RaiseWatermark(Box::new(raise)))).await?;
         }
         Ok(response)
     }

@@ -46,7 +46,7 @@ pub enum Command {
     /// Changes the group's timing, pauses or seek.
     Control(Box<ControlChange>),
     /// Lets the group process the messages of later layouts.
-    RaiseWatermark(WatermarkRaise),
+    RaiseWatermark(Box<WatermarkRaise>),
     /// Applies one migration step.
     Migrate {
         /// The migration.

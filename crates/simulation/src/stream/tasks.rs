@@ -131,7 +131,11 @@ impl StreamWorld {
         if !ops.is_empty() && !is_interrupted {
             self.send_calls(coordinator, group, Work::Scan { ordering }, ops);
         } else if let Some(raise) = scan.result(&ordering) {
-            self.submit(self.actor_id(coordinator, group), Sender::Detached, Command::RaiseWatermark(raise));
+            self.submit(
+                self.actor_id(coordinator, group),
+                Sender::Detached,
+                Command::RaiseWatermark(Box::new(raise)),
+            );
         }
     }
 
@@ -149,7 +153,7 @@ impl StreamWorld {
                     let ordering = ordering.clone();
                     return self.continue_scan(coordinator, group, ordering);
                 }
-                raise.map(Command::RaiseWatermark)
+                raise.map(Box::new).map(Command::RaiseWatermark)
             }
             Work::Scan { ordering } => {
                 let ordering = ordering.clone();

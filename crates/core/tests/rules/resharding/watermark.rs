@@ -55,7 +55,7 @@ fn ordering(fixture: &Fixture) -> KeyOrder {
 }
 
 fn raise(fixture: &mut Fixture, raise: &WatermarkRaise) -> u64 {
-    fixture.run(&[Command::RaiseWatermark(raise.clone())]);
+    fixture.run(&[Command::RaiseWatermark(raise.clone().into())]);
     ordering(fixture).watermark
 }
 
@@ -152,7 +152,7 @@ fn ends_only_the_long_polls_of_members_that_use_it() {
         let mut polls = LongPolls::default();
         polls.insert(ParkedHeartbeat::try_park(&fixture.group(), &request, &response).unwrap());
         let loaded = load(&fixture.key, &fixture.fields, &fixture.settings).unwrap();
-        let commands = [Command::RaiseWatermark(ordering(&fixture).raise_to(20))];
+        let commands = [Command::RaiseWatermark(ordering(&fixture).raise_to(20).into())];
         let decision =
             decide_with_long_polls(&loaded, loaded.group.clone(), &commands, &polls, &fixture.context());
         let sent = decision.long_poll_responses.first().map(|response| response.watermark);
