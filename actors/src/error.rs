@@ -138,7 +138,7 @@ impl CoordinatorError {
         let message = format!("the metadata of group {group} is corrupt: {cause}");
         let hint = match &cause {
             Corruption::Decode(error)
-                if matches!(**error, LoadError::Schema { .. } | LoadError::Layout { .. }) =>
+                if matches!(**error, LoadError::Schema { .. } | LoadError::StorageFormat { .. }) =>
             {
                 "upgrade the coordinator"
             }

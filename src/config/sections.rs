@@ -90,7 +90,7 @@ pub(crate) struct StoreConfig {
     #[serde(rename = "type")]
     pub(crate) store_type: StoreType,
     /// Prefix of the coordinator's keys: 1 to 512 bytes without braces or control characters
-    /// (protocol: "Redis layout").
+    /// (protocol: "Redis storage").
     pub(crate) key_prefix: String,
     /// Member count at which commits write a delta instead of the full snapshot; 0 disables deltas.
     pub(crate) partial_writes_from: u32,
@@ -318,7 +318,7 @@ pub(crate) struct ProducerConfig {
     /// How long a producer may use a routing response.
     #[serde(with = "humantime_serde")]
     pub(crate) routing_cache_ttl: Duration,
-    /// Extra wait for in-flight publishes when shards are removed (protocol: "Resharding").
+    /// Extra wait for in-flight publishes when shards are removed (protocol: "Resizing").
     #[serde(with = "humantime_serde")]
     pub(crate) publish_margin: Duration,
 }

@@ -31,7 +31,7 @@ fn member_row(snapshot: &GroupSnapshot, id: &str, member: &Member) -> MemberRow 
     let granted = member.granted.iter().map(|(&shard_index, grant)| GrantRow {
         shard_index,
         metadata_version: grant.metadata_version,
-        left_out: grant.revoked,
+        revoked: grant.revoked,
     });
     let revoking = member.revoking.iter().map(|(&shard_index, revoking)| RevokingRow {
         shard_index,
@@ -53,8 +53,8 @@ fn member_row(snapshot: &GroupSnapshot, id: &str, member: &Member) -> MemberRow 
         target_shards: target,
         current_shards: member.current.clone(),
         idle: !unconfirmed.is_empty() && Deadlines::of(snapshot, id).is_confirmation_overdue,
-        unread_since: member.unconfirmed.filter(|_| !unconfirmed.is_empty()).map(|grants| grants.since),
-        unread_shards: unconfirmed,
+        unconfirmed_since: member.unconfirmed.filter(|_| !unconfirmed.is_empty()).map(|grants| grants.since),
+        unconfirmed_shards: unconfirmed,
         granted_shards: granted.collect(),
         revoking_shards: revoking.collect(),
         last_heartbeat_at: lease.last_heartbeat_at,

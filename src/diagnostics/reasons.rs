@@ -204,7 +204,7 @@ fn holds(snapshot: &GroupSnapshot, assignments: &Assignments) -> impl Iterator<I
             HoldCause::RebalanceTimeout => "was fenced for not releasing shards in time",
             HoldCause::Superseded => "was superseded by another process with the same member id",
             HoldCause::Evicted => "was evicted by an operator",
-            HoldCause::LostFuture => "reported shards after metadata loss",
+            HoldCause::LostWrites => "reported shards after metadata loss",
             HoldCause::Other => "was fenced",
         };
         let message = format!(

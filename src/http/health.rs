@@ -112,7 +112,7 @@ pub(crate) async fn check_health(state: &AppState, streams: &Streams) -> Health 
         store: StoreHealth {
             kind: coordinator.health().store_kind().to_owned(),
             reachable,
-            no_writes: coordinator.health().global_write_error(),
+            write_error: coordinator.health().global_write_error(),
             out_of_memory,
         },
         group_count,

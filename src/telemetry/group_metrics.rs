@@ -44,7 +44,7 @@ const HOLD_CAUSES: [HoldCause; 6] = [
     HoldCause::RebalanceTimeout,
     HoldCause::Superseded,
     HoldCause::Evicted,
-    HoldCause::LostFuture,
+    HoldCause::LostWrites,
     HoldCause::Other,
 ];
 

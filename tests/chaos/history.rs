@@ -104,7 +104,7 @@ impl History {
         }
     }
 
-    /// Checks that `next` is a valid successor of `last` (protocol: "Redis layout").
+    /// Checks that `next` is a valid successor of `last` (protocol: "Redis storage").
     fn compare(&mut self, chain: &[Commit], last: &Commit, next: &Commit) {
         let expected = last.live_revision + 1;
         if next.live_revision < expected {

@@ -5,5 +5,5 @@ mod compat;
 mod failover;
 mod rebalance;
 mod recovery;
-mod resharding;
+mod resize;
 mod support;

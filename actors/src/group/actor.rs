@@ -275,7 +275,7 @@ impl GroupActor {
     }
 
     /// Asks the resize watcher to compare the stream's groups: after the first load, when a correction
-    /// starts or ends, and while a resize runs (protocol: "Resharding").
+    /// starts or ends, and while a resize runs (protocol: "Resizing").
     fn watch_stream(&mut self, state: &ActorState) {
         let Some(Loaded { group, .. }) = state.cache.last_seen() else { return };
         let check = StreamCheck::Requested { during_correction: group.metadata_correction.is_some() };

@@ -1,4 +1,4 @@
-//! Estimates Redis time and detects forward jumps (protocol: "Redis layout").
+//! Estimates Redis time and detects forward jumps (protocol: "Redis storage").
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

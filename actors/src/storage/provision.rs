@@ -1,4 +1,4 @@
-//! Creates the Redis streams and consumer groups for a group's shards (protocol: "Resharding").
+//! Creates the Redis streams and consumer groups for a group's shards (protocol: "Resizing").
 
 use std::time::{Duration, Instant};
 

@@ -131,7 +131,7 @@ pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the supervisor has loaded every group and the resharder has compared them.
+/// Waits until the supervisor has loaded every group and the resizer has compared them.
 async fn wait_until_loaded(target: Target<'_>, deployment: &Deployment, last_stream: &str) -> Result<()> {
     let path = format!("/coord/v1/monitoring/streams/{last_stream}/groups/{last_stream}/actor");
     let (mut connection, started) = (target.connect().await?, Instant::now());

@@ -47,7 +47,7 @@
 //! | `codec` | Converts between a group and its Redis hash |
 //! | `invariants` | Checks states and transitions |
 //! | `engine` | Applies commands. Start reading here |
-//! | [`resharding`] | Plans resizes across the groups of a stream |
+//! | [`resize`] | Plans resizes across the groups of a stream |
 
 /// Whether the named rule is deliberately broken. Always false without the `mutants` feature.
 #[cfg(feature = "mutants")]
@@ -75,7 +75,7 @@ mod invariants;
 mod model;
 #[cfg(feature = "mutants")]
 pub mod mutants;
-pub mod resharding;
+pub mod resize;
 mod serde_util;
 
 pub use assignor::assign_with_history;

@@ -157,8 +157,8 @@ pub enum HoldCause {
     /// An operator evicted the member.
     Evicted,
     /// A client reported the shard based on writes that Redis has since lost.
-    #[serde(rename = "LOST_WRITES", alias = "LOST_FUTURE")]
-    LostFuture,
+    #[serde(alias = "LOST_FUTURE")]
+    LostWrites,
     /// A cause introduced by a newer version.
     #[serde(other)]
     Other,
@@ -456,11 +456,11 @@ pub struct MemberRow {
     /// Shards that it last reported as owned.
     pub current_shards: ShardSet,
     /// Unconfirmed grants: shards that it was granted but has not reported as owned.
-    #[serde(rename = "unconfirmedShards", alias = "unreadShards")]
-    pub unread_shards: ShardSet,
+    #[serde(alias = "unreadShards")]
+    pub unconfirmed_shards: ShardSet,
     /// Since when it has had unconfirmed grants.
-    #[serde(rename = "unconfirmedSince", alias = "unreadSince", skip_serializing_if = "Option::is_none")]
-    pub unread_since: Option<Timestamp>,
+    #[serde(alias = "unreadSince", skip_serializing_if = "Option::is_none")]
+    pub unconfirmed_since: Option<Timestamp>,
     /// Whether it has left grants unconfirmed for a full lease despite sending heartbeats.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub idle: bool,
@@ -507,8 +507,8 @@ pub struct GrantRow {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub metadata_version: MetadataVersion,
     /// Whether a later heartbeat response revoked the shard.
-    #[serde(rename = "revoked", alias = "leftOut")]
-    pub left_out: bool,
+    #[serde(alias = "leftOut")]
+    pub revoked: bool,
 }
 
 /// A shard that a member reports as draining.

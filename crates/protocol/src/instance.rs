@@ -60,8 +60,8 @@ pub struct StoreHealth {
     /// Whether the store responds.
     pub reachable: bool,
     /// Why the store rejects all writes, if it does.
-    #[serde(rename = "writeError", alias = "noWrites", skip_serializing_if = "Option::is_none")]
-    pub no_writes: Option<String>,
+    #[serde(alias = "noWrites", skip_serializing_if = "Option::is_none")]
+    pub write_error: Option<String>,
     /// Set while Redis is at `maxmemory`. Consumers keep working, but nothing can be added.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub out_of_memory: Option<String>,
@@ -98,8 +98,8 @@ pub struct Compatibility {
     /// Hash by which producers choose a shard.
     pub hash: String,
     /// Whether heartbeats support long polling.
-    #[serde(rename = "longPolling", alias = "waitingHeartbeats")]
-    pub waiting_heartbeats: bool,
+    #[serde(alias = "waitingHeartbeats")]
+    pub long_polling: bool,
     /// Shard count for create requests that omit it.
     pub default_shard_count: u32,
     /// Maximum shard count of a stream.

@@ -1,4 +1,4 @@
-//! Redis key names (protocol: "Redis layout").
+//! Redis key names (protocol: "Redis storage").
 
 use crate::names::{GroupKey, NameError, check_key_prefix};
 

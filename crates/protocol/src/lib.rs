@@ -24,7 +24,7 @@ pub mod names;
 #[cfg(feature = "openapi")]
 mod openapi;
 pub mod ordering;
-pub mod resharding;
+pub mod resize;
 pub mod routing;
 mod shard_set;
 pub mod streams;
@@ -69,19 +69,19 @@ pub fn shell_quote(word: &str) -> String {
 
 /// The protocol version this implementation speaks (protocol: "Heartbeats").
 pub const PROTOCOL_VERSION: i64 = 1;
-/// The schema version of the group snapshot (protocol: "Redis layout").
+/// The schema version of the group snapshot (protocol: "Redis storage").
 pub const SCHEMA_VERSION: u64 = 1;
 /// The schema version of a group that has `controls`, which older coordinators would ignore.
 pub const CONTROLS_SCHEMA_VERSION: u64 = 2;
 /// The schema version of a group whose stream is ordered, or is becoming so.
 pub const ORDERED_SCHEMA_VERSION: u64 = 3;
 /// The highest supported storage format, written when deltas exist on top of the snapshot
-/// (protocol: "Redis layout").
+/// (protocol: "Redis storage").
 ///
 /// Metadata with format 1 or no format field also loads.
-pub const LAYOUT_VERSION: u64 = 3;
+pub const LATEST_STORAGE_FORMAT: u64 = 3;
 /// The storage format of metadata that has a snapshot and no deltas.
-pub const SNAPSHOT_LAYOUT_VERSION: u64 = 2;
+pub const SNAPSHOT_STORAGE_FORMAT: u64 = 2;
 
 #[cfg(test)]
 mod tests {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::MetadataVersion;
 pub use crate::entry_id::{EntryId, EntryIdError};
 use crate::heartbeat::ShardRef;
-use crate::resharding::DrainWait;
+use crate::resize::DrainWait;
 
 /// The raw bytes of a message's field name or value.
 ///
@@ -142,7 +142,7 @@ pub struct GroupOffsets {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum RecordOrder {
+pub enum SortOrder {
     /// Oldest first.
     #[default]
     Asc,
@@ -168,7 +168,7 @@ pub struct MessagesResponse {
     /// The Redis type of the key. Only a `stream` has messages.
     pub key_type: Option<String>,
     /// The order of `messages`.
-    pub order: RecordOrder,
+    pub order: SortOrder,
     /// The messages.
     pub messages: Vec<Message>,
     /// Exclusive cursor for the next page, or `null`. Pass it as `from` for `asc` and as `to` for

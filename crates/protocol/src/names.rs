@@ -157,7 +157,7 @@ impl GroupKey {
     /// Returns `streamPrefix:consumerGroup`, the hash tag of this group's Redis keys.
     ///
     /// Different groups can collide: `a:b` + `c` and `a` + `b:c` have the same tag (protocol:
-    /// "Redis layout").
+    /// "Redis storage").
     #[must_use]
     pub fn hash_tag(&self) -> String {
         format!("{}:{}", self.stream_prefix, self.consumer_group)

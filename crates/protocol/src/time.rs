@@ -1,4 +1,4 @@
-//! Millisecond timestamps, serialised as ISO-8601 in UTC (protocol: "Redis layout").
+//! Millisecond timestamps, serialised as ISO-8601 in UTC (protocol: "Redis storage").
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Encoding of the metadata and tombstone hashes, shared by both stores (protocol: "Redis layout").
+//! Encoding of the metadata and tombstone hashes, shared by both stores (protocol: "Redis storage").
 
 use rsc_core::{Field, RawFields, StoreVersion, Tombstone, Write};
 use rsc_protocol::{Epoch, LiveRevision, MetadataVersion, StoreRevision, Timestamp};

@@ -1,4 +1,4 @@
-//! Storage for group metadata, in Redis or in memory (protocol: "Redis layout").
+//! Storage for group metadata, in Redis or in memory (protocol: "Redis storage").
 //!
 //! A transaction takes two round trips: [`MetadataStore::lock_and_load`], then
 //! [`MetadataStore::commit`]. Lease renewals take one: [`MetadataStore::try_renew_leases`].

@@ -30,9 +30,9 @@ pub(crate) async fn compatibility(state: Data<AppState>) -> HttpResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         protocol_versions: vec![rsc_protocol::PROTOCOL_VERSION],
         schema_version: rsc_protocol::ORDERED_SCHEMA_VERSION,
-        layout_version: rsc_protocol::LAYOUT_VERSION,
+        layout_version: rsc_protocol::LATEST_STORAGE_FORMAT,
         hash: rsc_protocol::routing::SHARD_HASH.to_owned(),
-        waiting_heartbeats: true,
+        long_polling: true,
         default_shard_count,
         max_shard_count,
     };

@@ -1,11 +1,11 @@
-//! Handlers for resizes and key order (protocol: "Resharding").
+//! Handlers for resizes and key order (protocol: "Resizing").
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::{RollbackOutcome, ScaleOutcome};
 use rsc_protocol::GroupKey;
 use rsc_protocol::ordering::SkipWaitRequest;
-use rsc_protocol::resharding::{MigrationResponse, RollbackRequest, ScaleRequest};
+use rsc_protocol::resize::{MigrationResponse, RollbackRequest, ScaleRequest};
 use serde_json::{Value, json};
 
 use crate::http::error::ApiError;

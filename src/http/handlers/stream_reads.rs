@@ -4,7 +4,7 @@ use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
 use rsc_coordinator::MessagesQuery;
 use rsc_protocol::envelope;
-use rsc_protocol::monitoring::{EntryId, RecordOrder};
+use rsc_protocol::monitoring::{EntryId, SortOrder};
 
 use crate::http::error::ApiError;
 use crate::http::extract::names::{GroupPath, ShardPath};
@@ -69,12 +69,12 @@ fn messages_query(shard_index: u32, query: &Query) -> Result<MessagesQuery, ApiE
         {
             return Err(ApiError::invalid(format!("id cannot be combined with {other}")));
         }
-        let order = RecordOrder::Asc;
+        let order = SortOrder::Asc;
         return Ok(MessagesQuery { shard_index, lowest: id, highest: id, order, limit: 1 });
     }
     let order = match query.get("order") {
-        None | Some("asc") => RecordOrder::Asc,
-        Some("desc") => RecordOrder::Desc,
+        None | Some("asc") => SortOrder::Asc,
+        Some("desc") => SortOrder::Desc,
         Some(other) => return Err(invalid_parameter("order", other, "asc or desc")),
     };
     let lowest = match query.get("from") {

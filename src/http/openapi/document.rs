@@ -18,7 +18,7 @@ use rsc_protocol::instance::{Compatibility, GroupList, Health};
 use rsc_protocol::lag::{GroupLag, LagList, RepairRequest, RepairResponse};
 use rsc_protocol::monitoring::{HistoryResponse, MessagesResponse, OffsetsResponse};
 use rsc_protocol::ordering::{OrderStatus, SkipWaitRequest, SkipWaitResponse};
-use rsc_protocol::resharding::{
+use rsc_protocol::resize::{
     MigrationResponse, MigrationsResponse, RollbackRequest, ScalePlan, ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::routing::ProducerRouting;

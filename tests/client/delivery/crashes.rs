@@ -1,4 +1,4 @@
-//! Delivery guarantees under crashes, pauses and resharding.
+//! Delivery guarantees under crashes, pauses and resizing.
 //!
 //! The harness's `check` module lists the invariants.
 

@@ -1,4 +1,4 @@
-//! Producer routing, resharding and coordinator failures (protocol: "Producer routing").
+//! Producer routing, resizing and coordinator failures (protocol: "Producer routing").
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -111,7 +111,7 @@ async fn resharding_loses_and_misroutes_nothing() {
     publish_more(4).await;
     let id = stream.scale(8).await;
     publish_more(8).await;
-    stream.wait_for(&id, rsc_protocol::resharding::MigrationState::Deprecated).await;
+    stream.wait_for(&id, rsc_protocol::resize::MigrationState::Deprecated).await;
     stream.scale(4).await;
     publish_more(4).await;
     // The producer no longer routes to the removed shards.

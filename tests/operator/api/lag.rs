@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use rsc_protocol::lag::{FlowProblem, FlowProblemKind as Kind, FlowStatus, GroupLag};
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
     Api, Cli, Daemon, DaemonBuilder, Member, RedisCluster, RedisServer, Stream, group_path,

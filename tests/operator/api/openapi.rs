@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditOutcome;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorBody, ErrorCode, GroupKey, HeartbeatEpoch, HeartbeatRequest};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, Response, Stream, heartbeat_until_stable, scale_body, wait_until,
@@ -151,7 +151,7 @@ async fn responses_match_schemas() {
     let audit_fields = json!({"requestedBy": "t", "reason": "r"});
     let root = "/coord/v1/streams";
 
-    // A group goes through handoff, resharding and eviction.
+    // A group goes through handoff, resizing and eviction.
     let new = json!({"initialShardCount": 3, "requestedBy": "t", "consumerGroups": ["g"]});
     let plan = json!({"requestedBy": "t", "reason": "r", "dryRun": true});
     contract.check_as("create_stream", 200, &api.post(&format!("{root}/p"), &plan).await);

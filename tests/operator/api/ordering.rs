@@ -6,7 +6,7 @@ use rsc_protocol::hash::key_hash;
 use rsc_protocol::keys::{Keys, fence_key};
 use rsc_protocol::lag::{FlowProblemKind, GroupLag};
 use rsc_protocol::ordering::{HeldKey, OrderStatus, WaitCause};
-use rsc_protocol::resharding::{MigrationKind, MigrationState};
+use rsc_protocol::resize::{MigrationKind, MigrationState};
 use rsc_protocol::{ErrorCode, GroupKey, HeartbeatRequest};
 use rsc_testkit::{
     Api, Cli, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, group_path, heartbeat_until_stable,

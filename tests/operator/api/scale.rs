@@ -1,11 +1,11 @@
-//! The scale, rollback and migration endpoints (protocol: "Resharding").
+//! The scale, rollback and migration endpoints (protocol: "Resizing").
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use reqwest::{Method, StatusCode};
 use rsc_protocol::audit::AuditResponse;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::resharding::{MigrationResponse, MigrationState, Retire, ScalePlan, ScaleResponse};
+use rsc_protocol::resize::{MigrationResponse, MigrationState, Retire, ScalePlan, ScaleResponse};
 use rsc_protocol::{ErrorCode, GroupKey, ShardRef};
 use rsc_testkit::{
     Api, Daemon, Member, RedisServer, Response, Stream, group_path, heartbeat_until_stable, monitoring_path,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::GroupKey;
 use rsc_protocol::admin::GroupState;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 
 #[tokio::test]

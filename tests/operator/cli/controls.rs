@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use redis::streams::StreamReadReply;
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
     ChildGuard, Cli, Daemon, Member, Proxy, RedisServer, Stream, group_path, heartbeat_until_stable,

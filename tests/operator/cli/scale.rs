@@ -311,7 +311,7 @@ async fn wait_fails_on_rollback() {
         })
         .await;
         let id = id.unwrap();
-        stream.wait_for(&id, rsc_protocol::resharding::MigrationState::Active).await;
+        stream.wait_for(&id, rsc_protocol::resize::MigrationState::Active).await;
         stream.roll_back(&id).await;
     };
     let (waited, ()) = tokio::join!(waiting, back);

@@ -11,7 +11,7 @@ use std::time::Instant;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 
 use rsc_testkit::{ChildGuard, Cli, DEADLINE, Daemon, Member, RedisServer, Stream, heartbeat_until_stable};
 

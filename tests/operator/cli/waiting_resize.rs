@@ -1,6 +1,6 @@
 //! A resize that has to wait: the warning before it, and the commands that unblock it.
 
-use rsc_protocol::resharding::{MigrationState, WaitReason, WaitScope, WaitingGroup};
+use rsc_protocol::resize::{MigrationState, WaitReason, WaitScope, WaitingGroup};
 use rsc_testkit::{Cli, Daemon, Member, RedisServer, Stream, heartbeat_until_stable, wait_until};
 use serde_json::json;
 

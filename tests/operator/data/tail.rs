@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{Cli, DEADLINE};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Api, Daemon, DaemonBuilder, Member, RedisServer, Stream, Tool, heartbeat_until_stable, monitoring_path,
     wait_until,

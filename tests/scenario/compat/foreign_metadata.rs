@@ -1,5 +1,5 @@
 //! Metadata written by another implementation: schema 1, storage format 1, no optional fields (protocol:
-//! "Redis layout").
+//! "Redis storage").
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Clock skew and jumps. All deadlines come from Redis `TIME`, so coordinator clocks must not
-//! matter (protocol: "Redis layout").
+//! matter (protocol: "Redis storage").
 #![cfg(target_os = "linux")]
 
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Failover and slot migration on Redis Cluster.
 
 use rsc_protocol::keys::Keys;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, RedisCluster, Stream, settle};
 use serde_json::json;
 

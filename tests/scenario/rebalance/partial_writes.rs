@@ -1,4 +1,4 @@
-//! Large groups, whose changes are stored as deltas (protocol: "Redis layout", storage format 3).
+//! Large groups, whose changes are stored as deltas (protocol: "Redis storage", storage format 3).
 
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{GroupKey, Status};

@@ -281,7 +281,7 @@ async fn restore_replaces_unsupported_layout() {
     fixture.backup().await;
     // Simulate a write by a newer release.
     let key = Keys::default().metadata(&group);
-    let next = (rsc_protocol::LAYOUT_VERSION + 1).to_string();
+    let next = (rsc_protocol::LATEST_STORAGE_FORMAT + 1).to_string();
     newer.terminate();
     newer.wait_for_exit();
     fixture.redis.command::<i64>(&["HSET", &key, "layoutVersion", &next]).await;

@@ -1,4 +1,4 @@
-//! The default setup of the resharding tests.
+//! The default setup of the resize tests.
 
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, RedisServer,

@@ -11,7 +11,7 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_protocol::streams::{RetentionHolder, RetentionRequest, RetentionResponse};
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::{MutexToken, ShardView, StreamSettings, Trim};

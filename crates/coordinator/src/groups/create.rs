@@ -14,7 +14,7 @@ use rsc_actors::storage::catalog::Catalog;
 use rsc_actors::storage::index::{IndexEntry, resolve};
 use rsc_actors::storage::provision::{check_provision, denied, provision};
 use rsc_actors::storage::{Storage, seek};
-use rsc_core::resharding::next_epoch;
+use rsc_core::resize::next_epoch;
 use rsc_core::{Command, Group, KeyOrder, ShardSet, check_timing};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, CreateStreamResponse, GroupResponse};
 use rsc_protocol::controls::{Controls, Position, Seek};

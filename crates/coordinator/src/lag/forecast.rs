@@ -12,7 +12,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_core::{Group, ScanLimits, ShardSet};
 use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind};
-use rsc_protocol::resharding::{WaitReason, WaitScope, WaitingGroup, WaitingShards};
+use rsc_protocol::resize::{WaitReason, WaitScope, WaitingGroup, WaitingShards};
 use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::ShardSample;
 

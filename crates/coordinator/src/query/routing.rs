@@ -11,7 +11,7 @@ use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_actors::storage::{Storage, index};
-use rsc_core::resharding::stream_routing;
+use rsc_core::resize::stream_routing;
 use rsc_core::{MAX_INDEX_AGE, RoutingState, lifecycle};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, GroupKey};

@@ -14,7 +14,7 @@ use rsc_actors::storage::catalog::{Catalog, Presence};
 use rsc_core::{Group, KeyOrder, ShardSet};
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{
-    EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, RecordOrder,
+    EntryId, HistoryResponse, Message, MessagesResponse, OffsetsResponse, SortOrder,
 };
 use rsc_protocol::ordering::OrderStatus;
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion};
@@ -166,7 +166,7 @@ impl StreamReader {
             return Err(CoordinatorError::new(ErrorCode::NotFound, message)
                 .with_hint("the offsets list current and removed shards"));
         }
-        let newest_first = query.order == RecordOrder::Desc;
+        let newest_first = query.order == SortOrder::Desc;
         let range =
             MessageRange { lowest: query.lowest, highest: query.highest, newest_first, limit: query.limit };
         let fetch = self.limited("messages", key, self.storage.store.messages(prefix, shard, &range));
@@ -235,7 +235,7 @@ pub struct MessagesQuery {
     /// The highest id, inclusive. The range is empty if it is below `lowest`.
     pub highest: EntryId,
     /// The order.
-    pub order: RecordOrder,
+    pub order: SortOrder,
     /// The maximum number of messages; at least 1.
     pub limit: usize,
 }

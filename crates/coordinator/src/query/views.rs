@@ -10,7 +10,7 @@ use rsc_protocol::admin::GroupResponse;
 use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, GroupOffsets, HistoryEntry, OffsetsResponse, ShardOffsets};
-use rsc_protocol::resharding::DrainWait;
+use rsc_protocol::resize::DrainWait;
 use rsc_store::{DrainBlocker, ShardView, StreamView};
 
 /// Returns whether any shard outside the producer routing has a backlog.
@@ -116,7 +116,7 @@ pub(crate) fn drain_wait(groups: &[Group], blocker: &DrainBlocker) -> DrainWait 
         undelivered_is_at_least: blocker.undelivered_is_lower_bound,
         pending: blocker.pending,
         pending_is_at_most: blocker.pending_is_upper_bound,
-        pending_without_record: blocker.dangling,
+        pending_deleted: blocker.dangling,
         stalled_since: None,
         paused: false,
     }

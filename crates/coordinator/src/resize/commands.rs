@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::{Actors, WatchStream};
-use rsc_core::resharding::{creation_time, next_epoch, plan_layouts};
+use rsc_core::resize::{creation_time, next_epoch, plan_layouts};
 use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
-use rsc_protocol::resharding::{
+use rsc_protocol::resize::{
     MigrationKind, MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan,
     ScaleRequest, ScaleResponse,
 };
@@ -49,7 +49,7 @@ pub struct RollbackOutcome {
 }
 
 impl Resizes {
-    /// Changes the shard count of a stream in all of its groups (protocol: "Resharding").
+    /// Changes the shard count of a stream in all of its groups (protocol: "Resizing").
     ///
     /// If `only_group` is set, it must be the stream's only group.
     ///
@@ -86,7 +86,7 @@ impl Resizes {
         Ok(outcome)
     }
 
-    /// Rolls back a resize in all groups of the stream (protocol: "Resharding").
+    /// Rolls back a resize in all groups of the stream (protocol: "Resizing").
     ///
     /// # Errors
     /// `MIGRATION_NOT_FOUND` or `ROLLBACK_NOT_ALLOWED`. See also protocol: "HTTP API".
@@ -333,7 +333,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         requested_by: String::new(),
         reason: String::new(),
         deprecated_after: None,
-        retire: rsc_protocol::resharding::Retire::Keep,
+        retire: rsc_protocol::resize::Retire::Keep,
         activated_at: None,
         draining_shards: Vec::new(),
         retired_shards: Vec::new(),

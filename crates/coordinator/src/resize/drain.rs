@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use moka::future::Cache;
 use rsc_actors::error::{CoordinatorError, Result};
-use rsc_core::resharding::DrainCheck;
+use rsc_core::resize::DrainCheck;
 use rsc_core::{Group, ShardSet};
 use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore};
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use rsc_actors::error::Result;
 use rsc_actors::runtime::timeout::report_progress;
-use rsc_core::{Group, ShardSet, resharding as planning};
+use rsc_core::{Group, ShardSet, resize as planning};
 use rsc_protocol::ShardRef;
-use rsc_protocol::resharding::{MigrationKind, ScalePlan, ScaleRequest};
+use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
 
 use super::drain::group_names;
 use super::preconditions::{check_no_correction, check_resumable, is_ordered, migration_in_the_way};

@@ -1,7 +1,7 @@
 //! Describes how a scale request affects key order (protocol: "Ordered streams").
 
 use rsc_core::{Group, KeyOrder};
-use rsc_protocol::resharding::MigrationKind;
+use rsc_protocol::resize::MigrationKind;
 use rsc_protocol::shell_quote;
 
 use super::preconditions::is_ordered;

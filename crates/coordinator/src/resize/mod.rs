@@ -1,4 +1,4 @@
-//! Changes a stream's shard count (protocol: "Resharding"). Such a change is a *resize*,
+//! Changes a stream's shard count (protocol: "Resizing"). Such a change is a *resize*,
 //! and the record of it in each group is a *migration*.
 //!
 //! Every instance that serves a group of the stream works on its resizes, one instance at a time

@@ -2,9 +2,9 @@
 
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
-use rsc_core::resharding::can_replace_migration;
+use rsc_core::resize::can_replace_migration;
 use rsc_core::{CommandError, ControlError, Group, Migration};
-use rsc_protocol::resharding::{MigrationState, Retire, ScaleRequest};
+use rsc_protocol::resize::{MigrationState, Retire, ScaleRequest};
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp, pluralize};
 
 /// Returns the requested shard count, or `None` to keep the current one.
@@ -74,7 +74,7 @@ fn running_migration(groups: &[Group]) -> Option<&Migration> {
     running.max_by_key(|migration| (migration.created_at, migration.resharding_id.as_str()))
 }
 
-/// Returns the running migration, unless `request` replaces it (protocol: "Resharding").
+/// Returns the running migration, unless `request` replaces it (protocol: "Resizing").
 pub(super) fn migration_in_the_way<'g>(
     storage: &Storage,
     groups: &'g [Group],

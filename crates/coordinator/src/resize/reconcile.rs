@@ -9,10 +9,10 @@ use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::provision::{check_provision, provision};
 use rsc_actors::storage::{Storage, fences};
 use rsc_actors::{Actors, Request};
-use rsc_core::resharding::{Action, DrainCheck, Plan, StreamView, plan_next};
+use rsc_core::resize::{Action, DrainCheck, Plan, StreamView, plan_next};
 use rsc_core::{Command, Group, Migration, MigrationStep, ShardSet};
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::{BlockReason, DrainStatus, MutexToken, ShardDeletion};
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use rsc_actors::error::Result;
 use rsc_actors::storage::fences;
-use rsc_core::resharding::{Action, Plan, StreamView, plan_next};
+use rsc_core::resize::{Action, Plan, StreamView, plan_next};
 use rsc_core::{Group, Migration, MigrationStep, ShardSet};
-use rsc_protocol::resharding::{DrainRow, MigrationResponse, MigrationsResponse, UnreadGroup};
+use rsc_protocol::resize::{DrainRow, MigrationResponse, MigrationsResponse, UnreadGroup};
 use rsc_protocol::{GroupKey, ShardRef, Timestamp};
 use rsc_store::DrainStatus;
 
@@ -209,12 +209,12 @@ pub(super) fn unconsumed_groups(groups: &[Group], statuses: &BTreeMap<u32, Drain
                 consumer_group: blocker.consumer_group.clone(),
                 coordinated: coordinated.is_some(),
                 shards: Vec::new(),
-                records: 0,
-                records_is_at_least: false,
+                messages: 0,
+                messages_is_at_least: false,
             });
             row.shards.push(ShardRef { shard_index: *shard });
-            row.records = row.records.saturating_add(blocker.undelivered).saturating_add(blocker.pending);
-            row.records_is_at_least |= blocker.undelivered_is_lower_bound;
+            row.messages = row.messages.saturating_add(blocker.undelivered).saturating_add(blocker.pending);
+            row.messages_is_at_least |= blocker.undelivered_is_lower_bound;
         }
     }
     unconsumed_groups.into_values().collect()

@@ -8,7 +8,7 @@ use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::{Storage, manifest};
 use rsc_core::{Group, ShardSet};
 use rsc_protocol::Timestamp;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_store::{Manifest, ManifestShard, ShardDeletion, ShardView, StoreError, StreamView};
 
 use crate::metrics;

@@ -19,7 +19,7 @@ use rsc_actors::{Registry, TestHooks};
 use rsc_core::{Command, Group, Loaded};
 use rsc_protocol::admin::{CreateGroupRequest, CreateStreamRequest, DeleteGroupRequest, GroupResponse};
 use rsc_protocol::keys::Keys;
-use rsc_protocol::resharding::ScaleRequest;
+use rsc_protocol::resize::ScaleRequest;
 use rsc_protocol::{GroupKey, HeartbeatResponse};
 use rsc_store::{GroupStore, MemoryStore};
 use rsc_testkit::{MemberState, RedisServer};

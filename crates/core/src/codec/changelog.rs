@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use rsc_protocol::heartbeat::MAX_COUNTER;
-use rsc_protocol::{LAYOUT_VERSION, LiveRevision};
+use rsc_protocol::{LATEST_STORAGE_FORMAT, LiveRevision};
 
 use super::types::{GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
 use super::version::StoreVersion;
@@ -141,7 +141,7 @@ impl Loaded {
         let store_version = load::read_version(fields).ok()?;
         // Leave unsupported or damaged values to a full load, which reports them.
         number_up_to("schemaVersion", self.group.schema_version())?;
-        number_up_to("layoutVersion", LAYOUT_VERSION)?;
+        number_up_to("layoutVersion", LATEST_STORAGE_FORMAT)?;
         number_up_to("liveRevision", MAX_COUNTER)?;
         // Correction acknowledgements also depend on fields outside the changed members.
         if self.group.is_correcting() {

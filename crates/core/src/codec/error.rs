@@ -1,12 +1,12 @@
 //! Errors from decoding stored metadata.
 
 use rsc_protocol::{
-    CONTROLS_SCHEMA_VERSION, LAYOUT_VERSION, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, StoreRevision,
+    CONTROLS_SCHEMA_VERSION, LATEST_STORAGE_FORMAT, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION, StoreRevision,
 };
 use serde::Deserialize;
 use thiserror::Error;
 
-/// Stored metadata cannot be used, and must not be overwritten (protocol: "Redis layout").
+/// Stored metadata cannot be used, and must not be overwritten (protocol: "Redis storage").
 #[derive(Debug, Error)]
 #[expect(missing_docs, reason = "the messages document the variants and their fields")]
 pub enum LoadError {
@@ -21,8 +21,8 @@ pub enum LoadError {
         "schemaVersion {found} is not supported; this coordinator reads {SCHEMA_VERSION}, {CONTROLS_SCHEMA_VERSION} for a group with controls, and {ORDERED_SCHEMA_VERSION} for an ordered stream"
     )]
     Schema { found: String },
-    #[error("layoutVersion {found} is not supported; this coordinator reads up to {LAYOUT_VERSION}")]
-    Layout { found: u64 },
+    #[error("layoutVersion {found} is not supported; this coordinator reads up to {LATEST_STORAGE_FORMAT}")]
+    StorageFormat { found: u64 },
     #[error("it has about {bytes} bytes, which is too large to load")]
     Oversized { bytes: u64 },
     #[error("field revision is {revision} but the stored storeRevision is {store_revision}")]

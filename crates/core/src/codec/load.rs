@@ -5,8 +5,8 @@ use std::ops::RangeInclusive;
 use rsc_protocol::heartbeat::MAX_COUNTER;
 use rsc_protocol::keys::Keys;
 use rsc_protocol::{
-    CONTROLS_SCHEMA_VERSION, GroupKey, LAYOUT_VERSION, LiveRevision, ORDERED_SCHEMA_VERSION, SCHEMA_VERSION,
-    SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp,
+    CONTROLS_SCHEMA_VERSION, GroupKey, LATEST_STORAGE_FORMAT, LiveRevision, ORDERED_SCHEMA_VERSION,
+    SCHEMA_VERSION, SNAPSHOT_STORAGE_FORMAT, StoreRevision, Timestamp,
 };
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -56,7 +56,7 @@ pub fn read_version(fields: &RawFields) -> Result<StoreVersion, LoadError> {
     })
 }
 
-/// Decodes the hash stored for `group` (protocol: "Redis layout").
+/// Decodes the hash stored for `group` (protocol: "Redis storage").
 ///
 /// # Errors
 /// Returns the first failed check. The caller must not overwrite the hash in that case.
@@ -75,8 +75,8 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     };
     check_schema(SCHEMA_VERSION..=ORDERED_SCHEMA_VERSION)?;
     let storage_format = number(fields, "layoutVersion")?.unwrap_or_default();
-    if storage_format > LAYOUT_VERSION {
-        return Err(LoadError::Layout { found: storage_format });
+    if storage_format > LATEST_STORAGE_FORMAT {
+        return Err(LoadError::StorageFormat { found: storage_format });
     }
     let snapshot = text(fields, "aggregate")?.ok_or(LoadError::MissingField("aggregate"))?;
     // Check the schema first, because a newer one may not parse.
@@ -105,7 +105,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
         return Err(unsupported(&declared));
     }
     let mut delta = None;
-    if storage_format > SNAPSHOT_LAYOUT_VERSION {
+    if storage_format > SNAPSHOT_STORAGE_FORMAT {
         delta = Some(delta::apply_delta(&mut group, None, fields, settings)?);
     }
     if group.store_revision != store_version.revision {
@@ -123,7 +123,7 @@ pub fn load(group: &GroupKey, fields: &RawFields, settings: &Settings) -> Result
     let heartbeats = group.members.values().map(|member| member.lease.last_heartbeat_at);
     group.updated_at = heartbeats.fold(group.updated_at, Timestamp::max);
     // Earlier storage formats have no lease fields, so their snapshot has the current leases.
-    if storage_format >= SNAPSHOT_LAYOUT_VERSION && !mutant!(MissingLeaseExpires) {
+    if storage_format >= SNAPSHOT_STORAGE_FORMAT && !mutant!(MissingLeaseExpires) {
         assume_longest_leases(&mut group, &invalid_leases, settings);
     }
     merge_acknowledgements(&mut group);

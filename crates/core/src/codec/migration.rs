@@ -1,6 +1,6 @@
 //! The JSON form of migrations, and normalisation of those written by other implementations.
 
-use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_protocol::resize::{MigrationState, Retire};
 use rsc_protocol::{ShardSet, Timestamp};
 use serde_json::{Map, Value};
 

@@ -1,4 +1,4 @@
-//! Converts between a group and the fields of its Redis hash (protocol: "Redis layout").
+//! Converts between a group and the fields of its Redis hash (protocol: "Redis storage").
 //!
 //! | Hash fields | Content | Module |
 //! |---|---|---|

@@ -1,6 +1,6 @@
 //! The `routing` field, which lets a routing request skip the snapshot (ADR 0036).
 
-use rsc_protocol::{LAYOUT_VERSION, ORDERED_SCHEMA_VERSION};
+use rsc_protocol::{LATEST_STORAGE_FORMAT, ORDERED_SCHEMA_VERSION};
 
 use super::types::RawFields;
 use crate::model::group::Group;
@@ -26,7 +26,7 @@ pub fn load_routing(fields: &RawFields, snapshot_len: Option<u64>) -> Option<Rou
     current_routing(fields, snapshot_len).filter(|state| {
         number(fields, "schemaVersion") == Some(state.schema_version)
             && state.schema_version <= ORDERED_SCHEMA_VERSION
-            && number(fields, "layoutVersion").is_some_and(|format| format <= LAYOUT_VERSION)
+            && number(fields, "layoutVersion").is_some_and(|format| format <= LATEST_STORAGE_FORMAT)
     })
 }
 

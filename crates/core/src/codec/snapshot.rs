@@ -1,7 +1,7 @@
 //! The snapshot: a group's full JSON document, stored in the hash field `aggregate`.
 //!
 //! Decoding also accepts snapshots from other implementations of the protocol, which lack our
-//! optional fields (protocol: "Redis layout").
+//! optional fields (protocol: "Redis storage").
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

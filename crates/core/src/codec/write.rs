@@ -1,6 +1,8 @@
 //! Describes writes for the store to execute.
 
-use rsc_protocol::{LAYOUT_VERSION, SCHEMA_VERSION, SNAPSHOT_LAYOUT_VERSION, StoreRevision, Timestamp};
+use rsc_protocol::{
+    LATEST_STORAGE_FORMAT, SCHEMA_VERSION, SNAPSHOT_STORAGE_FORMAT, StoreRevision, Timestamp,
+};
 
 use super::routing::{ROUTING_FIELD, SNAPSHOT_LEN_FIELD};
 use super::types::{Delta, Field, GROUP_FIELD, LEASE_FIELD_PREFIX, Loaded, MEMBER_FIELD_PREFIX, RawFields};
@@ -85,7 +87,7 @@ impl Write {
             obsolete_fields,
             in_changelog: false,
             schema: SCHEMA_VERSION,
-            storage_format: if has_delta { LAYOUT_VERSION } else { SNAPSHOT_LAYOUT_VERSION },
+            storage_format: if has_delta { LATEST_STORAGE_FORMAT } else { SNAPSHOT_STORAGE_FORMAT },
             updated_at,
             history: None,
             routing: None,

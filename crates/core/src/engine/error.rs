@@ -1,6 +1,6 @@
 //! Reasons for rejecting a command.
 
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp, pluralize};
 use thiserror::Error;
 

@@ -1,7 +1,7 @@
 //! Events and counters for logs, the group history and metrics.
 
 use rsc_protocol::MetadataVersion;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use serde::Serialize;
 
 use crate::model::group::Group;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 
 use super::event::Transition;
 use super::txn::GroupTxn;

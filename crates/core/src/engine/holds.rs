@@ -46,7 +46,7 @@ pub(crate) fn set(
         let same_incarnation = hold.member_id == id && hold.instance_id == instance_id;
         // Correction holds are separate, because they keep the correction open.
         let replaced =
-            same_incarnation && hold.cause != HoldCause::LostFuture && shards.contains(hold.shard_index);
+            same_incarnation && hold.cause != HoldCause::LostWrites && shards.contains(hold.shard_index);
         if replaced {
             held_before.insert(hold.shard_index, (hold.sequence, hold.until));
         }

@@ -1,10 +1,10 @@
-//! Applies migration steps to one group (protocol: "Resharding").
+//! Applies migration steps to one group (protocol: "Resizing").
 //!
 //! Steps are idempotent. A step that is invalid in the current state is rejected without effect.
 
 use rsc_protocol::ShardSet;
 use rsc_protocol::ordering::ShardLayout;
-use rsc_protocol::resharding::{MigrationState, RollbackNote};
+use rsc_protocol::resize::{MigrationState, RollbackNote};
 
 use super::error::{CommandError, ControlError, StepError};
 use super::event::Transition;

@@ -149,7 +149,7 @@ enum StoredHoldCause {
     Superseded,
     Evicted,
     #[serde(rename = "LOST_FUTURE", alias = "LOST_WRITES")]
-    LostFuture,
+    LostWrites,
     #[serde(other)]
     Other,
 }

@@ -1,10 +1,10 @@
-//! A migration: the stored record of one resize (protocol: "Resharding").
+//! A migration: the stored record of one resize (protocol: "Resizing").
 //!
-//! Each group of the stream stores its own copy. [`crate::resharding`] keeps the copies in step.
+//! Each group of the stream stores its own copy. [`crate::resize`] keeps the copies in step.
 
 use std::borrow::Cow;
 
-use rsc_protocol::resharding::{MigrationKind, MigrationResponse, MigrationState, Retire, RollbackNote};
+use rsc_protocol::resize::{MigrationKind, MigrationResponse, MigrationState, Retire, RollbackNote};
 use rsc_protocol::{GroupKey, ShardRef, ShardSet, Timestamp};
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use rsc_core::{
 };
 use rsc_protocol::controls::{Pause, Position, Seek};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_protocol::{ErrorCode, HeartbeatRequest};
 
 use crate::support::lost_writes::*;

@@ -10,7 +10,7 @@ use rsc_core::{
 };
 use rsc_protocol::StoreRevision;
 use rsc_protocol::admin::MemberState;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 
 const DOCUMENT: &str = include_str!("../../../../docs/internals/invariants.md");
 

@@ -11,6 +11,6 @@ mod invariants;
 mod lifecycle;
 mod membership;
 mod rebalance;
-mod resharding;
+mod resize;
 mod storage;
 mod support;

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::resharding::{self, Action, DrainCheck, Plan, StreamView};
+use rsc_core::resize::{self, Action, DrainCheck, Plan, StreamView};
 use rsc_core::{Command, Group, MigrationStep, ShardFence};
 use rsc_protocol::Timestamp;
 
@@ -200,7 +200,7 @@ impl StreamWorld {
         drain_checks: &BTreeMap<u32, DrainCheck>,
         fences: &BTreeMap<u32, ShardFence>,
     ) -> Plan {
-        resharding::plan_next(&StreamView {
+        resize::plan_next(&StreamView {
             groups,
             now: Timestamp::from_millis(now),
             settings: &self.params.timing.core,

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use rsc_client::state::{Admission, Watermarks};
-use rsc_core::resharding::used_shard_limit;
+use rsc_core::resize::used_shard_limit;
 use rsc_core::{Group, ScanReply, ScanRequest, ScannedMessage, ShardFence, ShardSet};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::ShardLayout;

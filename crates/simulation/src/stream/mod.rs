@@ -1,4 +1,4 @@
-//! The stream world: resizing a stream with several groups under faults (protocol: "Resharding").
+//! The stream world: resizing a stream with several groups under faults (protocol: "Resizing").
 //!
 //! The engine, the group transactions, the resize planner, and the consumer and producer state
 //! machines are production code. Redis (including the shard streams), the resize driver, the

@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use rsc_core::resharding::{self, Action, Plan};
+use rsc_core::resize::{self, Action, Plan};
 use rsc_core::{Command, ControlChange, Group, KeyOrder, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::Timestamp;
 use rsc_protocol::controls::{Position, Seek};
-use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
+use rsc_protocol::resize::{MigrationState, Retire, RollbackNote};
 
 use super::coordinators::Sender;
 use super::fences::entry_id;
@@ -191,7 +191,7 @@ impl StreamWorld {
                     _ => (first.shard_count, Retire::Delete, None, !is_ordered),
                 };
                 let is_replaced = next.actions.iter().all(|action| matches!(action, Action::CheckDrained(_)))
-                    && resharding::can_replace_migration(
+                    && resize::can_replace_migration(
                         groups,
                         Timestamp::from_millis(now),
                         &self.params.timing.core,
@@ -217,9 +217,8 @@ impl StreamWorld {
                 }
                 self.counts.scales += 1;
                 self.counts.replaced += u64::from(is_replaced);
-                let epoch =
-                    resharding::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
-                let mut layouts = resharding::plan_layouts(groups, target, ordered, epoch);
+                let epoch = resize::next_epoch(groups, &self.streams.fences(1), Timestamp::from_millis(now));
+                let mut layouts = resize::plan_layouts(groups, target, ordered, epoch);
                 if ordered && !is_ordered {
                     layouts.kept = self.streams.kept_shards(groups, target);
                 }
@@ -227,7 +226,7 @@ impl StreamWorld {
                     resharding_id: format!("m{}", self.rpc_count),
                     from_shard_count: first.shard_count,
                     to_shard_count: target,
-                    created_at: resharding::creation_time(groups, Timestamp::from_millis(now)),
+                    created_at: resize::creation_time(groups, Timestamp::from_millis(now)),
                     requested_by: "operator".to_owned(),
                     reason: "simulated".to_owned(),
                     deprecated_after: deprecated_after.map(|after| Timestamp::from_millis(now + after)),

@@ -143,7 +143,7 @@ impl StreamWorld {
     }
 
     /// Checks that no producer writes to a removed shard once any group has started draining it
-    /// (protocol: "Resharding").
+    /// (protocol: "Resizing").
     fn check_no_late_publish(&mut self, producer: usize, shard: u32) {
         if self.losses > 0 || self.producers[producer].static_shard_count().is_some() {
             return;

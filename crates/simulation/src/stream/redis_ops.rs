@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use rsc_core::Group;
-use rsc_core::resharding::{DrainCheck, stream_routing};
-use rsc_protocol::resharding::MigrationState;
+use rsc_core::resize::{DrainCheck, stream_routing};
+use rsc_protocol::resize::MigrationState;
 
 use super::plan::StreamModelMutant;
 use super::world::{Event, Op, RedisReply, StreamWorld};
@@ -174,7 +174,7 @@ impl StreamWorld {
         DrainCheck { is_empty: true, ..DrainCheck::default() }
     }
 
-    /// Checks the invariants of committed migration steps (protocol: "Resharding").
+    /// Checks the invariants of committed migration steps (protocol: "Resizing").
     pub(crate) fn check_steps(&mut self, group: usize, before: &Group, after: &Group) -> Vec<String> {
         let mut violations = Vec::new();
         for (id, migration) in &after.migrations {

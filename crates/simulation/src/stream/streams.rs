@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_core::ShardFence;
-use rsc_core::resharding::DrainCheck;
+use rsc_core::resize::DrainCheck;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ConsumerGroup {
@@ -154,7 +154,7 @@ impl Streams {
         }
     }
 
-    /// Checks whether a shard is drained (protocol: "Resharding").
+    /// Checks whether a shard is drained (protocol: "Resizing").
     #[must_use]
     pub(crate) fn check_drained(
         &self,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use rsc_client::state::{Batch, BatchOutcome};
-use rsc_core::resharding::{DrainCheck, next_epoch};
+use rsc_core::resize::{DrainCheck, next_epoch};
 use rsc_core::{KeyOrder, ScanReply, ScanRequest, ShardFence};
 use rsc_protocol::ordering::ShardLayout;
 use rsc_protocol::routing::ProducerRouting;

@@ -1,4 +1,4 @@
-//! Results of checking whether a removed shard is drained (protocol: "Resharding").
+//! Results of checking whether a removed shard is drained (protocol: "Resizing").
 //!
 //! A *dangling* entry is a pending entry whose message was deleted or trimmed.
 

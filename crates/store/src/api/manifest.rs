@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rsc_protocol::Timestamp;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use serde::{Deserialize, Serialize};
 
 const GROUP_FIELD: &str = "group:";

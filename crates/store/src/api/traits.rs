@@ -2,7 +2,7 @@
 //!
 //! Every round trip is bounded by the command timeout. Methods fail with a [`StoreError`] if Redis
 //! is unavailable or rejects a command. Callers must derive deadlines from the returned Redis time,
-//! never from a local clock (protocol: "Redis layout").
+//! never from a local clock (protocol: "Redis storage").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -212,7 +212,7 @@ pub trait StreamAdmin: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Checks whether each shard is drained (protocol: "Resharding").
+    /// Checks whether each shard is drained (protocol: "Resizing").
     ///
     /// A shard is drained if its stream does not exist, or if all `coordinated` groups exist on it
     /// and no Redis consumer group, coordinated or not, has undelivered or pending messages.

@@ -1,4 +1,4 @@
-//! Creates shard streams and their consumer groups (protocol: "Resharding").
+//! Creates shard streams and their consumer groups (protocol: "Resizing").
 
 use std::time::Duration;
 

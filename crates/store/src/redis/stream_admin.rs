@@ -1,4 +1,4 @@
-//! The stream mutex, and the drain check and deletion of removed shards (protocol: "Resharding").
+//! The stream mutex, and the drain check and deletion of removed shards (protocol: "Resizing").
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! The drain check on real streams, including deleted, trimmed and claimed entries (protocol:
-//! "Resharding").
+//! "Resizing").
 
 use crate::support::stores::store;
 use rsc_core::ShardSet;

@@ -1,5 +1,5 @@
 //! Atomic check-and-delete of shards, and drain checks over long pending lists (protocol:
-//! "Resharding").
+//! "Resizing").
 
 use std::time::Duration;
 

@@ -61,7 +61,7 @@ impl Sample {
         }
     }
 
-    /// Asserts that the counters advanced consistently (protocol: "Redis layout").
+    /// Asserts that the counters advanced consistently (protocol: "Redis storage").
     fn expect_follows(&self, before: &Sample) {
         let ((revision, live, id), (last_revision, last_live, last_id)) =
             (&self.store_version, &before.store_version);

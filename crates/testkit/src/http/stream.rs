@@ -1,12 +1,10 @@
-//! Drives the resharding API for one stream.
+//! Drives the resize API for one stream.
 
 use std::collections::BTreeSet;
 
 use reqwest::StatusCode;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::resharding::{
-    MigrationResponse, MigrationState, MigrationsResponse, ScalePlan, ScaleResponse,
-};
+use rsc_protocol::resize::{MigrationResponse, MigrationState, MigrationsResponse, ScalePlan, ScaleResponse};
 use rsc_protocol::{ErrorCode, GroupKey};
 use serde_json::{Value, json};
 

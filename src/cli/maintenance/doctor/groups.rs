@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rsc_core::{Group, LoadError};
-use rsc_protocol::{GroupKey, SNAPSHOT_LAYOUT_VERSION, shell_quote};
+use rsc_protocol::{GroupKey, SNAPSHOT_STORAGE_FORMAT, shell_quote};
 use rsc_store::{GroupIndex, StoreError};
 
 use super::auxiliary_keys;
@@ -266,7 +266,7 @@ fn report_stale_entry(key: &str, state: KeyState, report: &mut Report) {
 fn report_unreadable(key: &str, error: &LoadError, report: &mut Report) {
     let (id, hint) = match error {
         LoadError::Schema { .. } => ("metadata.schema", "run the newer version of rsc that wrote it"),
-        LoadError::Layout { .. } => ("metadata.format", "run the newer version of rsc that wrote it"),
+        LoadError::StorageFormat { .. } => ("metadata.format", "run the newer version of rsc that wrote it"),
         LoadError::RevisionMismatch { .. } => ("metadata.revision", "rsc restore --force a backup of it"),
         LoadError::Collision { .. } | LoadError::Foreign { .. } => (
             "metadata.foreign",
@@ -308,11 +308,11 @@ async fn check_metadata(
         .map(|format_version| String::from_utf8_lossy(format_version).into_owned());
     // The delta storage format has its own `layoutVersion` and is also current.
     let is_current = stored.loaded.delta.is_some()
-        || format_version.as_deref() == Some(SNAPSHOT_LAYOUT_VERSION.to_string().as_str());
+        || format_version.as_deref() == Some(SNAPSHOT_STORAGE_FORMAT.to_string().as_str());
     if !is_current {
         let format_version = format_version.unwrap_or_else(|| "absent".to_owned());
         let message =
-            format!("layoutVersion is {format_version}; the next write makes it {SNAPSHOT_LAYOUT_VERSION}");
+            format!("layoutVersion is {format_version}; the next write makes it {SNAPSHOT_STORAGE_FORMAT}");
         report.info("metadata.format", key, message);
     }
     for violation in group.validate() {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 
 use super::check::{Findings, MAX_SHOWN};
 use super::faults::FaultCounts;

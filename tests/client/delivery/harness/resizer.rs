@@ -7,7 +7,7 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use reqwest::{Method, StatusCode};
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_protocol::routing::ProducerRouting;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use clap::Args;
 use reqwest::Method;
 use rsc_protocol::admin::{CreateStreamResponse, EvictResponse, GroupResponse};
 use rsc_protocol::controls::Position;
-use rsc_protocol::resharding::MigrationResponse;
+use rsc_protocol::resize::MigrationResponse;
 use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 

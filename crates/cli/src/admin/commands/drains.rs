@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use rsc_protocol::resharding::{DrainRow, DrainWait};
+use rsc_protocol::resize::{DrainRow, DrainWait};
 use rsc_protocol::{ShardSet, Timestamp};
 
 use crate::admin::output::format::at_least;

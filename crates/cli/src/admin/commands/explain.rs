@@ -6,7 +6,7 @@ use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, ReasonRow, Shar
 use rsc_protocol::lag::{FlowProblem, GroupLag};
 use rsc_protocol::monitoring::{HistoryEntry, HistoryResponse};
 use rsc_protocol::ordering::{BlockingShard, OrderStatus};
-use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
+use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use rsc_protocol::admin::GroupResponse;
-use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
+use rsc_protocol::resize::{DrainRow, DrainWait, MigrationResponse, MigrationsResponse, UnreadGroup};
 use rsc_protocol::{ShardSet, Timestamp, pluralize};
 use serde_json::{Value, json};
 
@@ -344,8 +344,8 @@ pub(crate) fn predicted_blockers(rows: &[UnreadGroup]) -> Vec<String> {
 fn describe_predicted_blocker(row: &UnreadGroup) -> String {
     let group = &row.consumer_group;
     let shards: ShardSet = row.shards.iter().map(|shard| shard.shard_index).collect();
-    let messages = pluralize(row.records, "message");
-    let backlog = format!("{}{messages} left in {}", at_least(row.records_is_at_least), shards.describe());
+    let messages = pluralize(row.messages, "message");
+    let backlog = format!("{}{messages} left in {}", at_least(row.messages_is_at_least), shards.describe());
     if row.coordinated {
         format!(
             "the resize would stall: consumer group {group:?} has no consumers and {backlog}; \

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use reqwest::Method;
 use rsc_protocol::ordering::OrderStatus;
-use rsc_protocol::resharding::{
+use rsc_protocol::resize::{
     MigrationResponse, MigrationState, NOOP, Retire, ScalePlan, ScaleRequest, ScaleResponse,
 };
 use rsc_protocol::{ErrorCode, ShardRef, ShardSet, Timestamp, pluralize};

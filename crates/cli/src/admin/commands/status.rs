@@ -6,7 +6,7 @@ use clap::Args;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ShardRow, ShardState, Termination};
 use rsc_protocol::lag::FlowStatus;
-use rsc_protocol::resharding::{MigrationResponse, MigrationsResponse};
+use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ErrorCode, MetadataVersion, ShardSet, Timestamp};
 
 use super::controls::format_millis;
@@ -277,7 +277,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
         let mut revoking: ShardSet = member.revoking_shards.iter().map(|row| row.shard_index).collect();
         revoking.extend(member.ownership().iter().filter(|shard| !member.target_shards.contains(*shard)));
         // Include revoked shards that the member still reports as owned.
-        let mut assigned = member.assigned_shards.minus(&member.unread_shards);
+        let mut assigned = member.assigned_shards.minus(&member.unconfirmed_shards);
         assigned.extend(member.current_shards.iter());
         let is_live = member.state.is_live();
         // The API reports a clean shutdown as EXPIRED, which reads as a crash.
@@ -297,7 +297,7 @@ fn member_table(screen: &Screen, members: &Members) -> CommandResult {
     table.print()?;
     for member in members.live().filter(|member| member.idle) {
         let id = &member.member_id;
-        let shards = member.unread_shards.describe();
+        let shards = member.unconfirmed_shards.describe();
         print_warnings(screen, [format!("member {id:?} has not started reading {shards}: see rsc explain")])?;
     }
     let delays_expiry = |end: &Timestamp| members.live().any(|member| member.member_lease_expires_at < *end);

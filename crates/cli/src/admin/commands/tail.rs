@@ -13,7 +13,7 @@ use std::time::Duration;
 use clap::Args;
 use rsc_protocol::controls::Position;
 use rsc_protocol::keys::shard_key;
-use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, RecordOrder};
+use rsc_protocol::monitoring::{EntryId, FieldText, Message, MessagesResponse, OffsetsResponse, SortOrder};
 use rsc_protocol::routing::ProducerRouting;
 use rsc_protocol::{ErrorCode, Timestamp};
 use serde_json::json;
@@ -125,7 +125,7 @@ type Ranges = BTreeMap<u32, IdRange>;
 /// The unprinted part of a shard.
 struct Reader {
     shard: u32,
-    order: RecordOrder,
+    order: SortOrder,
     buffer: VecDeque<Message>,
     /// The range that has not been fetched yet, if any.
     rest: Option<IdRange>,
@@ -134,15 +134,15 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(shard: u32, order: RecordOrder, range: IdRange, wanted: usize) -> Self {
+    fn new(shard: u32, order: SortOrder, range: IdRange, wanted: usize) -> Self {
         Reader { shard, order, buffer: VecDeque::new(), rest: Some(range), limit: wanted.min(PAGE_SIZE) }
     }
 
     /// Continues `range` at the bound `next`.
     fn resume_at(&mut self, next: String, range: IdRange) {
         self.rest = Some(match self.order {
-            RecordOrder::Asc => IdRange { from: next, ..range },
-            RecordOrder::Desc => IdRange { to: next, ..range },
+            SortOrder::Asc => IdRange { from: next, ..range },
+            SortOrder::Desc => IdRange { to: next, ..range },
         });
     }
 
@@ -167,7 +167,7 @@ impl Reader {
 
 /// Reads several shards in the order of their message IDs.
 struct Merge {
-    order: RecordOrder,
+    order: SortOrder,
     /// Each reader under the ID of its next message, and its shard.
     heads: BTreeMap<(EntryId, u32), Reader>,
     bytes_per_shard: usize,
@@ -201,7 +201,7 @@ impl Tail<'_> {
         if let Some(count) = last {
             ranges = self.newest_ranges(ranges, count).await?;
         }
-        let mut merge = self.merge(ranges, RecordOrder::Asc, PAGE_SIZE).await?;
+        let mut merge = self.merge(ranges, SortOrder::Asc, PAGE_SIZE).await?;
         while let Some((message, reader)) = self.pop(&mut merge).await? {
             self.print(reader.shard, &message)?;
             self.push(&mut merge, reader).await?;
@@ -219,7 +219,7 @@ impl Tail<'_> {
         if count == 0 {
             return Ok(newest);
         }
-        let mut merge = self.merge(ranges, RecordOrder::Desc, count).await?;
+        let mut merge = self.merge(ranges, SortOrder::Desc, count).await?;
         for remaining in (0..count).rev() {
             let Some((message, reader)) = self.pop(&mut merge).await? else { break };
             let id = message.id.to_string();
@@ -235,7 +235,7 @@ impl Tail<'_> {
     }
 
     /// Starts to read `ranges`, from which the caller expects to take `wanted` messages.
-    async fn merge(&self, ranges: Ranges, order: RecordOrder, wanted: usize) -> CommandResult<Merge> {
+    async fn merge(&self, ranges: Ranges, order: SortOrder, wanted: usize) -> CommandResult<Merge> {
         let bytes_per_shard = BUFFER_BYTES / ranges.len().max(1);
         let mut merge = Merge { order, heads: BTreeMap::new(), bytes_per_shard };
         for (shard, range) in ranges {
@@ -260,8 +260,8 @@ impl Tail<'_> {
     async fn pop(&self, merge: &mut Merge) -> CommandResult<Option<(Message, Reader)>> {
         loop {
             let head = match merge.order {
-                RecordOrder::Asc => merge.heads.pop_first(),
-                RecordOrder::Desc => merge.heads.pop_last(),
+                SortOrder::Asc => merge.heads.pop_first(),
+                SortOrder::Desc => merge.heads.pop_last(),
             };
             let Some((_, mut reader)) = head else { return Ok(None) };
             if reader.buffer.is_empty() {

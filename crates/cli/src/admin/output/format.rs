@@ -1,7 +1,7 @@
 //! Wraps and formats values for display.
 
 use rsc_protocol::ShardSet;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
 

@@ -2,7 +2,7 @@
 
 use rsc_protocol::diagnostics::Termination;
 use rsc_protocol::pluralize;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -31,7 +31,7 @@ pub struct ProducerSettings {
     /// The maximum backoff, before jitter.
     pub max_backoff: Duration,
     /// The TTL to assume if the coordinator omits `routingCacheTtlMs`. Must not exceed the TTL that
-    /// the coordinator allows for during resharding.
+    /// the coordinator allows for during resizing.
     pub assumed_ttl: Duration,
     /// How long a message may wait to be sent.
     pub publish_timeout: Duration,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rsc_core::Group;
 use rsc_protocol::GroupKey;
-use rsc_protocol::resharding::{MigrationState, Retire, RollbackRequest, ScaleRequest};
+use rsc_protocol::resize::{MigrationState, Retire, RollbackRequest, ScaleRequest};
 use rsc_store::{MemoryStore, MetadataStore, ReadResult};
 
 use crate::tests::*;

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 use rsc_protocol::GroupKey;
-use rsc_protocol::monitoring::{EntryId, RecordOrder};
+use rsc_protocol::monitoring::{EntryId, SortOrder};
 
 use crate::tests::*;
 use crate::{Coordinator, MessagesQuery};
@@ -11,7 +11,7 @@ const QUERY: MessagesQuery = MessagesQuery {
     shard_index: 0,
     lowest: EntryId::MIN,
     highest: EntryId::MAX,
-    order: RecordOrder::Asc,
+    order: SortOrder::Asc,
     limit: 10,
 };
 

@@ -55,7 +55,7 @@ fn set_holds(
     // After a restart of the correction, extend existing holds instead of duplicating them.
     let mut found = ShardSet::new();
     for hold in &mut txn.group.holds {
-        if hold.cause == HoldCause::LostFuture
+        if hold.cause == HoldCause::LostWrites
             && hold.follows_lease == follows_lease
             && hold.member_id == request.member_id
             && hold.instance_id == request.instance_id
@@ -66,7 +66,7 @@ fn set_holds(
             found.insert(hold.shard_index);
         }
     }
-    let existing = txn.group.holds.iter().filter(|hold| hold.cause == HoldCause::LostFuture).count();
+    let existing = txn.group.holds.iter().filter(|hold| hold.cause == HoldCause::LostWrites).count();
     let capacity = (4 * txn.group.read_set().len() + MAX_EXTRA_HOLDS).saturating_sub(existing);
     for shard_index in shards.minus(&found).iter().take(capacity.min(room)) {
         txn.group.holds.push(Hold {
@@ -74,7 +74,7 @@ fn set_holds(
             member_id: request.member_id.clone(),
             instance_id: request.instance_id.clone(),
             sequence,
-            cause: HoldCause::LostFuture,
+            cause: HoldCause::LostWrites,
             until,
             since: now,
             follows_lease,

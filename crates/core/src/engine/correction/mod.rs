@@ -245,7 +245,7 @@ pub(crate) fn finish_if_complete(txn: &mut GroupTxn<'_>) {
     }
     let all_synchronised = txn.group.live_members().all(|(_, member)| member.has_synchronised(correction));
     let held = txn.group.holds.iter().any(|hold| {
-        hold.cause == HoldCause::LostFuture
+        hold.cause == HoldCause::LostWrites
             && hold.since <= grace_period_end
             && txn.group.is_hold_active(hold, txn.now)
     });

@@ -24,7 +24,7 @@ fn holds_unowned_reports() {
     p.heartbeat_losing_response(&mut fixture);
     let held = hold(&fixture, 2);
     assert_eq!((held.member_id.as_str(), held.instance_id.as_deref()), ("p", Some("p-1")));
-    assert_eq!((held.cause, held.sequence), (HoldCause::LostFuture, Some(p.sequence)));
+    assert_eq!((held.cause, held.sequence), (HoldCause::LostWrites, Some(p.sequence)));
     assert_eq!((held.until, held.since), (lease_end(&fixture, "p"), fixture.now));
     assert!(correction_holds(&fixture, 0).is_empty(), "owned shards are not held");
 }

@@ -51,7 +51,7 @@ fn rejects_unsupported_layout() {
     }
     let (mut fixture, _) = one_settled(2);
     set_field(&mut fixture.fields, "layoutVersion", 4);
-    assert!(matches!(load_error(&fixture), LoadError::Layout { found: 4 }));
+    assert!(matches!(load_error(&fixture), LoadError::StorageFormat { found: 4 }));
     set_field(&mut fixture.fields, "layoutVersion", "two");
     assert!(matches!(load_error(&fixture), LoadError::NotANumber("layoutVersion")));
 }

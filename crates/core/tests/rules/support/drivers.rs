@@ -1,8 +1,8 @@
-//! Executes the resharding planner's actions one at a time.
+//! Executes the resize planner's actions one at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use rsc_core::resharding::{Action, DrainCheck, Plan};
+use rsc_core::resize::{Action, DrainCheck, Plan};
 
 use super::streams::{Failure, Stream};
 
@@ -28,7 +28,7 @@ pub fn run_with_traffic(stream: &mut Stream, driver: &mut Driver, actions: usize
     panic!("stream did not settle: {:#?}", stream.plan(&BTreeMap::new()));
 }
 
-/// One coordinator instance's in-memory resharding state. Drop it to simulate a crash.
+/// One coordinator instance's in-memory resize state. Drop it to simulate a crash.
 #[derive(Clone, Default)]
 pub struct Driver {
     checks: BTreeMap<u32, DrainCheck>,

@@ -103,7 +103,7 @@ pub fn heartbeat_until(fixture: &mut Fixture, end: Timestamp, clients: &mut [&mu
 }
 
 pub fn correction_holds(fixture: &Fixture, shard: u32) -> Vec<Hold> {
-    let is_match = |hold: &Hold| hold.cause == HoldCause::LostFuture && hold.shard_index == shard;
+    let is_match = |hold: &Hold| hold.cause == HoldCause::LostWrites && hold.shard_index == shard;
     fixture.group().holds.into_iter().filter(is_match).collect()
 }
 

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rsc_core::resharding::{DrainCheck, Plan, StreamView, creation_time, plan_next};
+use rsc_core::resize::{DrainCheck, Plan, StreamView, creation_time, plan_next};
 use rsc_core::{Command, Group, MigrationSpec, MigrationStep, Reply, Settings, ShardSet};
-use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
+use rsc_protocol::resize::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{ErrorCode, GroupKey, MetadataVersion, Timestamp};
 
 use super::drivers::Driver;

@@ -1,4 +1,4 @@
--- The drain check, prepended to the scripts that inspect shards (protocol: "Resharding").
+-- The drain check, prepended to the scripts that inspect shards (protocol: "Resizing").
 --
 -- It writes nothing and does a bounded amount of work. The pending list and the stream are
 -- intersected by seeking alternately in each, so a long run of acknowledged messages or of dangling

@@ -62,7 +62,7 @@ pub(crate) async fn supports_special_characters_in_names(fixture: &Backend) {
         for consumer_group in ["b:c", "c", "소비자🙂%"] {
             let group = GroupKey::new(stream_prefix, consumer_group).unwrap();
             let key = fixture.keys.metadata(&group);
-            // `a:b` + `c` and `a` + `b:c` share a key (protocol: "Redis layout").
+            // `a:b` + `c` and `a` + `b:c` share a key (protocol: "Redis storage").
             if fixture.key_type(&key) == "none" {
                 create_group(&*fixture.store, &group).await;
             }

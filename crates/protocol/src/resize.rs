@@ -1,4 +1,4 @@
-//! Requests and responses for changing a stream's shard count (protocol: "Resharding").
+//! Requests and responses for changing a stream's shard count (protocol: "Resizing").
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{ShardSet, pluralize};
 /// The migration ID returned when the stream already has the requested count.
 pub const NOOP: &str = "noop";
 
-/// The state of a migration (protocol: "Resharding").
+/// The state of a migration (protocol: "Resizing").
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
@@ -255,11 +255,11 @@ pub struct UnreadGroup {
     /// The shards with a backlog.
     pub shards: Vec<ShardRef>,
     /// Number of undelivered or unacknowledged messages.
-    #[serde(rename = "messages", alias = "records")]
-    pub records: u64,
+    #[serde(alias = "records")]
+    pub messages: u64,
     /// Whether `messages` is a lower bound.
-    #[serde(rename = "messagesIsAtLeast", alias = "recordsIsAtLeast")]
-    pub records_is_at_least: bool,
+    #[serde(alias = "recordsIsAtLeast")]
+    pub messages_is_at_least: bool,
 }
 
 /// The drain status of a removed shard.
@@ -306,8 +306,8 @@ pub struct DrainWait {
     /// Whether `pending` is an upper bound, because not all entries were checked.
     pub pending_is_at_most: bool,
     /// Pending entries whose message was deleted. They do not block the drain.
-    #[serde(rename = "pendingDeleted", alias = "pendingWithoutRecord")]
-    pub pending_without_record: u64,
+    #[serde(alias = "pendingWithoutRecord")]
+    pub pending_deleted: u64,
     /// When the drain stalled. Set if this coordinator saw no progress on any removed shard of the
     /// same reader for longer than a lease and the rebalance timeout (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]

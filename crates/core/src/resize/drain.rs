@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::latest::LatestMigration;

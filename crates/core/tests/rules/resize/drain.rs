@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
-use rsc_core::resharding::{Action, DrainCheck};
+use rsc_core::resize::{Action, DrainCheck};
 use rsc_core::{Command, ControlChange, MigrationStep, Settings, ShardSet};
 use rsc_protocol::ErrorCode;
 use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::monitoring::EntryId;
-use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_protocol::resize::{MigrationState, Retire};
 
 /// A scale-in from 3 to 1 with empty shards and expired routing leases.
 fn draining(retire: Retire) -> (Stream, String) {

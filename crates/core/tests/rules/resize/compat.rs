@@ -4,7 +4,7 @@ use crate::support::streams::*;
 use crate::support::{Fixture, START};
 use rsc_core::{Group, LoadError, load};
 use rsc_protocol::Timestamp;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use serde_json::{Value, json};
 
 fn shards(shards: std::ops::Range<u32>) -> Value {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rsc_protocol::ShardSet;
-use rsc_protocol::resharding::{GroupPlan, ShardMove};
+use rsc_protocol::resize::{GroupPlan, ShardMove};
 
 use crate::assignor::assign_for_group;
 use crate::model::group::Group;

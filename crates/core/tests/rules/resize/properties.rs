@@ -9,9 +9,9 @@ use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use proptest::prelude::*;
 use rsc_core::Command;
-use rsc_core::resharding::Action;
+use rsc_core::resize::Action;
 use rsc_protocol::Timestamp;
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 
 const THREE_GROUPS: [&str; 3] = ["billing", "mail", "search"];
 const PRODUCERS: usize = 3;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
 use rsc_core::MigrationStep;
-use rsc_core::resharding::Action;
-use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_core::resize::Action;
+use rsc_protocol::resize::{MigrationState, Retire};
 use rsc_protocol::{Epoch, ErrorCode};
 
 /// Runs until the named step has been applied in `group`.

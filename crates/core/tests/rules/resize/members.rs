@@ -6,7 +6,7 @@ use crate::support::drivers::Driver;
 use crate::support::streams::*;
 use crate::support::{Client, LEASE, REBALANCE, RequestExt as _, settle};
 use rsc_protocol::admin::{GroupState, MemberState};
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{HeartbeatEpoch, Status};
 
 /// Returns the shards that the clients read, asserting that they are disjoint.

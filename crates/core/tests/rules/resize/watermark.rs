@@ -1,6 +1,6 @@
 //! The watermark and the replayed shards of a group whose stream is ordered.
 
-use rsc_core::resharding::plan_layouts;
+use rsc_core::resize::plan_layouts;
 use rsc_core::{
     Command, ControlChange, KeyOrder, LongPolls, MigrationSpec, MigrationStep, ParkedHeartbeat, ShardSet,
     WatermarkRaise, decide_with_long_polls, load,
@@ -9,7 +9,7 @@ use rsc_protocol::HeartbeatRequest;
 use rsc_protocol::controls::{Position, Seek};
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::{HeldKey, KeyWatermark};
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 
 use crate::support::*;
 

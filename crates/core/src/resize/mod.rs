@@ -1,4 +1,4 @@
-//! Plans shard count changes across all groups of a stream (protocol: "Resharding").
+//! Plans shard count changes across all groups of a stream (protocol: "Resizing").
 //!
 //! A stream has one shard count, but each group is a separate Redis key. A coordinator can crash
 //! between two groups, and Redis can lose the writes of just one. The planner therefore keeps no

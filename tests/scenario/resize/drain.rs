@@ -1,10 +1,10 @@
 //! Conditions that block the drain of a removed shard, and how they are reported (protocol:
-//! "Resharding").
+//! "Resizing").
 
 use std::collections::BTreeSet;
 
 use rsc_protocol::GroupKey;
-use rsc_protocol::resharding::{DrainRow, DrainWait, MigrationState};
+use rsc_protocol::resize::{DrainRow, DrainWait, MigrationState};
 use rsc_testkit::{
     Api, Consumer, ConsumerFactory, Daemon, LoadBalancer, Member, MessageLedger, Producer, RedisServer,
     Refresh, ShardReader, Stream, heartbeat_until_stable, settle, wait_until,
@@ -133,7 +133,7 @@ impl Expected<'_> {
     fn matches(&self, wait: &DrainWait) -> bool {
         (wait.consumer_group.as_str(), wait.coordinated, wait.reason.as_str())
             == (self.group, self.coordinated, self.reason)
-            && [wait.undelivered, wait.pending, wait.pending_without_record] == self.counts
+            && [wait.undelivered, wait.pending, wait.pending_deleted] == self.counts
             && !wait.undelivered_is_at_least
             && !wait.pending_is_at_most
     }

@@ -1,12 +1,12 @@
 //! Changing the shard count under load. Every group must read every published message (protocol:
-//! "Resharding").
+//! "Resizing").
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::StreamFixture;
 use rsc_protocol::ErrorCode;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Producer, PublishError, RedisServer, Refresh, Stream,
     scale_body, wait_until,

@@ -2,8 +2,8 @@
 
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
-use rsc_core::resharding::Action;
-use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_core::resize::Action;
+use rsc_protocol::resize::{MigrationState, Retire};
 
 fn name(action: &Action) -> String {
     match action {

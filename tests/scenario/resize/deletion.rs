@@ -1,10 +1,10 @@
 //! Messages that race with the retirement of a removed shard are still read (protocol:
-//! "Resharding").
+//! "Resizing").
 
 use std::collections::BTreeSet;
 
 use crate::support::StepFaults;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Proxy, RedisServer,
     ShardReader, Stream,

@@ -1,11 +1,11 @@
-//! Rolling back a migration at each stage without losing messages (protocol: "Resharding").
+//! Rolling back a migration at each stage without losing messages (protocol: "Resizing").
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::support::{Fleet, StepFaults, StreamFixture};
 use rsc_protocol::ErrorCode;
-use rsc_protocol::resharding::{MigrationResponse, MigrationState};
+use rsc_protocol::resize::{MigrationResponse, MigrationState};
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, RedisServer, Refresh,
     ShardReader, Stream, scale_body, wait_until,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::support::streams::*;
 use crate::support::{Client, settle};
-use rsc_core::resharding::{plan_group, share_of_keys_moved};
+use rsc_core::resize::{plan_group, share_of_keys_moved};
 
 fn owners(stream: &Stream) -> BTreeMap<u32, String> {
     let targets = stream.groups[0].group().targets;

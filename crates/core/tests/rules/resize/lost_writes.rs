@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use crate::support::LEASE;
 use crate::support::drivers::{Driver, run_with_traffic};
 use crate::support::streams::*;
-use rsc_core::resharding::Action;
+use rsc_core::resize::Action;
 use rsc_core::{Command, MigrationStep};
 use rsc_protocol::ErrorCode;
-use rsc_protocol::resharding::{MigrationState, Retire};
+use rsc_protocol::resize::{MigrationState, Retire};
 
 const THREE_GROUPS: [&str; 3] = ["billing", "mail", "search"];
 

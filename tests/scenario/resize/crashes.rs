@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::{Fleet, StepFaults};
 use rsc_protocol::Timestamp;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, MessageLedger, Observer, Producer,
     RedisServer, Refresh, ShardReader, Stream, encode, group_path, scale_body, settle, wait_until,

@@ -1,11 +1,11 @@
-//! Membership changes during a migration (protocol: "Resharding").
+//! Membership changes during a migration (protocol: "Resizing").
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rsc_protocol::Status;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_testkit::{
     Consumer, ConsumerFactory, Daemon, DaemonBuilder, LoadBalancer, Member, MessageLedger, Producer,
     RedisServer, Refresh, ShardReader, Stream, heartbeat_until_stable, settle, wait_until,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::support::StreamFixture;
 use rsc_protocol::keys::Keys;
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{ErrorCode, GroupKey};
 use rsc_testkit::{
     Daemon, DaemonBuilder, Member, Producer, RedisServer, Refresh, Stream, encode, group_path,

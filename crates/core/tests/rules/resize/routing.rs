@@ -1,14 +1,14 @@
 //! A stream's routing, which every group must honour on its own.
 
 use rsc_core::{Group, MigrationStep};
-use rsc_protocol::resharding::Retire;
+use rsc_protocol::resize::Retire;
 use rsc_protocol::routing::ProducerRouting;
 
 use crate::support::streams::*;
 
 fn stream_routing(groups: &[Group], cache_ttl_ms: u64) -> Option<ProducerRouting> {
     let states: Vec<_> = groups.iter().map(Group::routing_state).collect();
-    rsc_core::resharding::stream_routing(&states, cache_ttl_ms)
+    rsc_core::resize::stream_routing(&states, cache_ttl_ms)
 }
 
 fn routed_count(stream: &Stream) -> u32 {

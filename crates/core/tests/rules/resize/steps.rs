@@ -2,9 +2,9 @@
 
 use crate::support::drivers::Driver;
 use crate::support::streams::*;
-use rsc_core::resharding::creation_time;
+use rsc_core::resize::creation_time;
 use rsc_core::{Command, MigrationSpec, MigrationStep, Transition, lifecycle};
-use rsc_protocol::resharding::MigrationState;
+use rsc_protocol::resize::MigrationState;
 use rsc_protocol::{Epoch, ErrorCode, MetadataVersion};
 
 fn prepare(spec: &MigrationSpec, compare: bool) -> MigrationStep {
@@ -127,7 +127,7 @@ fn each_step_bumps_version_once_and_is_logged() {
             stream.advance(ROUTING_WAIT);
             continue;
         }
-        if let Some(rsc_core::resharding::Action::Step { .. }) = &driver.last_action {
+        if let Some(rsc_core::resize::Action::Step { .. }) = &driver.last_action {
             // The driver applied the step twice.
             assert_eq!(stream.versions()[0], version + 1);
             names.push(stream.loaded()[0].migration(&spec.resharding_id).unwrap().state);

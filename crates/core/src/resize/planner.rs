@@ -1,7 +1,7 @@
 //! Chooses the next actions of a resize by comparing the groups of a stream.
 
 use rsc_protocol::ordering::ShardLayout;
-use rsc_protocol::resharding::{MigrationState, Retire, RollbackNote};
+use rsc_protocol::resize::{MigrationState, Retire, RollbackNote};
 use rsc_protocol::{Timestamp, pluralize};
 
 use super::drain::{drain, finish_when_due, removed_shards, routing_leases_end};

@@ -1,7 +1,7 @@
 //! Finds the migration that all groups of a stream must follow.
 
 use rsc_protocol::ordering::ShardLayout;
-use rsc_protocol::resharding::{MigrationState, RollbackNote};
+use rsc_protocol::resize::{MigrationState, RollbackNote};
 use rsc_protocol::{ShardSet, Timestamp};
 
 use super::types::Action;
