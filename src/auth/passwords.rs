@@ -137,6 +137,7 @@ impl PasswordChecker {
         Ok(is_valid)
     }
 
+    /// Returns a keyed hash by which a verified password is recognized without hashing it again.
     fn tag(&self, user: &str, candidate: &str) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
         // The length prefix distinguishes ("a", "bc") from ("ab", "c").

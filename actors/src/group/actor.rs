@@ -309,7 +309,11 @@ impl GroupActor {
             let storage = Arc::clone(&self.shared.storage);
             let group = self.group.clone();
             let handle = self.handle.clone();
-            let measurement = Arc::clone(self.measurement.get_or_insert_default());
+            let measurement = if task.measures_wait() {
+                Arc::clone(self.measurement.get_or_insert_default())
+            } else {
+                Arc::default()
+            };
             async move { task.run(&storage, &group, &handle, &measurement).await }
         };
         let future = ctx.spawn(run.into_actor(self).map(|(), actor, _| actor.task = None));

@@ -2,19 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use rsc_protocol::backoff::{self, jitter};
+use rsc_protocol::backoff::{Backoff, jitter};
 
 const INITIAL_DELAY: Duration = Duration::from_millis(2);
 const MAX_DELAY: Duration = Duration::from_millis(50);
 
 /// The delays between attempts to acquire or release a mutex.
-pub struct Backoff(backoff::Backoff);
+pub struct MutexBackoff(Backoff);
 
-impl Backoff {
+impl MutexBackoff {
     /// Starts at the shortest delay.
     #[expect(clippy::new_without_default, reason = "a backoff is never a default value")]
     pub fn new() -> Self {
-        Self(backoff::Backoff::new(INITIAL_DELAY, MAX_DELAY))
+        Self(Backoff::new(INITIAL_DELAY, MAX_DELAY))
     }
 
     /// Returns the next delay, jittered by `random` in `0.0..1.0`.

@@ -64,7 +64,9 @@ pub async fn create_streams(
     })
 }
 
-/// Fails with the error that [`provision`] would return, but creates nothing.
+/// Checks the shard keys as [`provision`] does and fails with the same error, but creates nothing.
+///
+/// It cannot tell whether Redis would allow the write of a shard fence.
 pub async fn check_provision(
     storage: &Storage,
     group: &GroupKey,

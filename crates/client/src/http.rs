@@ -127,7 +127,7 @@ pub enum Probe {
     Up,
 }
 
-/// The body type for [`decode`] when the caller already knows that the response is not a success.
+/// The body type for [`decode`] when the response is not the success that the caller expects.
 #[derive(Debug)]
 pub enum NoSuccess {}
 

@@ -3,7 +3,7 @@
 import { h, badge, button, replace } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { count, plural, time } from "./format.js";
-import { CAUSES, compareIds, migrationState } from "./model.js";
+import { CAUSES, compareIds, idMillis, migrationState } from "./model.js";
 import { namedChip } from "./map.js";
 
 const PAGE_SIZE = 30;
@@ -149,7 +149,7 @@ export class History {
   }
 
   row({ id, entry }, isNew) {
-    const at = entry?.at ?? Number(id.split("-")[0]);
+    const at = entry?.at ?? idMillis(id);
     const state = entry?.state ? badge(entry.state, stateKind(entry.state)) : null;
     return h(
       "li",

@@ -3,6 +3,7 @@
 
 import { headers, responseError, url, ApiError } from "./api.js";
 import { observeStoreTime } from "./clock.js";
+import { idMillis } from "./model.js";
 
 /** The server sends a keep-alive comment every 15 s. */
 const IDLE_TIMEOUT_MS = 35_000;
@@ -145,7 +146,7 @@ export class EventStream {
       }
       if (fields.id) {
         this.last = fields.id;
-        observeStoreTime(Number(fields.id.split("-")[0]));
+        observeStoreTime(idMillis(fields.id));
       }
       if (!fields.data) continue;
       try {

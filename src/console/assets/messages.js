@@ -3,7 +3,7 @@
 import { h, button, replace, setText, table } from "./dom.js";
 import { get, monitoringPath } from "./api.js";
 import { plural, time } from "./format.js";
-import { compareIds } from "./model.js";
+import { compareIds, idMillis } from "./model.js";
 
 const LIMIT = 20;
 const FOLLOW_MS = 1_000;
@@ -42,7 +42,7 @@ export function messageCells(message) {
       h("span", { class: "name" }, message.id),
       message.streamKey ? h("small", { class: "name" }, " ", message.streamKey) : null,
     ],
-    time(Number(message.id.split("-")[0])),
+    time(idMillis(message.id)),
     [
       h(
         "dl",

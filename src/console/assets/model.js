@@ -79,6 +79,11 @@ export function compareIds(one, other) {
   return Number(idAsNumber(one) - idAsNumber(other));
 }
 
+/** Returns the time part of an entry ID, in milliseconds since the Unix epoch. */
+export function idMillis(id) {
+  return Number(id.split("-")[0]);
+}
+
 /** Joins the two 64-bit parts of an entry ID. */
 function idAsNumber(id) {
   return id.split("-").reduce((number, part) => (number << 64n) + BigInt(part), 0n);

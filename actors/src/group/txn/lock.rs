@@ -10,7 +10,7 @@ use super::context::Txn;
 use crate::error::{Absence, Corruption, TxnError, may_have_executed};
 use crate::group::state::MutexState;
 use crate::metrics;
-use crate::runtime::backoff::Backoff;
+use crate::runtime::backoff::MutexBackoff;
 
 /// An acquired group mutex.
 pub(super) struct GroupLock {
@@ -83,7 +83,7 @@ pub(super) async fn acquire(txn: &mut Txn<'_>) -> Result<(GroupLock, LoadResult)
     let group = txn.group;
     let timing = txn.timing();
     let mut takeover = None;
-    let mut backoff = Backoff::new();
+    let mut backoff = MutexBackoff::new();
     loop {
         let state = &mut *txn.state;
         let token = state.tokens.generate();

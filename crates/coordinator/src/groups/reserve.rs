@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use rsc_actors::MAX_UNKNOWN_OUTCOME_RETRIES;
 use rsc_actors::error::{CoordinatorError, Corruption, InDoubt, Result};
-use rsc_actors::runtime::backoff::Backoff;
+use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
 use rsc_actors::runtime::timeout::report_progress;
 use rsc_actors::storage::catalog::Catalog;
@@ -114,7 +114,7 @@ async fn try_reserve(
 ) -> Result<Reservation> {
     let deadline = Instant::now() + admin.storage.settings.mutex_acquire_timeout;
     let metadata_token = new_metadata_token();
-    let mut backoff = Backoff::new();
+    let mut backoff = MutexBackoff::new();
     let mut unknown_outcomes = 0;
     let mut tombstone_read = None;
     loop {

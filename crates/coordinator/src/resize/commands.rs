@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rsc_actors::error::{CoordinatorError, InDoubt, Result};
 use rsc_actors::{Actors, WatchStream};
 use rsc_core::resize::{creation_time, next_epoch, plan_layouts};
-use rsc_core::{Group, MigrationSpec, MigrationStep, ShardSet};
+use rsc_core::{Group, Migration, MigrationSpec, MigrationStep, ShardSet};
 use rsc_protocol::names::check_stream_prefix;
 use rsc_protocol::resize::{
     MigrationKind, MigrationResponse, MigrationState, NOOP, RollbackNote, RollbackRequest, ScalePlan,
@@ -165,12 +165,45 @@ async fn check_and_scale(
 
 /// Predicts the waits that follow if `groups` change to `shard_count` and `ordered`.
 async fn forecast(resizes: &Resizes, groups: &[Group], shard_count: u32, ordered: bool) -> Forecast {
-    let is_unchanged =
-        ordered == is_ordered(groups) && groups.iter().all(|group| group.shard_count == shard_count);
-    if is_unchanged {
+    if changes_nothing(groups, shard_count, ordered) {
         return Forecast::default();
     }
     resizes.forecaster.of_change(groups, shard_count, ordered).await
+}
+
+/// The action that a scale request leads to.
+pub(super) enum Decision {
+    /// The stream already is as requested.
+    Noop,
+    /// The request repeats the one that started this migration.
+    Resume(Box<Migration>),
+    /// A new migration starts. `ordered` says whether the stream is ordered afterwards.
+    Start { ordered: bool },
+}
+
+/// Decides a scale request and its dry run alike. Fails if the request conflicts with the groups.
+pub(super) fn decide(
+    resizes: &Resizes,
+    prefix: &str,
+    groups: &[Group],
+    target: u32,
+    request: &ScaleRequest,
+    now: Timestamp,
+) -> Result<Decision> {
+    if let Some(running) = migration_in_the_way(&resizes.storage, groups, request, now) {
+        check_resumable(prefix, running, target, request)?;
+        return Ok(Decision::Resume(Box::new(running.clone())));
+    }
+    check_no_correction(groups)?;
+    let ordered = check_ordered(groups, target, request)?;
+    if changes_nothing(groups, target, ordered) {
+        return Ok(Decision::Noop);
+    }
+    Ok(Decision::Start { ordered })
+}
+
+fn changes_nothing(groups: &[Group], shard_count: u32, ordered: bool) -> bool {
+    ordered == is_ordered(groups) && groups.iter().all(|group| group.shard_count == shard_count)
 }
 
 async fn scale_locked(
@@ -184,28 +217,27 @@ async fn scale_locked(
     let mut groups = load_stream_groups(&resizes.catalog, prefix).await?;
     check_groups(prefix, &groups, only_group)?;
     let now = resizes.storage.redis_time(prefix).await?;
-    let running = migration_in_the_way(&resizes.storage, &groups, request, now).cloned();
     let target = requested.unwrap_or(groups[0].shard_count);
-    let (id, kind, from) = match running {
-        Some(running) => {
-            check_resumable(prefix, &running, target, request)?;
+    let mut decision = decide(resizes, prefix, &groups, target, request, now)?;
+    // The shard fences of an ordered stream can reveal a lost resize, which has to be repaired first.
+    let may_need_repair =
+        is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count);
+    if may_need_repair && !matches!(decision, Decision::Resume(_)) {
+        groups = reconcile(resizes, prefix, token).await?.groups;
+        check_groups(prefix, &groups, only_group)?;
+        if let Some(running) = migration_in_the_way(&resizes.storage, &groups, request, now) {
+            return Err(migration_conflict(prefix, running));
+        }
+        decision = decide(resizes, prefix, &groups, target, request, now)?;
+    }
+    let (id, kind, from) = match decision {
+        Decision::Noop => return Ok(noop(prefix, target, &groups)),
+        Decision::Resume(running) => {
             (running.resharding_id.clone(), running.kind(), running.from_shard_count)
         }
-        None => {
-            check_no_correction(&groups)?;
-            // The shard fences of an ordered stream can reveal a lost resize.
-            if is_ordered(&groups) || groups.iter().any(|group| group.shard_count != groups[0].shard_count) {
-                groups = reconcile(resizes, prefix, token).await?.groups;
-                check_groups(prefix, &groups, only_group)?;
-                if let Some(running) = migration_in_the_way(&resizes.storage, &groups, request, now) {
-                    return Err(migration_conflict(prefix, running));
-                }
-            }
-            let ordered = check_ordered(&groups, target, request)?;
-            if groups.iter().all(|group| group.shard_count == target) && ordered == is_ordered(&groups) {
-                return Ok(noop(prefix, target, &groups));
-            }
-            let id = prepare(resizes, prefix, &groups, target, ordered, request).await?;
+        Decision::Start { ordered } => {
+            let spec = new_migration(resizes, prefix, &groups, target, ordered, request).await?;
+            let id = prepare(resizes, prefix, &groups, spec).await?;
             (id, key_order::kind(&groups, ordered), groups[0].shard_count)
         }
     };
@@ -233,16 +265,15 @@ fn group_not_ready(group: &Group, pass: &PassResult) -> CoordinatorError {
     CoordinatorError::new(ErrorCode::MutexUnavailable, message)
 }
 
-/// Adds a new migration to every group and returns its ID. Undoes it if any group fails.
-async fn prepare(
+/// Describes the migration that a scale request starts. Writes nothing.
+pub(super) async fn new_migration(
     resizes: &Resizes,
     prefix: &str,
     groups: &[Group],
     target: u32,
     ordered: bool,
     request: &ScaleRequest,
-) -> Result<String> {
-    let id = new_migration_id();
+) -> Result<MigrationSpec> {
     let now = resizes.storage.redis_time(prefix).await?;
     // A stream that was ordered before still has its shard fences.
     let fences =
@@ -251,8 +282,8 @@ async fn prepare(
     if key_order::kind(groups, ordered) == MigrationKind::OrderingOn {
         layouts.kept = layouts::replayable_shards(&resizes.storage, prefix, groups, target).await?;
     }
-    let spec = MigrationSpec {
-        resharding_id: id.clone(),
+    Ok(MigrationSpec {
+        resharding_id: new_migration_id(),
         from_shard_count: groups.first().map_or(0, |group| group.shard_count),
         to_shard_count: target,
         layouts,
@@ -262,7 +293,13 @@ async fn prepare(
         deprecated_after: request.deprecated_after,
         retire: request.retire.unwrap_or_default(),
         repairs: false,
-    };
+    })
+}
+
+/// Adds a new migration to every group and returns its ID. Undoes it if any group fails.
+async fn prepare(resizes: &Resizes, prefix: &str, groups: &[Group], spec: MigrationSpec) -> Result<String> {
+    let id = spec.resharding_id.clone();
+    let now = resizes.storage.redis_time(prefix).await?;
     for group in groups {
         let step = MigrationStep::Prepare { spec: Box::new(spec.clone()), catch_up: false };
         if let Err(error) = commit_step(&resizes.actors, &group.key, &id, step).await {
@@ -410,7 +447,10 @@ async fn roll_back_locked(
         if published && !is_repeat {
             check_streams(&resizes.storage, &first.key, &shards).await?;
         }
-        let migration = MigrationResponse { dry_run: true, warnings, ..resizes.migration(group, id).await? };
+        // After lost writes, the addressed group may lack the record until the stream is reconciled.
+        let has_record = migrations().any(|(found, _)| found.key == *group);
+        let current = resizes.migration(if has_record { group } else { &first.key }, id).await?;
+        let migration = MigrationResponse { dry_run: true, warnings, ..current };
         return Ok(RollbackOutcome { migration, is_repeat });
     }
     if !is_repeat {

@@ -8,8 +8,9 @@ use rsc_core::{Group, ShardSet, resize as planning};
 use rsc_protocol::ShardRef;
 use rsc_protocol::resize::{MigrationKind, ScalePlan, ScaleRequest};
 
+use super::commands::{Decision, decide, new_migration};
 use super::drain::group_names;
-use super::preconditions::{check_no_correction, check_resumable, is_ordered, migration_in_the_way};
+use super::preconditions::is_ordered;
 use super::reconcile::check_streams;
 use super::status::unconsumed_groups;
 use super::{Resizes, key_order};
@@ -23,12 +24,11 @@ pub(super) async fn plan(
     request: &ScaleRequest,
 ) -> Result<ScalePlan> {
     let now = resizes.storage.redis_time(prefix).await?;
-    let running = migration_in_the_way(&resizes.storage, groups, request, now);
-    let allowed = match running {
-        Some(running) => check_resumable(prefix, running, target, request),
-        None => check_no_correction(groups),
+    let decision = decide(resizes, prefix, groups, target, request, now);
+    let continued = match &decision {
+        Ok(Decision::Resume(running)) => Some(running),
+        _ => None,
     };
-    let continued = running.filter(|_| allowed.is_ok());
     let from = match continued {
         Some(running) => running.from_shard_count,
         None => groups.first().map_or(0, |group| group.shard_count),
@@ -44,14 +44,16 @@ pub(super) async fn plan(
         groups.iter().for_each(|group| read.extend(read_set(group).iter()));
     }
     let wanted = ShardSet::from(0..target);
-    if allowed.is_ok() && continued.is_none() && (from != target || kind != MigrationKind::Resize) {
+    if let Ok(Decision::Start { ordered }) = decision {
+        new_migration(resizes, prefix, groups, target, ordered, request).await?;
         check_shards(resizes, groups, &(0..from.max(target)).into()).await?;
     }
     let refs = |shards: ShardSet| shards.iter().map(|shard_index| ShardRef { shard_index }).collect();
     let to_drain = read.minus(&wanted);
-    let found = match to_drain.is_empty() {
-        true => BTreeMap::new(),
-        false => resizes.drains.check(prefix, &to_drain, groups).await?,
+    let found = if to_drain.is_empty() {
+        BTreeMap::new()
+    } else {
+        resizes.drains.check(prefix, &to_drain, groups).await?
     };
     let routing_ttl_ms = groups.iter().map(|group| group.max_routing_cache_ttl_ms).max().unwrap_or(0);
     Ok(ScalePlan {
@@ -72,7 +74,7 @@ pub(super) async fn plan(
         blocked_by: unconsumed_groups(groups, &found),
         warnings: key_order::warnings(prefix, groups, kind, from != target),
         waiting_groups: Vec::new(),
-        refusals: allowed.err().into_iter().map(|error| error.to_string()).collect(),
+        refusals: decision.as_ref().err().into_iter().map(ToString::to_string).collect(),
     })
 }
 

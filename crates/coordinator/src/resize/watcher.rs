@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use rsc_actors::WatchStream;
 use rsc_actors::error::Result;
 use rsc_actors::runtime::time::duration_between;
+use rsc_protocol::backoff::Backoff;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
 use super::Resizes;
@@ -79,7 +80,7 @@ impl Resizes {
         let poll_interval = settings.tick_interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         // Do not sleep through a long wait: a peer may start a rollback and then die.
         let max_sleep = settings.index_refresh_interval.max(MIN_POLL_INTERVAL);
-        let mut failures = 0;
+        let mut backoff = Backoff::new(poll_interval * 2, MAX_RETRY_DELAY);
         while let Some(guard) = shutdown.try_guard() {
             watch.rerun.store(false, Ordering::SeqCst);
             let result = self.try_pass(&prefix).await;
@@ -97,7 +98,7 @@ impl Resizes {
                     MIN_POLL_INTERVAL
                 }
                 Ok(Some(pass)) => {
-                    failures = 0;
+                    backoff.reset();
                     watch.set_blocker(&prefix, pass.next.waits_for);
                     pass.next.wake_at.map_or(poll_interval, |at| {
                         duration_between(pass.now, at).clamp(MIN_POLL_INTERVAL, max_sleep)
@@ -105,9 +106,8 @@ impl Resizes {
                 }
                 Ok(None) => poll_interval,
                 Err(error) => {
-                    failures += 1;
                     watch.set_blocker(&prefix, error.with_in_doubt(None).to_string());
-                    (poll_interval * 2_u32.pow(failures.min(10))).min(MAX_RETRY_DELAY)
+                    backoff.next_delay()
                 }
             };
             tokio::select! {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use rsc_actors::error::{CoordinatorError, Result, may_have_executed};
 use rsc_actors::runtime::Runtime;
-use rsc_actors::runtime::backoff::Backoff;
+use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::runtime::time::millis;
 use rsc_actors::storage::Storage;
 use rsc_protocol::{ErrorCode, GroupKey, ShardSet, Timestamp};
@@ -39,7 +39,7 @@ impl StreamLocks {
     /// Acquires the stream mutex, waiting up to the mutex acquire timeout.
     pub(crate) async fn lock(&self, prefix: &str) -> Result<MutexToken> {
         let deadline = Instant::now() + self.storage.settings.mutex_acquire_timeout;
-        let mut backoff = Backoff::new();
+        let mut backoff = MutexBackoff::new();
         loop {
             match self.try_lock(prefix).await? {
                 Some(token) => return Ok(token),

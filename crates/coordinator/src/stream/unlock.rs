@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use rsc_actors::runtime::backoff::Backoff;
+use rsc_actors::runtime::backoff::MutexBackoff;
 use rsc_actors::storage::Storage;
 use rsc_protocol::GroupKey;
 use rsc_store::{MutexToken, StoreError};
@@ -42,7 +42,7 @@ impl StreamLocks {
         let StreamLocks { storage, runtime } = self.clone();
         self.runtime.arbiters.spawn(async move {
             let expires_at = Instant::now() + storage.settings.mutex_ttl;
-            let mut backoff = Backoff::new();
+            let mut backoff = MutexBackoff::new();
             while backoff.wait(expires_at).await && !runtime.shutdown.is_terminating() {
                 if mutex.release(&storage).await.is_ok() {
                     return;

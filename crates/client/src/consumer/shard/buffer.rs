@@ -176,7 +176,8 @@ impl Buffer {
 
     /// Applies a change to a queue, and then schedules the next step of that queue.
     ///
-    /// The queue is created if it is missing, and removed if it ends up empty.
+    /// The queue is created if it is missing, and removed if it ends up empty. Otherwise it joins
+    /// `ready` if its first message is in memory and may start, and `to_fetch` if it needs parked ones.
     fn update_queue<T>(
         &mut self,
         queue_id: QueueId,
@@ -187,6 +188,7 @@ impl Buffer {
             Entry::Vacant(entry) => entry.insert_entry(KeyQueue::new()),
         };
         let queue = entry.get_mut();
+        // Take the queue out of both counts. It is counted again below, in its new state.
         self.parked_queues -= usize::from(!queue.parked.is_empty());
         self.overflowing_queues -= usize::from(queue.is_overflowing());
 
@@ -199,6 +201,7 @@ impl Buffer {
                     return result;
                 }
                 (Some(Admission::Start), Some(slot)) => {
+                    // A retry queues up behind all buffered messages; see `Rank`.
                     let rank = if queue.is_retrying() {
                         self.last_rank.retry += 1;
                         self.last_rank
