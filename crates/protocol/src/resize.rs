@@ -200,6 +200,10 @@ pub struct MigrationResponse {
     /// The rollback request, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<RollbackNote>,
+    /// The migration that ended this one before its removed shards were drained, and took them over
+    /// (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<String>,
     /// Human-readable description of what the migration is waiting for; empty once it has finished.
     #[serde(default)]
     pub waits_for: String,

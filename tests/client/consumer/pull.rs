@@ -94,6 +94,18 @@ async fn ack_fails_after_the_shard_is_lost() {
 }
 
 #[tokio::test]
+async fn keys_that_are_declined_together_come_back_separately() {
+    let (redis, daemon, _stream, log) = setup(1).await;
+    add_keyed(&redis, ["a", "b"]).await;
+    let receiver = consumer_builder(&daemon, &redis, &log, "a").subscribe().await.unwrap();
+    let batch = receive(&receiver, &[(0, 1), (1, 1)]).await;
+    Delivery::settle_batch(batch, Err(Declined::after(ms(50)).into()));
+
+    let _first = receive(&receiver, &[(0, 1)]).await;
+    receive(&receiver, &[(1, 1)]).await.remove(0).ack().unwrap();
+}
+
+#[tokio::test]
 async fn declined_message_waits_uncounted_and_delays_only_its_key() {
     let (redis, daemon, _stream, log) = setup(1).await;
     add_keyed(&redis, ["a", "a", "b"]).await;

@@ -375,6 +375,7 @@ fn noop(prefix: &str, count: u32, groups: &[Group]) -> ScaleResponse {
         draining_shards: Vec::new(),
         retired_shards: Vec::new(),
         rollback: None,
+        replaced_by: None,
         waits_for: String::new(),
         waits_until: None,
         drain: Vec::new(),

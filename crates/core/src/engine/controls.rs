@@ -184,6 +184,15 @@ pub(crate) fn end_pauses(txn: &mut GroupTxn<'_>) {
     }
 }
 
+/// Ends the pauses of `shards`, which a migration has retired before another one replaces it.
+pub(crate) fn end_pauses_of(txn: &mut GroupTxn<'_>, shards: &ShardSet) {
+    let mut controls = txn.group.controls.clone();
+    retain_paused_shards(&mut controls, |shard| !shards.contains(shard));
+    if controls != txn.group.controls {
+        replace(txn, controls, "a pause ended".to_owned());
+    }
+}
+
 /// Stores `controls`, and reassigns the shards if that pauses or resumes any.
 fn replace(txn: &mut GroupTxn<'_>, controls: Controls, message: String) {
     let paused = txn.group.paused_shards();

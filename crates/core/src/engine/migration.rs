@@ -105,6 +105,7 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
     // An older migration is still running if it only drains, or if this group lost writes. Inherit
     // its removed shards, including retired ones, whose final drain check has not run.
     let draining = running.map(Migration::removed).unwrap_or_default();
+    let inherits_shards = !draining.is_empty();
     if !catch_up && txn.group.migration(id).is_some() {
         return Err(StepError::DuplicateId);
     }
@@ -116,7 +117,10 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
         return Err(StepError::NewerExists(other.resharding_id.clone()));
     }
     if let Some(other) = txn.group.active_resharding_id.clone() {
+        let retired = find(txn, &other).map(|running| running.retired.clone()).unwrap_or_default();
+        super::controls::end_pauses_of(txn, &retired);
         change(txn, &other, |running| {
+            running.replaced_by = inherits_shards.then(|| id.clone());
             running.state =
                 if running.count_restored { MigrationState::RolledBack } else { MigrationState::Deprecated };
             running.draining = Some(ShardSet::new());
@@ -125,7 +129,6 @@ fn prepare(txn: &mut GroupTxn<'_>, spec: &MigrationSpec, catch_up: bool) -> Appl
         });
     }
     let mut migration = Migration::new(spec, now);
-    let inherits_shards = !draining.is_empty();
     migration.draining = Some(draining);
     if let Some(former) = txn.group.migration(id) {
         migration.deleting = former.deleting;

@@ -79,6 +79,9 @@ pub struct Migration {
     /// Whether the rollback has restored the old shard count.
     #[serde(default, deserialize_with = "null_is_default", skip_serializing_if = "std::ops::Not::not")]
     pub count_restored: bool,
+    /// The migration that ended this one early, and took over its removed shards.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaced_by: Option<String>,
     /// Unrecognised fields, preserved verbatim.
     #[serde(flatten)]
     pub unknown: serde_json::Map<String, serde_json::Value>,
@@ -199,6 +202,7 @@ impl Migration {
             deleting: false,
             rollback: None,
             count_restored: false,
+            replaced_by: None,
             unknown: serde_json::Map::new(),
         }
     }
@@ -285,6 +289,7 @@ impl Migration {
             draining_shards: refs(self.draining()),
             retired_shards: refs(&self.retired),
             rollback: self.rollback.clone(),
+            replaced_by: self.replaced_by.clone(),
             waits_for: String::new(),
             waits_until: None,
             drain: Vec::new(),

@@ -45,8 +45,12 @@ fn migrate(fixture: &mut Fixture, step: MigrationStep) -> Option<ErrorCode> {
 }
 
 fn prepare(fixture: &mut Fixture, to_shard_count: u32) -> Option<ErrorCode> {
+    prepare_named(fixture, "r", to_shard_count)
+}
+
+fn prepare_named(fixture: &mut Fixture, id: &str, to_shard_count: u32) -> Option<ErrorCode> {
     let spec = MigrationSpec {
-        resharding_id: "r".into(),
+        resharding_id: id.into(),
         from_shard_count: fixture.group().shard_count,
         to_shard_count,
         created_at: fixture.now,
@@ -57,7 +61,8 @@ fn prepare(fixture: &mut Fixture, to_shard_count: u32) -> Option<ErrorCode> {
         repairs: false,
         layouts: Default::default(),
     };
-    migrate(fixture, MigrationStep::Prepare { spec: spec.into(), catch_up: false })
+    let step = MigrationStep::Prepare { spec: spec.into(), catch_up: false };
+    rejection(fixture, Command::Migrate { resharding_id: id.into(), step })
 }
 
 fn is_live(fixture: &mut Fixture, id: &str) -> bool {
@@ -181,6 +186,23 @@ fn pause_of_a_removed_shard_lasts_until_the_migration_ends() {
     assert!(fixture.group().controls.is_paused(1), "a late message can reopen the shard");
     assert_eq!(migrate(&mut fixture, MigrationStep::Finish), None);
     assert!(fixture.group().controls.is_empty());
+}
+
+#[test]
+fn scale_out_that_replaces_a_migration_inherits_no_pause_of_a_retired_shard() {
+    let mut fixture = Fixture::new(3);
+    pause(&mut fixture, Some([1, 2].into()), None);
+    assert_eq!(prepare(&mut fixture, 1), None);
+    for step in [MigrationStep::Provisioned, MigrationStep::Activate, MigrationStep::BeginDrain] {
+        assert_eq!(migrate(&mut fixture, step), None);
+        fixture.advance(60_000);
+    }
+    assert_eq!(migrate(&mut fixture, MigrationStep::Retire([2].into())), None);
+
+    assert_eq!(prepare_named(&mut fixture, "s", 3), None);
+    let group = fixture.group();
+    assert_eq!([1, 2].map(|shard| group.controls.is_paused(shard)), [true, false]);
+    assert_eq!(group.migration("r").unwrap().replaced_by.as_deref(), Some("s"));
 }
 
 #[test]

@@ -217,7 +217,7 @@ pub(crate) async fn roll_back(
 
 fn describe_rollback_plan(row: &MigrationResponse) -> String {
     let id = &row.resharding_id;
-    let state = migration_state(row.state);
+    let state = migration_state(row);
     if row.state.is_rollback() {
         return format!("migration {id} is already {state}: nothing would be changed");
     }
@@ -234,7 +234,7 @@ fn describe_rollback_plan(row: &MigrationResponse) -> String {
 }
 
 fn describe_rollback(row: &MigrationResponse, was_running: bool) -> String {
-    let status = format!("migration {} is {}", row.resharding_id, migration_state(row.state));
+    let status = format!("migration {} is {}", row.resharding_id, migration_state(row));
     if row.state.is_terminal() && !was_running {
         // The rollback may be old, and later resizes may have changed the stream again.
         return status;

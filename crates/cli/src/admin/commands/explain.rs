@@ -200,7 +200,7 @@ impl GroupDetails {
                 "migration {} ({}) is {}",
                 migration.resharding_id,
                 migration.kind.describe(migration.from_shard_count, migration.to_shard_count),
-                migration_state(migration.state)
+                migration_state(migration)
             ));
             lines.extend(describe_blockers(self.migration.as_slice(), &self.related, assignments.read_at));
         }

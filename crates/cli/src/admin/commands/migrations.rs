@@ -78,7 +78,7 @@ pub(crate) async fn migrations(
                 field(group),
                 field(&row.resharding_id),
                 plain(describe_change(row)),
-                state(migration_state(row.state)),
+                state(migration_state(row)),
                 plain(ranges(&row.draining_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(ranges(&row.retired_shards.iter().map(|shard| shard.shard_index).collect())),
                 plain(row.created_at),

@@ -296,6 +296,7 @@ impl ResizeWaiter<'_> {
                     last_response = Instant::now();
                     rows = current_rows;
                     check_not_rolled_back(&rows)?;
+                    check_not_replaced(&rows)?;
                     waits = describe_waiting_groups(&waiting);
                     let is_finished = rows.iter().all(|row| row.state == MigrationState::Deprecated);
                     if is_finished && waiting.iter().all(|(_, status)| !status.has_consumers) {
@@ -380,6 +381,20 @@ fn check_not_rolled_back(rows: &[MigrationResponse]) -> CommandResult {
     let reason = escaped(&reason.unwrap_or_default());
     let message = format!("migration {} is being rolled back ({reason})", row.resharding_id);
     Err(CommandError::new(Exit::Conflict, message))
+}
+
+/// Fails if a later resize has taken over the removed shards, which may still have unread messages.
+fn check_not_replaced(rows: &[MigrationResponse]) -> CommandResult {
+    for row in rows {
+        if let Some(successor) = &row.replaced_by {
+            let message = format!(
+                "migration {} was replaced by {successor} before its removed shards were drained",
+                row.resharding_id
+            );
+            return Err(CommandError::new(Exit::Conflict, escaped(&message)));
+        }
+    }
+    Ok(())
 }
 
 /// Describes the shards that each group is waiting for, as escaped lines.

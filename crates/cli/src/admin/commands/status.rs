@@ -176,9 +176,8 @@ fn print_group_table(
     table.row([plain("oldest unacked"), oldest]);
     table.row([plain("sampled"), flow.map_or_else(|| plain(UNKNOWN), sample_age)]);
 
-    let migration = running.map(|row| {
-        format!("{}: {}, {}", row.resharding_id, describe_change(row), migration_state(row.state))
-    });
+    let migration = running
+        .map(|row| format!("{}: {}, {}", row.resharding_id, describe_change(row), migration_state(row)));
     table.row([plain("resize"), or_none(migration)]);
     table.row([plain("last write"), plain(ago(group.updated_at, assignments.read_at))]);
     table.print()

@@ -1,7 +1,7 @@
 //! Wraps and formats values for display.
 
 use rsc_protocol::ShardSet;
-use rsc_protocol::resize::MigrationState;
+use rsc_protocol::resize::{MigrationResponse, MigrationState};
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr;
 
@@ -73,8 +73,12 @@ pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
 }
 
 /// Returns a migration state for display. The wire name `DEPRECATED` refers to the old shard count.
-pub(crate) fn migration_state(state: MigrationState) -> &'static str {
-    if state == MigrationState::Deprecated { "COMPLETED" } else { state.as_str() }
+pub(crate) fn migration_state(migration: &MigrationResponse) -> &'static str {
+    match migration.state {
+        _ if migration.replaced_by.is_some() => "REPLACED",
+        MigrationState::Deprecated => "COMPLETED",
+        state => state.as_str(),
+    }
 }
 
 /// Formats shards as `0-3,7`, or as `-` if there are none.

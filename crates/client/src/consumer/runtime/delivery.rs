@@ -311,8 +311,9 @@ impl Delivery {
     /// Settles a batch as if a [batch handler](crate::consumer::ConsumerBuilder::start_batched) had
     /// returned `result`.
     ///
-    /// If several messages fail together, each is delivered again in a batch of its own.
-    pub fn settle_batch(deliveries: Vec<Delivery>, result: Result<(), BoxError>) {
+    /// If several messages fail together, each is delivered again in a batch of its own. If several
+    /// keys are declined together, so is the first message of each, after the delay.
+    pub fn settle_batch(mut deliveries: Vec<Delivery>, result: Result<(), BoxError>) {
         match result {
             // `ack` logs a lost shard.
             Ok(()) => deliveries.into_iter().for_each(|delivery| drop(delivery.ack())),
@@ -323,7 +324,23 @@ impl Delivery {
                 tracing::warn!(messages, error, "batch not handled; retrying each message separately");
                 deliveries.into_iter().for_each(Delivery::isolate);
             }
-            Err(error) => deliveries.into_iter().for_each(|delivery| delivery.fail_with(&error)),
+            Err(error) => {
+                // The keys fall due together. In one batch again, they would all be declined for as
+                // long as any one of them is.
+                Delivery::separate_keys(&mut deliveries);
+                deliveries.into_iter().for_each(|delivery| delivery.fail_with(&error));
+            }
+        }
+    }
+
+    /// Has each key's first message delivered in a batch of its own, if there are several keys.
+    fn separate_keys(deliveries: &mut [Delivery]) {
+        let attempts = deliveries.iter_mut().filter_map(|delivery| delivery.attempt.as_mut());
+        let first_of_keys: Vec<&mut Attempt> = attempts.filter(|attempt| attempt.taken.is_first).collect();
+        if first_of_keys.len() > 1 {
+            for attempt in first_of_keys {
+                attempt.taken.slot.is_isolated = true;
+            }
         }
     }
 

@@ -385,6 +385,11 @@ impl Buffer {
         std::mem::take(&mut self.ledger.miscounted)
     }
 
+    /// Puts back the result of [`Self::take_miscounted`], which could not be stored.
+    pub(super) fn restore_miscounted(&mut self, miscounted: Vec<(EntryId, u64)>) {
+        self.ledger.miscounted.splice(..0, miscounted);
+    }
+
     /// Returns how many more messages of `size` bytes may be read.
     pub(super) fn room_for(&self, size: usize, share: usize) -> usize {
         if self.overflowing_queues > 0 {

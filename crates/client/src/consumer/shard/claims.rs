@@ -247,13 +247,21 @@ pub(crate) async fn store_attempts(
 }
 
 /// Leaves messages pending with the number of attempts that they really had.
-pub(super) async fn release(session: &ShardSession, attempts: &[(EntryId, u64)]) {
+pub(super) async fn try_release(
+    session: &ShardSession,
+    attempts: &[(EntryId, u64)],
+) -> Result<(), CommandError> {
     for chunk in attempts.chunks(MAX_RELEASE_SIZE) {
-        if let Err(failure) = store_attempts(session, chunk.iter().copied()).await {
-            let error = failure.into_error();
-            tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
-            return;
-        }
+        store_attempts(session, chunk.iter().copied()).await?;
+    }
+    Ok(())
+}
+
+/// Like [`try_release`], for a caller that cannot try again.
+pub(super) async fn release(session: &ShardSession, attempts: &[(EntryId, u64)]) {
+    if let Err(failure) = try_release(session, attempts).await {
+        let error = failure.into_error();
+        tracing::debug!(stream = session.key(), %error, "failed to reset delivery counts");
     }
 }
 

@@ -26,19 +26,22 @@ pub(super) async fn run(session: &ShardSession) {
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut max_messages = context.options.batch;
     while session.lease.phase() == Phase::Reading {
-        let (miscounted, plan) = session.plan_fetch(max_messages);
-        claims::release(session, &miscounted).await;
-        if plan.messages.is_empty() {
-            wait_for_work(session).await;
-            continue;
-        }
-        let Err(failure) = fetch(session, &plan).await else {
+        let plan = session.start_retries_and_plan_fetch(max_messages);
+        let result = match correct_counts(session).await {
+            Ok(()) if plan.messages.is_empty() => {
+                wait_for_work(session).await;
+                continue;
+            }
+            Ok(()) => fetch(session, &plan).await,
+            Err(failure) => Err(failure),
+        };
+        let Err(failure) = result else {
             backoff.reset();
             max_messages = (max_messages * 2).min(context.options.batch);
             continue;
         };
         // The reply may have been too large to arrive within the timeout.
-        if matches!(failure, CommandError::Unknown(_)) {
+        if matches!(failure, CommandError::Unknown(_)) && !plan.messages.is_empty() {
             max_messages = plan.messages.len().div_ceil(2);
         }
         context.metrics.read_failed();
@@ -51,6 +54,16 @@ pub(super) async fn run(session: &ShardSession) {
         }
         session.lease.while_reading(sleep(jitter(backoff.next_delay(), rand::random()))).await;
     }
+}
+
+/// Stores the true delivery counts of newly parked messages, or keeps them for the next attempt.
+async fn correct_counts(session: &ShardSession) -> Result<(), CommandError> {
+    let miscounted = session.take_miscounted();
+    let result = claims::try_release(session, &miscounted).await;
+    if result.is_err() {
+        session.restore_miscounted(miscounted);
+    }
+    result
 }
 
 async fn fetch(session: &ShardSession, plan: &FetchPlan) -> Result<(), CommandError> {

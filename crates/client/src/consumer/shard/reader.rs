@@ -377,6 +377,9 @@ impl<'a> Reader<'a> {
             if progress.running == 0 && !is_released {
                 is_released = true;
                 let miscounted = session.clear_buffer();
+                // If the shard is granted back, redelivery must not overtake the new scan.
+                self.known_up_to = EntryId::MIN;
+                self.redelivery = Redelivery::new(context);
                 if context.redis_activity.error().is_none() {
                     claims::release(session, &miscounted).await;
                 }

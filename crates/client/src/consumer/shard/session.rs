@@ -48,7 +48,7 @@ struct State {
     /// Finished messages that Redis has not yet confirmed, in the order they finished.
     finished: Vec<(EntryId, Disposition)>,
     /// All messages in `buffer`, including the parked ones, and in `finished`.
-    held_ids: HashSet<EntryId>,
+    tracked_ids: HashSet<EntryId>,
     /// The earliest redelivery time of each message that was left pending.
     retry_at: HashMap<EntryId, Duration>,
     /// The size of recent messages, in bytes. It rises immediately and falls gradually.
@@ -106,7 +106,7 @@ impl ShardSession {
             buffer: Buffer::new(watermarks, context.options.batch),
             is_queued: false,
             finished: Vec::new(),
-            held_ids: HashSet::default(),
+            tracked_ids: HashSet::default(),
             retry_at: HashMap::default(),
             message_size: INITIAL_MESSAGE_SIZE,
             progress,
@@ -251,7 +251,7 @@ impl ShardSession {
             state.message_size = largest.max(state.message_size / 8);
             for slot in slots {
                 let entry = Arc::clone(&slot.entry);
-                if !state.held_ids.insert(entry.position) {
+                if !state.tracked_ids.insert(entry.position) {
                     continue;
                 }
                 state.retry_at.remove(&entry.position);
@@ -292,10 +292,10 @@ impl ShardSession {
         });
     }
 
-    /// Starts the retries that are due. Returns the attempts to store in Redis first, and then up to
-    /// `max` messages to fetch.
-    pub(super) fn plan_fetch(&self, max: usize) -> (Vec<(EntryId, u64)>, FetchPlan) {
-        // This changes no totals, and `update` would wake the fetcher itself.
+    /// Starts the retries that are due, and selects up to `max` messages to fetch.
+    pub(super) fn start_retries_and_plan_fetch(&self, max: usize) -> FetchPlan {
+        // `update` would wake the fetcher itself. It is not needed, because a delayed queue has no
+        // message in memory: nothing becomes ready here, and no total changes.
         let mut state = self.state.lock();
         state.buffer.start_retries(self.context.clock.now());
         // Handlers must not get far ahead of the acknowledgements.
@@ -304,14 +304,24 @@ impl ShardSession {
         if plan.messages.is_empty() {
             state.buffer.finish_fetch(&plan, Vec::new());
         }
-        (state.buffer.take_miscounted(), plan)
+        plan
+    }
+
+    /// See [`Buffer::take_miscounted`].
+    pub(super) fn take_miscounted(&self) -> Vec<(EntryId, u64)> {
+        self.state.lock().buffer.take_miscounted()
+    }
+
+    /// See [`Buffer::restore_miscounted`].
+    pub(super) fn restore_miscounted(&self, miscounted: Vec<(EntryId, u64)>) {
+        self.state.lock().buffer.restore_miscounted(miscounted);
     }
 
     /// See [`Buffer::finish_fetch`].
     pub(super) fn finish_fetch(&self, plan: &FetchPlan, fetched: Vec<Slot>) {
         self.update(|state| {
             for id in state.buffer.finish_fetch(plan, fetched) {
-                state.held_ids.remove(&id);
+                state.tracked_ids.remove(&id);
             }
         });
     }
@@ -335,7 +345,7 @@ impl ShardSession {
     pub(super) fn remove_awaited(&self, id: EntryId) {
         self.update(|state| {
             if state.buffer.remove_awaited(id) {
-                state.held_ids.remove(&id);
+                state.tracked_ids.remove(&id);
             }
         });
     }
@@ -358,7 +368,7 @@ impl ShardSession {
     pub(super) fn may_claim(&self, id: EntryId) -> bool {
         let state = self.state.lock();
         let now = self.context.clock.now();
-        !state.held_ids.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
+        !state.tracked_ids.contains(&id) && state.retry_at.get(&id).is_none_or(|until| now >= *until)
     }
 
     /// Adds ready messages to `batch`. Returns whether the session stays in the ready queue.
@@ -411,7 +421,7 @@ impl ShardSession {
     /// See [`Buffer::clear`].
     pub(super) fn clear_buffer(&self) -> Vec<(EntryId, u64)> {
         self.update(|state| {
-            state.held_ids = state.finished.iter().map(|(id, _)| *id).collect();
+            state.tracked_ids = state.finished.iter().map(|(id, _)| *id).collect();
             state.buffer.clear()
         })
     }
@@ -434,10 +444,10 @@ impl ShardSession {
     pub(super) fn acknowledged(&self, count: usize, last: Option<EntryId>) {
         self.update(|state| {
             for (id, _) in state.finished.drain(..count) {
-                state.held_ids.remove(&id);
+                state.tracked_ids.remove(&id);
             }
-            if state.held_ids.capacity() > MIN_SHRINK_CAPACITY.max(state.held_ids.len() * 8) {
-                state.held_ids.shrink_to_fit();
+            if state.tracked_ids.capacity() > MIN_SHRINK_CAPACITY.max(state.tracked_ids.len() * 8) {
+                state.tracked_ids.shrink_to_fit();
             }
             state.progress.last_acknowledged = state.progress.last_acknowledged.max(last);
         });
@@ -475,7 +485,7 @@ impl ShardSession {
 
 impl State {
     fn in_flight(&self) -> usize {
-        self.held_ids.len() - self.buffer.parked()
+        self.tracked_ids.len() - self.buffer.parked()
     }
 
     /// Delays the redelivery of a message that is left pending.
