@@ -65,7 +65,7 @@ class ConsumerHealth:
     """The health of a consumer's membership and shards."""
 
     is_ok: bool
-    """Whether there is a lease, no handler is past its timeout, and no shard has a problem."""
+    """Whether there is a lease, no handler hangs, and no shard has a problem."""
     description: str
     """`ok`, or one line per problem."""
     lease_remaining: float

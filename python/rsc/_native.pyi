@@ -71,7 +71,7 @@ class Batch:
         """Returns whether the batch's handler has yet to return."""
 
     def mark_overdue(self) -> bool:
-        """Marks the batch if its handler is running past its timeout, and returns `True` if so."""
+        """Marks the batch and returns `True` if its handler has outlived its timeout or shard."""
 
     def is_overdue(self) -> bool: ...
     def abandon_if_lost(self) -> None:

@@ -1,4 +1,4 @@
-"""Contains handlers that have exceeded `handler_timeout` and cannot be stopped.
+"""Contains handlers that have outlived `handler_timeout` or their shard, and cannot be stopped.
 
 Python cannot end a thread, and a task can ignore its cancellation. Such a handler keeps its key
 blocked, and a new worker takes its place so that the other keys go on.
@@ -33,12 +33,12 @@ class OverdueHandlers:
         for batch in self._batches:
             batch.abandon_if_lost()
         if len(self._batches) > self._limit:
-            native.suspend(f"more than {self._limit} handlers are running past handler_timeout")
+            native.suspend(f"more than {self._limit} handlers hang")
         else:
             native.resume()
 
     def problem(self) -> str | None:
         """Returns a line for the health report, if any handler is overdue."""
         if count := len(self._batches):
-            return f"handlers running past handler_timeout: {count}"
+            return f"hung handlers: {count}"
         return None

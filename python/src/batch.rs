@@ -14,6 +14,10 @@ use crate::error::Failure;
 use crate::process::{Local, Process};
 use crate::running_keys::{KeyGuard, Owner};
 
+/// A handler that is still running this many leases after losing its shard is overdue. The coordinator
+/// counts a slightly longer lease than the consumer, so one would not be enough.
+const LEASES_UNTIL_OVERDUE: u32 = 2;
+
 /// Decides whether a batch may still be acknowledged.
 #[derive(Default)]
 pub(crate) struct Validity {
@@ -193,11 +197,27 @@ struct Unsettled {
     /// Set until the handler returns, even if the deliveries are abandoned before that.
     keys: Option<KeyGuard>,
     deliveries: Vec<Delivery>,
+    /// When a check first found that a shard of the deliveries was lost.
+    lost_at: Option<Instant>,
+}
+
+impl Unsettled {
+    /// Returns whether a shard was lost so long ago that the coordinator no longer holds it back.
+    ///
+    /// Until then, a rejoin would let another consumer start the running handler's key earlier.
+    fn is_long_lost(&mut self) -> bool {
+        let Some(lost) = self.deliveries.iter().find(|delivery| delivery.lease_remaining().is_zero()) else {
+            self.lost_at = None;
+            return false;
+        };
+        self.lost_at.get_or_insert_with(Instant::now).elapsed()
+            >= lost.lease_duration() * LEASES_UNTIL_OVERDUE
+    }
 }
 
 impl Batch {
     fn pulled(process: &'static Process, delivery: Delivery) -> Self {
-        Batch::new(process, Unsettled { keys: None, deliveries: vec![delivery] }, None)
+        Batch::new(process, Unsettled { deliveries: vec![delivery], ..Unsettled::default() }, None)
     }
 
     fn for_handler(
@@ -207,7 +227,7 @@ impl Batch {
         timeout: Duration,
     ) -> Self {
         let timer = HandlerTimer { started_at: Instant::now(), timeout };
-        Batch::new(process, Unsettled { keys: Some(keys), deliveries }, Some(timer))
+        Batch::new(process, Unsettled { keys: Some(keys), deliveries, lost_at: None }, Some(timer))
     }
 
     fn new(process: &'static Process, unsettled: Unsettled, timer: Option<HandlerTimer>) -> Self {
@@ -219,7 +239,7 @@ impl Batch {
     }
 
     fn take(&self) -> Result<Vec<Delivery>, Failure> {
-        let Unsettled { keys, deliveries } = std::mem::take(&mut *self.unsettled.get()?.lock());
+        let Unsettled { keys, deliveries, .. } = std::mem::take(&mut *self.unsettled.get()?.lock());
         drop(keys);
         Ok(deliveries)
     }
@@ -264,15 +284,16 @@ impl Batch {
 
     fn mark_overdue(&self) -> Result<bool, Failure> {
         // Settling takes the same lock, so a worker that checks `is_overdue` afterwards sees the mark.
-        let unsettled = self.unsettled.get()?.lock();
-        let Some(timeout) = self.validity.exceeded_timeout() else { return Ok(false) };
+        let mut unsettled = self.unsettled.get()?.lock();
+        if self.validity.exceeded_timeout().is_none() && !unsettled.is_long_lost() {
+            return Ok(false);
+        }
         let Some(first) = unsettled.deliveries.first() else { return Ok(false) };
         self.is_overdue.store(true, Ordering::Relaxed);
         tracing::warn!(
             stream = first.stream_key(),
             id = first.id(),
-            timeout_ms = timeout.as_millis(),
-            "handler timed out and cannot be stopped; its key is blocked and its worker is replaced"
+            "handler is overdue and cannot be stopped; its key is blocked and its worker is replaced"
         );
         Ok(true)
     }

@@ -338,16 +338,17 @@ def test_hung_handler_does_not_keep_its_consumer_from_rejoining(
     stream.publish(["hang"])
     hanging = Hanging()
     lost: list[rsc.Shard] = []
-    consumer = stream.consumer(handler_timeout=0.2, on_lost=lost.append)
+    consumer = stream.consumer(on_lost=lost.append)
 
     with running(consumer, hanging.handler("consumer")):
-        wait_until(lambda: "past handler_timeout: 1" in consumer.health().description)
-        assert not consumer.health().is_ok
+        wait_until(lambda: hanging.calls)
         stream.evict(consumer.member_id)
         wait_until(lambda: lost)
         stream.publish("a")
         wait_until(lambda: b"a" in hanging.calls)
         assert hanging.calls == [b"hang", b"a"]
+        health = consumer.health()
+        assert not health.is_ok and "hung handlers: 1" in health.description
         hanging.resume.set()
         wait_until(stream.is_consumed)
 

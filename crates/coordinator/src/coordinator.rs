@@ -15,13 +15,13 @@ use crate::admin::task::AdminTasks;
 use crate::data::{self, DataOperations};
 use crate::groups::GroupAdmin;
 use crate::health::Health;
-use crate::lag::forecast::Forecaster;
-use crate::lag::sampler::Sampler;
+use crate::lag::sampler::{Sampler, Samples};
 use crate::query::routing::Routing;
 use crate::query::streams::StreamReader;
 use crate::query::{self, Queries};
 use crate::resize::Resizes;
 use crate::resize::drain::DrainChecker;
+use crate::resize::forecast::Forecaster;
 use crate::resize::watcher::Watches;
 use crate::stream::stream_lock::StreamLocks;
 
@@ -76,6 +76,7 @@ impl Coordinator {
         let queries = Arc::new(Queries::new(Arc::clone(catalog), Arc::clone(&health)));
         let reader = Arc::new(StreamReader::new(Arc::clone(catalog)));
         let routing = Arc::new(Routing::new(Arc::clone(catalog)));
+        let samples = Arc::new(Samples::default());
         let resizes = Arc::new(Resizes {
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),
@@ -85,10 +86,10 @@ impl Coordinator {
             tasks: tasks.clone(),
             health: Arc::clone(&health),
             drains: DrainChecker::new(Arc::clone(&storage.store)),
-            forecaster: Forecaster::new(Arc::clone(storage)),
+            forecaster: Forecaster::new(Arc::clone(storage), Arc::clone(&samples) as _),
             watches: Watches::default(),
         });
-        let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&resizes)));
+        let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&resizes), samples));
         let groups = Arc::new(GroupAdmin {
             storage: Arc::clone(storage),
             catalog: Arc::clone(catalog),

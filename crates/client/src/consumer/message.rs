@@ -215,6 +215,12 @@ impl Message {
         self.lease.remaining()
     }
 
+    /// Returns the length of a lease that has just been renewed.
+    #[must_use]
+    pub fn lease_duration(&self) -> Duration {
+        self.lease.member.duration()
+    }
+
     /// Waits until this consumer may no longer process the message.
     ///
     /// The handler is cancelled automatically. Use this to stop tasks that it spawned.

@@ -2,9 +2,8 @@
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
 //! `problems` describes the result. `ordering` adds the state of an ordered stream. Views are served
-//! from memory. `forecast` predicts the waits after a resize.
+//! from memory.
 
-pub(crate) mod forecast;
 mod ordering;
 mod problems;
 pub(crate) mod sampler;

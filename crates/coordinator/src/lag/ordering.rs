@@ -52,7 +52,8 @@ impl Wait {
                 cause.describe()
             ),
             None => format!(
-                "the newer messages of {} wait to keep key order, and all other keys continue",
+                "the newer messages of {} wait to keep key order; other keys continue, except in consumers \
+                 that keep shard order or have a client of version 0.2.0",
                 pluralize(self.held_key_count as u64, "key")
             ),
         }

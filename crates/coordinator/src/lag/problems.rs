@@ -11,6 +11,7 @@ use rsc_protocol::{GroupKey, pluralize, shell_quote};
 use super::sampler::Sample;
 use super::shard::{Advances, Head, ShardState};
 use crate::resize::status::StalledDrain;
+use crate::stream::shell_arguments;
 
 /// Lists a group's problems, most serious first, with one row per kind and owner.
 pub(super) fn find(
@@ -37,12 +38,12 @@ pub(super) fn find(
     for ((kind, owner, blocks), shards) in rows {
         let mut problem = describe(key, kind, owner, &shards, *at);
         if kind == Kind::NoConsumer && group.has_members {
-            problem.hint = format!("run rsc explain {} to see why no member has it", names(key));
+            problem.hint = format!("run rsc explain {} to see why no member has it", shell_arguments(key));
         }
         if blocks {
             problem.message += &format!("; {}", wait.describe());
             problem.hint +=
-                &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", names(key));
+                &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", shell_arguments(key));
         }
         problems.push(problem);
     }
@@ -113,11 +114,6 @@ fn describe_trimmed(states: &[(u32, &ShardState)]) -> String {
     parts.join(" and ")
 }
 
-/// Returns the stream and the group as shell arguments.
-pub(super) fn names(key: &GroupKey) -> String {
-    format!("{} {}", shell_quote(key.stream_prefix()), shell_quote(key.consumer_group()))
-}
-
 fn describe(
     key: &GroupKey,
     kind: Kind,
@@ -169,9 +165,10 @@ fn describe(
             format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
             "check the member's log and fix its handler, or let it dead-letter the message".to_owned(),
         ),
-        _ if owner.is_none() => {
-            (format!("paused for {seconds}s with {backlog}"), format!("run rsc resume {}", names(key)))
-        }
+        _ if owner.is_none() => (
+            format!("paused for {seconds}s with {backlog}"),
+            format!("run rsc resume {}", shell_arguments(key)),
+        ),
         _ => (
             format!("no progress for {seconds}s with {backlog}{oldest}"),
             "check the member's log for a hung or failing handler, and restart it".to_owned(),
@@ -190,7 +187,7 @@ fn describe(
 fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<FlowProblem> {
     let (_, shards) = sample.group.seek.as_ref()?;
     let elapsed = sample.at - sample.seeking_since;
-    let names = names(key);
+    let names = shell_arguments(key);
     (elapsed > sample.group.rebalance_timeout.saturating_add(timeout)).then(|| FlowProblem {
         kind: Kind::SeekStalled,
         shards: shards.clone(),

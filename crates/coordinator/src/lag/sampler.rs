@@ -20,6 +20,7 @@ use super::ordering::{Wait, has_lost_writes};
 use super::problems;
 use super::shard::ShardState;
 use crate::resize::Resizes;
+use crate::resize::forecast::KnownProblems;
 use crate::resize::status::{StalledDrain, stalled_drains};
 use crate::stream::groups::load_group;
 use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
@@ -35,12 +36,22 @@ pub struct Sampler {
     catalog: Arc<Catalog>,
     resizes: Arc<Resizes>,
     pub(super) settings: LagSettings,
-    pub(super) groups: Arc<DashMap<GroupKey, Entry>>,
+    pub(super) groups: Arc<Samples>,
     /// The time until which past reads have used up the budget.
     spent_until: Mutex<Instant>,
 }
 
-pub(super) struct Entry {
+/// The latest sample of each group.
+pub(crate) type Samples = DashMap<GroupKey, Entry>;
+
+impl KnownProblems for Samples {
+    fn problems(&self, group: &GroupKey, timeout: Duration) -> Vec<FlowProblem> {
+        let sample = self.get(group).and_then(|entry| entry.sample.clone());
+        sample.map(|sample| super::problems::find(group, &sample, &[], timeout)).unwrap_or_default()
+    }
+}
+
+pub(crate) struct Entry {
     /// When the sampler first saw the group.
     added_at: Instant,
     pub(super) sample: Option<Arc<Sample>>,
@@ -130,12 +141,12 @@ impl SampledGroup {
 }
 
 impl Sampler {
-    pub(crate) fn new(catalog: Arc<Catalog>, resizes: Arc<Resizes>) -> Self {
+    pub(crate) fn new(catalog: Arc<Catalog>, resizes: Arc<Resizes>, samples: Arc<Samples>) -> Self {
         Sampler {
             storage: Arc::clone(&catalog.storage),
             settings: catalog.storage.settings.lag,
             catalog,
-            groups: Arc::clone(&resizes.forecaster.samples),
+            groups: samples,
             resizes,
             spent_until: Mutex::new(Instant::now()),
         }

@@ -15,6 +15,7 @@ use rsc_protocol::{ErrorCode, GroupKey, Timestamp};
 use rsc_store::MutexToken;
 
 use super::drain::group_names;
+use super::forecast::Forecast;
 use super::preconditions::{
     check_groups, check_no_correction, check_no_seek, check_ordered, check_resumable, check_target,
     is_ordered, migration_conflict, migration_in_the_way, migration_not_found, rollback_not_allowed,
@@ -25,7 +26,6 @@ use super::{Resizes, dry_run, key_order};
 use crate::admin::validate::check_reason;
 use crate::admin::warnings;
 use crate::health::blocked;
-use crate::lag::forecast::Forecast;
 use crate::metrics;
 use crate::stream::groups::load_stream_groups;
 use crate::stream::layouts;

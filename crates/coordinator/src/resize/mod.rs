@@ -8,6 +8,7 @@
 pub(crate) mod commands;
 pub(crate) mod drain;
 mod dry_run;
+pub(crate) mod forecast;
 mod key_order;
 mod preconditions;
 mod reconcile;
@@ -23,10 +24,10 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 
 use self::drain::DrainChecker;
+use self::forecast::Forecaster;
 use self::watcher::Watches;
 use crate::admin::task::AdminTasks;
 use crate::health::Health;
-use crate::lag::forecast::Forecaster;
 use crate::stream::stream_lock::StreamLocks;
 
 /// Starts, drives, rolls back and reports resizes.

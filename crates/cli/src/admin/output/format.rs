@@ -72,13 +72,14 @@ pub(crate) fn wire_name(value: impl serde::Serialize) -> String {
     }
 }
 
-/// Returns a migration state for display. The wire name `DEPRECATED` refers to the old shard count.
+/// Returns the state of a migration for display.
 pub(crate) fn migration_state(migration: &MigrationResponse) -> &'static str {
-    match migration.state {
-        _ if migration.replaced_by.is_some() => "REPLACED",
-        MigrationState::Deprecated => "COMPLETED",
-        state => state.as_str(),
-    }
+    if migration.replaced_by.is_some() { "REPLACED" } else { state_name(migration.state) }
+}
+
+/// Returns the displayed name of a state. The wire name `DEPRECATED` refers to the old shard count.
+pub(crate) fn state_name(state: MigrationState) -> &'static str {
+    if state == MigrationState::Deprecated { "COMPLETED" } else { state.as_str() }
 }
 
 /// Formats shards as `0-3,7`, or as `-` if there are none.

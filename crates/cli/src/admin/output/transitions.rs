@@ -6,7 +6,7 @@ use rsc_protocol::resize::MigrationState;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::format::{escaped, migration_state};
+use super::format::{escaped, state_name};
 
 /// Returns an escaped description of each transition in `entry`.
 pub(crate) fn describe_entry(entry: &Value) -> Vec<String> {
@@ -66,7 +66,7 @@ fn describe_transition(transition: &Value) -> String {
         "MIGRATION_STEP" => format!(
             "migration {} is {} after step {} ({})",
             text("reshardingId"),
-            MigrationState::deserialize(&transition["state"]).map(migration_state).unwrap_or(text("state")),
+            MigrationState::deserialize(&transition["state"]).map(state_name).unwrap_or(text("state")),
             text("step"),
             count_of("shardCount", "shard")
         ),

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dashmap::DashMap;
 use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::storage::Storage;
 use rsc_core::{Group, ScanLimits, ShardSet};
@@ -16,9 +15,8 @@ use rsc_protocol::resize::{WaitReason, WaitScope, WaitingGroup, WaitingShards};
 use rsc_protocol::{GroupKey, pluralize};
 use rsc_store::ShardSample;
 
-use super::problems;
-use super::sampler::Entry;
 use crate::stream::samples::{backlog, sample_now};
+use crate::stream::shell_arguments;
 
 /// A shard is worth a warning once its oldest message is this old. Health waits longer, because it
 /// pages someone.
@@ -33,15 +31,20 @@ pub(crate) struct Forecast {
     pub(crate) warnings: Vec<String>,
 }
 
+/// The problems that the lag sampler has found. The sampler builds on this module, and implements it.
+pub(crate) trait KnownProblems: Send + Sync {
+    /// Returns the problems in a group's latest sample, counting a shard as stuck after `timeout`.
+    fn problems(&self, group: &GroupKey, timeout: Duration) -> Vec<FlowProblem>;
+}
+
 pub(crate) struct Forecaster {
     storage: Arc<Storage>,
-    /// Written by the sampler.
-    pub(super) samples: Arc<DashMap<GroupKey, Entry>>,
+    known_problems: Arc<dyn KnownProblems>,
 }
 
 impl Forecaster {
-    pub(crate) fn new(storage: Arc<Storage>) -> Self {
-        Forecaster { storage, samples: Arc::default() }
+    pub(crate) fn new(storage: Arc<Storage>, known_problems: Arc<dyn KnownProblems>) -> Self {
+        Forecaster { storage, known_problems }
     }
 
     /// Predicts the waits if the stream of `groups` changed to `shard_count` shards and to `ordered`.
@@ -95,7 +98,7 @@ impl Forecaster {
         let read_set = group.read_set();
         let seeking = group.seeking_shards();
         let has_members = group.live_members().next().is_some();
-        let problems = self.problems(&group.key);
+        let problems = self.known_problems.problems(&group.key, self.delay());
         let mut by_reason: BTreeMap<WaitReason, Vec<(u32, Backlog)>> = BTreeMap::new();
         for (&shard, sample) in samples.filter(|(shard, _)| read_set.contains(**shard)) {
             let ShardSample::Stream(stream) = sample else { continue };
@@ -131,11 +134,6 @@ impl Forecaster {
             }
         }
         causes
-    }
-
-    fn problems(&self, key: &GroupKey) -> Vec<FlowProblem> {
-        let sample = self.samples.get(key).and_then(|entry| entry.sample.clone());
-        sample.map(|sample| problems::find(key, &sample, &[], self.delay())).unwrap_or_default()
     }
 
     fn delay(&self) -> Duration {
@@ -186,10 +184,9 @@ fn describe(key: &GroupKey, waiting: &WaitingGroup, shard_count: u32) -> Option<
             "the whole group waits while these messages have more than {} keys, and then only their keys",
             ScanLimits::default().keys
         ),
-        WaitScope::BlockedKeys => {
-            "only the blocked keys wait, unless a message has no key or a consumer's client is too old"
-                .to_owned()
-        }
+        WaitScope::BlockedKeys => "only the blocked keys wait, unless a message has no key, or a consumer \
+                                   keeps shard order or has a client that is too old"
+            .to_owned(),
     };
     let is_removed = waiting.causes.iter().any(|cause| cause.shards.last() >= Some(shard_count));
     let drain = if is_removed { "; the resize does not complete until then" } else { "" };
@@ -197,7 +194,7 @@ fn describe(key: &GroupKey, waiting: &WaitingGroup, shard_count: u32) -> Option<
 }
 
 fn describe_cause(key: &GroupKey, cause: &WaitingShards) -> String {
-    let names = problems::names(key);
+    let names = shell_arguments(key);
     let shards = cause.shards.describe();
     let shards_are = cause.shards.describe_with_verb();
     let messages = pluralize(cause.messages, "unprocessed message");
@@ -209,7 +206,10 @@ fn describe_cause(key: &GroupKey, cause: &WaitingShards) -> String {
             format!("a message keeps failing or hangs in {shards} (see rsc lag {names})")
         }
         WaitReason::Stalled => {
-            format!("its consumer is stalled on {shards} with {messages} (see rsc lag {names})")
+            format!(
+                "its consumer is stalled on {shards} with {messages}, or keeps failing the oldest one \
+                 (see rsc lag {names})"
+            )
         }
         WaitReason::Backlog => format!("it must first finish a backlog of {messages} in {shards}"),
     }
