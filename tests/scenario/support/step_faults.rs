@@ -119,6 +119,9 @@ impl Hook for StepHook {
             self.inject_if_due(&command, commit.as_ref());
             if let Some(commit) = commit {
                 match self.next_crash(&commit.step) {
+                    // A restarted coordinator resumes before its process ID is known. Letting the
+                    // commit pass would skip its crashes, so the coordinator has to try again.
+                    Some(_) if self.pid.load(Ordering::SeqCst) == 0 => return ControlFlow::Break(()),
                     Some(CrashPoint::BeforeCommit) => {
                         self.crash(commit.step, CrashPoint::BeforeCommit);
                         return ControlFlow::Break(());
@@ -156,7 +159,7 @@ impl StepHook {
     fn next_crash(&self, step: &Step) -> Option<CrashPoint> {
         let plan = self.faults.plan.lock();
         let (_, point) = plan.planned.difference(&plan.crashes).find(|(planned, _)| planned == step)?;
-        (self.pid.load(Ordering::SeqCst) != 0).then_some(*point)
+        Some(*point)
     }
 
     fn crash(&self, step: Step, point: CrashPoint) {
