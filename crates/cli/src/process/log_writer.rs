@@ -1,7 +1,7 @@
 //! A non-blocking log writer for standard error.
 //!
 //! Standard error may be a pipe that is never read, so only a dedicated thread writes to it. Lines
-//! beyond [`QUEUE_CAPACITY`] are dropped and counted. Call [`flush`] before exiting.
+//! beyond `QUEUE_CAPACITY` are dropped and counted. Call [`flush`] before exiting.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -298,7 +298,7 @@ impl Delivery {
     }
 
     /// Marks the attempt as failed. The message is retried or dead-lettered, as for a handler that
-    /// returns `error`; see [`Permanent`] and [`Declined`].
+    /// returns `error`; see [`Permanent`] and [`struct@Declined`].
     pub fn fail(self, error: impl Into<BoxError>) {
         self.fail_with(&error.into());
     }
