@@ -206,11 +206,12 @@ async fn reports_contended_mutex() {
         })
         .await;
         expect_cause_reported(&cli, "timed out acquiring the mutex of group orders:g").await;
-        let changes: [&[&str]; 2] = [
-            &["evict", "orders", "g", "m1", "--reason", "r"],
-            &["delete", "orders", "g", "--force", "--reason", "r"],
-        ];
-        expect_rejected(&cli, &changes, "COORDINATOR_STATE_MUTEX_UNAVAILABLE").await;
+        let evict = ["evict", "orders", "g", "m1", "--reason", "r"];
+        expect_rejected(&cli, &[&evict], "COORDINATOR_STATE_MUTEX_UNAVAILABLE").await;
+        // A deletion's dry run waits for the mutex like the real request. Either can time out in the
+        // queue first, and then gets `REDIS_UNAVAILABLE` instead.
+        let delete = ["delete", "orders", "g", "--force", "--reason", "r"];
+        expect_rejected(&cli, &[&delete], "_UNAVAILABLE").await;
     };
     tokio::select! {
         () = others => {}
