@@ -26,10 +26,12 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn new(position: EntryId, mut fields: Vec<Field>) -> Self {
+    /// Keeps the text of `id`, which is cheaper than formatting it again. Fails if it is not an ID.
+    pub(crate) fn new(id: String, mut fields: Vec<Field>) -> Result<Self, RedisClientError> {
+        let position = parse_id(&id)?;
         let data: usize = fields.iter().map(|(name, value)| name.len() + value.len() + FIELD_OVERHEAD).sum();
         let envelope = fields.extract_if(.., |(name, _)| envelope::is_reserved(name)).collect();
-        Entry { id: position.to_string(), position, envelope, fields, size: data + ENTRY_OVERHEAD }
+        Ok(Entry { id, position, envelope, fields, size: data + ENTRY_OVERHEAD })
     }
 
     /// Returns the epoch of the layout that routed the message, or 0 if it has none.
@@ -114,7 +116,7 @@ fn entry(value: Value) -> Result<Option<Entry>, RedisClientError> {
     while let (Some(name), Some(value)) = (values.next(), values.next()) {
         fields.push((bytes(name)?, bytes(value)?));
     }
-    Ok(Some(Entry::new(entry_id(id)?, fields)))
+    Entry::new(text(id)?, fields).map(Some)
 }
 
 /// Parses the extended form of an `XPENDING` reply.
@@ -186,7 +188,11 @@ fn sequence(value: Value) -> Result<Vec<Value>, RedisClientError> {
 }
 
 fn entry_id(value: Value) -> Result<EntryId, RedisClientError> {
-    text(value)?.parse().map_err(|_| unexpected("expected an entry ID"))
+    parse_id(&text(value)?)
+}
+
+fn parse_id(id: &str) -> Result<EntryId, RedisClientError> {
+    id.parse().map_err(|_| unexpected("expected an entry ID"))
 }
 
 fn integer(value: &Value) -> Result<i64, RedisClientError> {

@@ -28,9 +28,9 @@ impl Shard {
                 continue;
             }
             let number = shard.messages.len();
-            let id = EntryId { milliseconds: number as u64, sequence: 0 };
             let fields = if key == b'-' { vec![] } else { vec![(envelope::KEY.into(), vec![key])] };
-            let mut slot = Slot::new(entries::Entry::new(id, fields), 0, StoredCount::Exact);
+            let entry = entries::Entry::new(format!("{number}-0"), fields).unwrap();
+            let mut slot = Slot::new(entry, 0, StoredCount::Exact);
             slot.epoch = epoch;
             shard.messages.push(slot);
             shard.push(number);
