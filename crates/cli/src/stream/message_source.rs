@@ -12,9 +12,11 @@ use tokio::sync::mpsc;
 const READ_AHEAD: usize = 10_000;
 /// The maximum total size of buffered lines.
 const READ_AHEAD_BYTES: usize = 64 << 20;
+/// The size of one read, which is that of a pipe's buffer.
+const READ_BYTES: usize = 64 << 10;
 const MAX_LINE_BYTES: usize = READ_AHEAD_BYTES;
 /// A batch is complete once it reaches this size.
-const BATCH_BYTES: usize = 16 << 20;
+const BATCH_BYTES: usize = 4 << 20;
 
 /// The key and payload of a message.
 pub(crate) struct Input {
@@ -25,7 +27,7 @@ pub(crate) struct Input {
 }
 
 impl Input {
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.key.len() + self.value.len()
     }
 }
@@ -77,7 +79,7 @@ impl MessageSource {
         let reader_budget = Arc::clone(&budget);
         // Reads block, so they run on a detached thread.
         let read = move || {
-            let mut input = BufReader::new(io::stdin());
+            let mut input = BufReader::with_capacity(READ_BYTES, io::stdin());
             for number in 1_u64.. {
                 let item = match read_line(&mut input, number) {
                     Ok(None) => return,

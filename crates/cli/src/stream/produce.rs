@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 use rsc_client::producer::{Message, Producer, PublishError, Published, Trim};
 use rsc_protocol::pluralize;
 use serde::Serialize;
@@ -15,6 +17,7 @@ use tokio::time::Instant;
 use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::message_source::{Input, MessageSource, Next};
 use super::start_error;
+use super::window::{Load, Window};
 use crate::connection::ConnectionArguments;
 use crate::process::log_writer::print_line;
 use crate::process::logging::report_lost_lines;
@@ -24,9 +27,9 @@ use crate::process::signals::Signals;
 ///
 /// Reads one message per line from standard input, as a key and a value separated by a tab, or
 /// generates messages with --count. Each message has the fields key, sequence, sent_at (Unix
-/// microseconds), and either value (standard input) or data (generated). Failed messages are
-/// reported and never published twice. SIGTERM or SIGINT finishes the current batch and exits; a
-/// second signal exits immediately.
+/// microseconds), and either value (standard input) or data (generated). A message is sent again if
+/// its reply is lost, but never published twice. Failed messages are reported. SIGTERM or SIGINT
+/// finishes the messages in flight and exits; a second signal exits immediately.
 ///
 /// Exit codes: 0 all messages published; 1 some failed or were skipped, or the credentials expired;
 /// 2 invalid arguments.
@@ -56,8 +59,8 @@ pub struct ProduceArguments {
     /// Sequence number of the first message
     #[arg(long, value_name = "N", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first_sequence: u64,
-    /// Maximum number of messages per batch
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    /// Maximum number of messages in flight; fewer if they are large or Redis is slow
+    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     batch: u64,
     /// Trim each shard to about N messages, even if they are unread
     #[arg(long, value_name = "N", conflicts_with = "capacity", value_parser = max_len)]
@@ -160,53 +163,51 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
     let mut shutdown = Shutdown { signals, log: Arc::clone(&log), is_requested: false };
     let mut reached_end = false;
     let mut fatal_error = None;
-    while !shutdown.is_requested {
-        let next = tokio::select! {
-            next = async { source.next(limiter.due(arguments.batch).await).await } => next,
-            () = shutdown.requested() => break,
-            error = producer.fatal_error() => {
-                fatal_error = Some(error);
-                break;
-            }
-        };
-        let lines = match next {
-            Next::Lines(lines) => lines,
-            Next::End => {
-                reached_end = true;
-                break;
-            }
-            Next::Failed(reason) => {
-                counts.failed += 1;
-                counts.last_error =
-                    Some(format!("standard input: {reason}; the remaining input was not published"));
-                break;
-            }
-        };
-        limiter.done += lines.len() as u64;
-        let first = sequence;
-        sequence += lines.len() as u64;
-        let publishing = publish(&producer, &lines, first, &mut counts);
-        let Some(outcomes) = shutdown.unless_forced(publishing).await else {
-            anyhow::bail!(
-                "aborted by a second signal after publishing {} messages; another {} from sequence {first} may have been published",
-                counts.published,
-                lines.len()
-            );
-        };
-        let log_lines: Vec<LogLine<'_>> = (first..)
-            .zip(&lines)
-            .zip(&outcomes)
-            .map(|((sequence, line), outcome)| log_line(sequence, &line.key, outcome))
-            .collect();
-        let Some(written) = shutdown.unless_forced(log.write_all(&log_lines)).await else {
-            anyhow::bail!(
-                "aborted by a second signal after publishing {} messages; --log output is incomplete from sequence {first}",
-                counts.published
-            );
-        };
-        if written.is_err() {
+    let mut input_error = None;
+    let timeout = arguments.command_timeout.min(arguments.publish_timeout);
+    let mut window = Window::new(usize::try_from(arguments.batch)?, timeout);
+    let mut in_flight = FuturesOrdered::new();
+    loop {
+        let has_input = !reached_end && input_error.is_none();
+        let is_reading =
+            has_input && !shutdown.is_requested && fatal_error.is_none() && log.error().is_none();
+        if !is_reading && in_flight.is_empty() {
             break;
         }
+        let (room, was_requested) = (window.room(), shutdown.is_requested);
+        // A part is submitted when `in_flight` is polled, so that comes before reading the next one.
+        tokio::select! {
+            biased;
+            () = shutdown.requested() => {
+                let count = window.messages_in_flight() as u64;
+                anyhow::ensure!(
+                    !was_requested,
+                    "aborted by a second signal after publishing {} messages; another {count} from sequence {} may have been published",
+                    counts.published,
+                    sequence - count
+                );
+            }
+            Some(part) = in_flight.next() => {
+                report(&part, &mut counts, &mut shutdown).await?;
+                window.finished(part.load, part.elapsed);
+            }
+            error = producer.fatal_error(), if is_reading => fatal_error = Some(error),
+            next = async { source.next(limiter.due(room as u64).await).await }, if is_reading && room > 0 => match next {
+                Next::Lines(lines) => {
+                    let load = Load { messages: lines.len(), bytes: lines.iter().map(Input::bytes).sum() };
+                    window.submitted(load);
+                    in_flight.push_back(publish(&producer, lines, sequence, load));
+                    limiter.done += load.messages as u64;
+                    sequence += load.messages as u64;
+                }
+                Next::End => reached_end = true,
+                Next::Failed(reason) => input_error = Some(reason),
+            },
+        }
+    }
+    if let Some(reason) = input_error {
+        counts.failed += 1;
+        counts.last_error = Some(format!("standard input: {reason}; the remaining input was not published"));
     }
     let _ = shutdown.unless_forced(producer.close()).await;
     let seconds = started.elapsed().as_secs_f64();
@@ -241,7 +242,7 @@ fn interrupted_at_startup() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Tracks shutdown signals. The first lets the current batch finish; the second aborts.
+/// Tracks shutdown signals. The first lets the messages in flight finish; the second aborts.
 struct Shutdown {
     signals: Signals,
     log: Arc<DeliveryLog>,
@@ -274,23 +275,33 @@ impl Shutdown {
     }
 }
 
-/// Publishes one batch and updates `counts`.
-async fn publish(
-    producer: &Producer,
-    lines: &[Input],
-    first: u64,
-    counts: &mut Counts,
-) -> Vec<Result<Published, PublishError>> {
-    let message = |(sequence, line): (u64, &Input)| {
+/// The messages of one call, with their outcomes.
+struct Part {
+    first_sequence: u64,
+    keys: Vec<Vec<u8>>,
+    outcomes: Vec<Result<Published, PublishError>>,
+    load: Load,
+    elapsed: Duration,
+}
+
+async fn publish(producer: &Producer, lines: Vec<Input>, first_sequence: u64, load: Load) -> Part {
+    let (started, sent_at) = (Instant::now(), now_us().to_string());
+    let convert = |(sequence, line): (u64, Input)| {
         let message = Message::new(&line.key)
             .field("key", &line.key)
             .field("sequence", sequence.to_string())
-            .field("sent_at", now_us().to_string());
-        message.field(line.name, &line.value)
+            .field("sent_at", &sent_at)
+            .field(line.name, &line.value);
+        (line.key, message)
     };
-    let messages: Vec<Message> = (first..).zip(lines).map(message).collect();
+    let (keys, messages) = (first_sequence..).zip(lines).map(convert).unzip();
     let outcomes = producer.publish_batch(messages).await;
-    for outcome in &outcomes {
+    Part { first_sequence, keys, outcomes, load, elapsed: started.elapsed() }
+}
+
+/// Adds the outcomes to `counts` and to the log, which remembers a failed write.
+async fn report(part: &Part, counts: &mut Counts, shutdown: &mut Shutdown) -> anyhow::Result<()> {
+    for outcome in &part.outcomes {
         match outcome {
             Ok(_) => counts.published += 1,
             Err(error) => {
@@ -300,7 +311,19 @@ async fn publish(
             }
         }
     }
-    outcomes
+    let lines: Vec<LogLine<'_>> = (part.first_sequence..)
+        .zip(&part.keys)
+        .zip(&part.outcomes)
+        .map(|((sequence, key), outcome)| log_line(sequence, key, outcome))
+        .collect();
+    let log = Arc::clone(&shutdown.log);
+    anyhow::ensure!(
+        log.error().is_some() || shutdown.unless_forced(log.write_all(&lines)).await.is_some(),
+        "aborted by a second signal after publishing at least {} messages; --log output is incomplete from sequence {}",
+        counts.published,
+        part.first_sequence
+    );
+    Ok(())
 }
 
 fn log_line<'a>(sequence: u64, key: &'a [u8], outcome: &'a Result<Published, PublishError>) -> LogLine<'a> {
