@@ -75,6 +75,14 @@ enum Command {
         #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
         messages: u64,
     },
+    /// Compare the library's producer and `rsc produce` with pipelined XADD.
+    Publish {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages per run.
+        #[arg(long, default_value_t = 300_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+        messages: u64,
+    },
 }
 
 #[derive(clap::Args)]
@@ -115,5 +123,6 @@ fn main() -> anyhow::Result<()> {
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
         Command::Messages { program, messages } => messages::run(&program, messages),
+        Command::Publish { program, messages } => messages::bulk::run(&program, messages),
     }
 }

@@ -3,6 +3,7 @@
 //! Both read the same messages and only count them. The coordinator has its own Redis, so that the
 //! measured servers see nothing but messages.
 
+pub(crate) mod bulk;
 mod publishing;
 
 use std::collections::BTreeMap;
