@@ -1,6 +1,7 @@
 //! Tests of the library consumer.
 
 mod connections;
+mod exactly_once;
 mod lease;
 mod lifecycle;
 mod long_poll;
