@@ -70,7 +70,7 @@ class BaseProducer(Client[_native.Producer]):
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             group: A group to fetch routing through, which only other implementations require.
             publish_timeout: How long to wait for routing and for Redis to be available (5 s).
-            command_timeout: How long to wait for Redis to reply (2 s).
+            command_timeout: How long to wait for a reply before sending again (2 s).
             request_timeout: The timeout of a routing request (2 s).
             max_message_size: The limit for a message's names and values, in bytes (512 MiB).
             capacity: Rejects messages while their shard has this many.

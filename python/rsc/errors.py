@@ -55,13 +55,13 @@ class PublishError(Error):
 
 
 class IndeterminateError(PublishError):
-    """Redis did not reply, so the message may have been published."""
+    """Resending did not reveal the outcome, so the message may have been published."""
 
     may_be_published = True
 
 
 class UnavailableError(PublishError):
-    """Redis is unreachable. The message was not sent."""
+    """Redis is unreachable. The message was not written."""
 
 
 class RoutingError(PublishError):

@@ -143,6 +143,13 @@ pub fn fence_key(stream_prefix: &str, shard: u32) -> String {
     format!("{stream_prefix}:fence:{{{stream_prefix}:{shard}}}")
 }
 
+/// Returns the key of a producer's receipt for a shard, which is in the shard's cluster slot
+/// (protocol: "Idempotent publishing").
+#[must_use]
+pub fn receipt_key(stream_prefix: &str, shard: u32, producer_id: u128) -> String {
+    format!("{stream_prefix}:receipt:{{{stream_prefix}:{shard}}}:{producer_id:032x}")
+}
+
 /// The default dead-letter stream of a group, such as `orders:billing:dlq`.
 #[must_use]
 pub fn dead_letter_key(group: &GroupKey) -> String {

@@ -19,6 +19,15 @@ pub const RAISE_FENCE_LUA: &str = include_str!("raise_fence.lua");
 /// The script that appends a batch of messages to a shard. `publish.lua` describes its interface.
 pub const PUBLISH_LUA: &str = concat!(include_str!("raise_fence.lua"), include_str!("publish.lua"));
 
+/// [`PUBLISH_LUA`] for a batch that may be sent several times. `receipt.lua` describes its interface.
+pub const PUBLISH_ONCE_LUA: &str = concat!(
+    include_str!("raise_fence.lua"),
+    "local function append()\n",
+    include_str!("publish.lua"),
+    "end\n",
+    include_str!("receipt.lua")
+);
+
 /// The most fields that a message may have in [`PUBLISH_LUA`], because Lua cannot unpack more than
 /// about 8,000 values. The envelope may add a few more.
 pub const MAX_PUBLISH_FIELDS: usize = 3_900;

@@ -262,6 +262,10 @@ const CLIENT: &[Metric] = define! {
     Counter rsc_client_messages_deleted_total()
         "Pending messages deleted from the stream before they were handled.";
     Counter rsc_client_producer_published_total() "Messages accepted by Redis.";
+    Counter rsc_client_producer_without_receipt_total()
+        "Messages published without a receipt, whose outcome a lost reply would have left unknown.";
+    Counter rsc_client_producer_lost_replies_total()
+        "Batches whose reply was lost, so that the producer had to ask for their receipt.";
     Counter rsc_client_producer_failed_total(reason)
         "Failed publishes: `routing_expired`, `routing_rejected`, `no_shards`, `stale_route`, \
          `stream_full`, `out_of_memory`, `too_large`, `no_fields`, `reserved_field`, `rejected`, \

@@ -6,89 +6,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use redis::streams::StreamRangeReply;
-use rsc_client::producer::{Message, Producer, ProducerBuilder, PublishError, Published, Trim};
+use rsc_client::producer::{Producer, PublishError, Trim};
+use rsc_protocol::envelope;
 use rsc_protocol::hash::shard_of;
-use rsc_protocol::keys::{fence_key, shard_key};
-use rsc_protocol::ordering::{PUBLISH_LUA, ShardLayout};
-use rsc_protocol::routing::ProducerRouting;
-use rsc_protocol::{GroupKey, MetadataVersion, envelope};
-use rsc_testkit::{DEADLINE, Proxy, RedisServer, wait_until};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpListener;
+use rsc_testkit::{Proxy, wait_until};
 
-const SINGLE: ShardLayout = ShardLayout { epoch: 5, shard_count: 1, previous_shard_count: 0 };
-const OLD: ShardLayout = ShardLayout { epoch: 10, shard_count: 2, previous_shard_count: 1 };
-const NEW: ShardLayout = ShardLayout { epoch: 20, shard_count: 3, previous_shard_count: 2 };
+use super::fixture::{
+    NEW, OLD, SINGLE, builder, message, numbers, publish, run_script, start, start_redis, stored,
+};
+
 const FENCE: &str = "orders:fence:{orders:0}";
-
-/// Starts a Redis with three shards and no fences.
-fn start_redis() -> RedisServer {
-    let redis = RedisServer::start();
-    for shard in 0..3 {
-        redis.exec(&["XGROUP", "CREATE", &shard_key("orders", shard), "g", "0", "MKSTREAM"]);
-    }
-    redis
-}
-
-/// Returns a builder whose coordinator dies after one routing response. The layout is not yet
-/// `fenced`, and an unordered stream has one shard.
-async fn builder(redis: &RedisServer, layout: Option<ShardLayout>) -> ProducerBuilder {
-    let (group, count) = (GroupKey::new("orders", "g").unwrap(), layout.map_or(1, |it| it.shard_count));
-    let routing = ProducerRouting::new(&group, count, MetadataVersion(1), "a", 3_600_000);
-    let body = serde_json::to_string(&ProducerRouting { layout, ..routing }).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    tokio::spawn(async move {
-        let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
-        while !lines.next_line().await.unwrap().unwrap().is_empty() {}
-        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-        lines.get_mut().write_all(response.as_bytes()).await.unwrap();
-    });
-    let builder = Producer::builder().coordinator(url).redis(redis.url()).stream("orders");
-    builder.request_timeout(DEADLINE).command_timeout(DEADLINE).publish_timeout(DEADLINE)
-}
-
-async fn start(redis: &RedisServer, layout: Option<ShardLayout>) -> Producer {
-    builder(redis, layout).await.start().await.unwrap()
-}
-
-async fn publish(producer: &Producer, key: &str, number: u64) -> Result<Published, PublishError> {
-    producer.publish(key, [("number", number.to_string())]).await
-}
-
-fn message(number: u64) -> Message {
-    Message::new("key").field("number", number.to_string())
-}
-
-/// Calls the script as a client in another language would.
-fn run_script(
-    redis: &RedisServer,
-    shard: u32,
-    layout: ShardLayout,
-    messages: &str,
-) -> (String, Vec<String>, Vec<String>) {
-    let ShardLayout { epoch, shard_count, previous_shard_count } = layout;
-    let (key, fence) = (shard_key("orders", shard), fence_key("orders", shard));
-    let arguments = format!("2 {key} {fence} {epoch} {shard_count} {previous_shard_count} 0 {messages}");
-    redis.query(&["EVAL", PUBLISH_LUA].into_iter().chain(arguments.split_whitespace()).collect::<Vec<_>>())
-}
-
-/// Returns the key, epoch and number of each message.
-fn stored(redis: &RedisServer, shard: u32) -> Vec<(String, Option<u64>, u64)> {
-    let range: StreamRangeReply = redis.query(&["XRANGE", &shard_key("orders", shard), "-", "+"]);
-    let row = |entry: redis::streams::StreamId| {
-        (
-            entry.get(envelope::KEY).unwrap_or_default(),
-            entry.get(envelope::EPOCH),
-            entry.get("number").unwrap(),
-        )
-    };
-    range.ids.into_iter().map(row).collect()
-}
-
-fn numbers(redis: &RedisServer) -> Vec<u64> {
-    stored(redis, 0).into_iter().map(|(.., number)| number).collect()
-}
 
 #[tokio::test]
 async fn stale_producer_keeps_order_without_coordinator_at_each_step() {
@@ -154,15 +81,12 @@ async fn batches_concurrent_calls_in_submission_order() {
         let range: StreamRangeReply = redis.query(&["XRANGE", "orders:0", "-", "+"]);
         assert!(range.ids.iter().skip(1).map(|entry| &entry.id).eq(&ids), "each call gets its own ID");
         let (by_hash, by_source) = (redis.call_count("evalsha"), redis.call_count("eval"));
-        match layout {
-            Some(_) => assert!((1..=3).contains(&by_hash) && by_source == 1, "{by_hash} {by_source}"),
-            None => assert_eq!((by_hash, by_source, stored(&redis, 0)[1].1), (0, 0, None)),
-        }
+        assert!((1..=3).contains(&by_hash) && by_source == 1, "{by_hash} {by_source}");
     }
 }
 
 #[tokio::test]
-async fn cancelled_and_unknown_messages_are_not_sent_again() {
+async fn close_waits_for_a_resend_and_skips_cancelled_messages() {
     let redis = start_redis();
     let proxy = Proxy::start(redis.port());
     let producer = builder(&redis, Some(SINGLE)).await.redis(proxy.redis_url()).start().await.unwrap();
@@ -170,15 +94,15 @@ async fn cancelled_and_unknown_messages_are_not_sent_again() {
     redis.pause();
     proxy.disconnect_on_next_reply();
     // This message fills a batch, so that the others wait behind it.
-    let mut unknown = producer.publish_batch(vec![message(1).field("large", vec![0; 1 << 20])]).boxed();
-    assert!((&mut unknown).now_or_never().is_none());
+    let mut resent = producer.publish_batch(vec![message(1).field("large", vec![0; 1 << 20])]).boxed();
+    assert!((&mut resent).now_or_never().is_none());
     assert!(publish(&producer, "key", 2).now_or_never().is_none());
     let mut last = publish(&producer, "key", 3).boxed();
     assert!((&mut last).now_or_never().is_none());
     redis.resume();
     // Closing waits for the queued message.
-    let (unknown, last, ()) = tokio::join!(unknown, last, producer.close());
-    assert!(matches!(unknown[..], [Err(PublishError::Indeterminate { .. })]), "{unknown:?}");
+    let (resent, last, ()) = tokio::join!(resent, last, producer.close());
+    assert!(matches!(resent[..], [Ok(_)]), "{resent:?}");
     last.unwrap();
     assert_eq!(numbers(&redis), [0, 1, 3]);
 }
@@ -203,7 +127,7 @@ async fn bad_message_does_not_fail_its_neighbours() {
         "{outcomes:?}"
     );
     assert_eq!(numbers(&redis), [0, 3]);
-    // A plain `XADD` has no such limit.
+    // An unordered stream takes such a message with a plain `XADD`.
     start(&redis, None).await.publish_batch(vec![wide(4, 5_000)]).await.remove(0).unwrap();
 }
 

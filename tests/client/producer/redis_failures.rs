@@ -108,7 +108,18 @@ async fn survives_redis_restart() {
 }
 
 #[tokio::test]
-async fn hung_redis_yields_indeterminate_outcome() {
+async fn redis_that_hangs_briefly_writes_the_message_once() {
+    let fixture = Fixture::new(RedisServer::start(), "1h").await;
+    let producer = fixture.builder().publish_timeout(DEADLINE).start().await.unwrap();
+    publish(&producer).await.unwrap();
+    fixture.redis.pause();
+    let resume = tokio::time::sleep(2 * COMMAND_TIMEOUT).map(|()| fixture.redis.resume());
+    tokio::join!(publish(&producer), resume).0.unwrap();
+    assert_eq!(fixture.length().await, 2);
+}
+
+#[tokio::test]
+async fn redis_that_hangs_beyond_the_publish_timeout_yields_indeterminate_outcome() {
     let fixture = Fixture::new(RedisServer::start(), "1h").await;
     let producer = fixture.builder().start().await.unwrap();
     publish(&producer).await.unwrap();
@@ -116,7 +127,7 @@ async fn hung_redis_yields_indeterminate_outcome() {
     let started = Instant::now();
     let error = publish(&producer).await.unwrap_err();
     let elapsed = started.elapsed();
-    assert!(elapsed < COMMAND_TIMEOUT + Duration::from_secs(1), "{elapsed:?}");
+    assert!(elapsed < COMMAND_TIMEOUT + Duration::from_secs(2), "{elapsed:?}");
     assert!(matches!(error, PublishError::Indeterminate { .. }), "{error}");
     assert!(error.may_be_published());
     // The connection is now closed, so this message is never sent.
@@ -382,6 +393,11 @@ async fn publish_during_slot_migration(
     let to = cluster.masters().into_iter().find(|master| *master != from).unwrap();
     let moving = tokio::task::block_in_place(|| cluster.start_slot_move(cluster.slot_of(&key), to));
     batches(2).await;
+    // A new producer cannot create a receipt beside the shard, but must not wait for the migration.
+    let newcomer = builder().command_timeout(COMMAND_TIMEOUT).start().await.unwrap();
+    let moving_key =
+        (0..).map(|number| format!("key-{number}")).find(|key| shard_of(key.as_bytes(), 6) == Some(3));
+    newcomer.publish(moving_key.unwrap(), [("number", "0")]).await.unwrap();
     let fence = fence_key(stream, 3);
     tokio::task::block_in_place(|| {
         for node in [from, to] {
@@ -392,10 +408,10 @@ async fn publish_during_slot_migration(
         }
         moving.move_key(&key);
     });
-    // The script gets `TRYAGAIN` until the shard and its fence are on one node. `XADD` gets `ASK`.
+    // The script gets `TRYAGAIN` until the shard, its fence and the receipt are on one node.
     let rejected = wait_until("a publish is rejected", async || {
         let stats = |node| cluster.command::<String>(node, &["INFO", "errorstats"]);
-        !ordered || tokio::task::block_in_place(|| (stats(from) + &stats(to)).contains("TRYAGAIN"))
+        tokio::task::block_in_place(|| (stats(from) + &stats(to)).contains("TRYAGAIN"))
     });
     if ordered && !has_fence {
         tokio::join!(batches(2), rejected.map(|_| tokio::task::block_in_place(|| moving.finish())));
@@ -404,6 +420,7 @@ async fn publish_during_slot_migration(
         tokio::task::block_in_place(|| moving.finish());
     }
     batches(2).await;
+    published[3] += 1;
     for (shard, published) in (0..).zip(published) {
         let key = shard_key(stream, shard);
         let length = tokio::task::block_in_place(|| cluster.command_for::<u64>(&key, &["XLEN", &key]));

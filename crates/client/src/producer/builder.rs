@@ -128,7 +128,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long to wait for Redis to reply once a message is sent. Default: 2 s.
+    /// Sets how long to wait for a reply from Redis before a batch is sent again. Default: 2 s.
     ///
     /// Keep this below the coordinator's `producer.publish-margin` (5 s). A write that takes longer
     /// than that may land in a removed shard.
@@ -139,6 +139,7 @@ impl ProducerBuilder {
 
     /// Sets how long a message may wait for routing, for Redis or in its queue. Default: 5 s.
     ///
+    /// A shorter outage of Redis leaves no outcome unknown.
     /// A publish call returns within this timeout plus the command timeout. Without valid routing,
     /// it fails as soon as a routing request does.
     pub fn publish_timeout(mut self, timeout: Duration) -> Self {

@@ -5,13 +5,45 @@ use std::time::Duration;
 
 use ::redis::{Arg, Cmd, Script, cmd};
 use rsc_protocol::envelope;
-use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, PUBLISH_LUA, ShardLayout};
+use rsc_protocol::ordering::{MAX_PUBLISH_FIELDS, PUBLISH_LUA, PUBLISH_ONCE_LUA, ShardLayout};
 
 use super::error::PublishError;
 use super::message::Message;
 use crate::clock::wall_millis;
 
-static PUBLISH_SCRIPT: LazyLock<Script> = LazyLock::new(|| Script::new(PUBLISH_LUA));
+pub(super) static PUBLISH_SCRIPT: LazyLock<Lua> = LazyLock::new(|| Lua::new(PUBLISH_LUA));
+pub(super) static RECEIPT_SCRIPT: LazyLock<Lua> = LazyLock::new(|| Lua::new(PUBLISH_ONCE_LUA));
+
+/// A script that is called by its hash.
+pub(super) struct Lua {
+    source: &'static str,
+    script: Script,
+}
+
+impl Lua {
+    fn new(source: &'static str) -> Self {
+        Lua { source, script: Script::new(source) }
+    }
+
+    /// Starts an `EVALSHA`, without arguments.
+    pub(super) fn call(&self, keys: &[&str]) -> Cmd {
+        let mut command = cmd("EVALSHA");
+        command.arg(self.script.get_hash()).arg(keys.len()).arg(keys);
+        command
+    }
+
+    /// Converts a [`call`](Self::call) to an `EVAL`, which also loads the script.
+    pub(super) fn with_source(&self, call: &Cmd) -> Cmd {
+        let mut command = cmd("EVAL");
+        command.arg(self.source);
+        for argument in call.args_iter().skip(2) {
+            if let Arg::Simple(bytes) = argument {
+                command.arg(bytes);
+            }
+        }
+        command
+    }
+}
 
 /// A policy for removing old messages from a shard on every publish.
 ///
@@ -94,7 +126,7 @@ pub(super) struct XaddOptions {
 }
 
 impl XaddOptions {
-    /// Returns whether a batch with this layout is sent with the publish script.
+    /// Returns whether a batch with this layout needs a script even without a receipt.
     pub(super) fn needs_script(&self, layout: Option<ShardLayout>) -> bool {
         layout.is_some() || self.capacity.is_some()
     }
@@ -117,27 +149,22 @@ impl XaddOptions {
         command
     }
 
-    /// Starts a call of the publish script, without messages.
-    pub(super) fn script(&self, stream_key: &str, fence: Option<(&str, ShardLayout)>) -> Cmd {
-        let mut command = Cmd::new();
-        match fence {
-            Some((fence_key, layout)) => {
-                command.arg("EVALSHA").arg(PUBLISH_SCRIPT.get_hash()).arg(2).arg(stream_key).arg(fence_key);
-                command.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count)
-            }
-            // The producers of an unordered stream may lack the permission for `EVALSHA`.
-            None => command.arg("EVAL").arg(PUBLISH_LUA).arg(1).arg(stream_key).arg(&["", "", ""]),
+    /// Adds the arguments of `publish.lua` to `call`. Every message must pass [`check_fits_script`].
+    pub(super) fn write_batch<'a>(
+        &self,
+        call: &mut Cmd,
+        layout: Option<ShardLayout>,
+        messages: impl Iterator<Item = &'a Message>,
+    ) {
+        match layout {
+            Some(layout) => call.arg(layout.epoch).arg(layout.shard_count).arg(layout.previous_shard_count),
+            None => call.arg(&["", "", ""]),
         };
-        command.arg(self.capacity.unwrap_or(0));
-        command
-    }
-
-    /// Adds a message to a call of the publish script.
-    pub(super) fn add_to_script(&self, script: &mut Cmd, message: &Message) -> Result<(), PublishError> {
-        check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")?;
-        script.arg(self.trim.map_or(0, |_| 3) + 1 + 2 * message.stored_fields().count());
-        self.write_message(script, message);
-        Ok(())
+        call.arg(self.capacity.unwrap_or(0));
+        for message in messages {
+            call.arg(self.trim.map_or(0, |_| 3) + 1 + 2 * message.stored_fields().count());
+            self.write_message(call, message);
+        }
     }
 
     /// Writes the arguments of `XADD` that follow `NOMKSTREAM`.
@@ -153,14 +180,7 @@ fn check_limit(size: usize, max: usize, unit: &'static str) -> Result<(), Publis
     if size > max { Err(PublishError::TooLarge { size, max, unit }) } else { Ok(()) }
 }
 
-/// Converts an `EVALSHA` of the publish script to an `EVAL`, which also loads the script.
-pub(super) fn with_source(script: &Cmd) -> Cmd {
-    let mut command = cmd("EVAL");
-    command.arg(PUBLISH_LUA);
-    for argument in script.args_iter().skip(2) {
-        if let Arg::Simple(bytes) = argument {
-            command.arg(bytes);
-        }
-    }
-    command
+/// Fails if the message has more fields than a script can append.
+pub(super) fn check_fits_script(message: &Message) -> Result<(), PublishError> {
+    check_limit(message.fields.len(), MAX_PUBLISH_FIELDS, "fields")
 }

@@ -100,7 +100,7 @@ pub enum PublishError {
         /// The underlying error.
         cause: Box<RedisClientError>,
     },
-    /// Redis is unreachable. The message was not sent.
+    /// Redis is unreachable. The message was not written.
     #[error("message not published to {stream_key}: {cause}")]
     Unavailable {
         /// The shard's stream key.
@@ -108,7 +108,8 @@ pub enum PublishError {
         /// The underlying error.
         cause: Box<RedisClientError>,
     },
-    /// The message was sent but no valid reply arrived. The producer never retries this itself.
+    /// The message was sent, but Redis did not tell in time whether it was written, or has no receipt
+    /// for it (protocol: "Idempotent publishing").
     #[error("message may have been published to {stream_key}: {cause}; a retry could duplicate it")]
     Indeterminate {
         /// The shard's stream key.

@@ -8,6 +8,8 @@ use super::error::PublishError;
 pub(super) struct Metrics {
     labels: [(&'static str, String); 2],
     pub(super) published: Counter,
+    pub(super) without_receipt: Counter,
+    pub(super) lost_replies: Counter,
     pub(super) seconds: Histogram,
     pub(super) age: Gauge,
     pub(super) valid_for: Gauge,
@@ -24,6 +26,8 @@ impl Metrics {
         };
         Metrics {
             published: counter!("rsc_client_producer_published_total", &labels),
+            without_receipt: counter!("rsc_client_producer_without_receipt_total", &labels),
+            lost_replies: counter!("rsc_client_producer_lost_replies_total", &labels),
             seconds: histogram!("rsc_client_producer_publish_seconds", &labels),
             age: gauge!("rsc_client_producer_routing_age_seconds", &labels),
             valid_for: gauge!("rsc_client_producer_routing_valid_seconds", &labels),

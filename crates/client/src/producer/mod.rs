@@ -25,10 +25,11 @@
 //!
 //! # Retries
 //!
-//! The producer retries only if the message was **certainly not written**. It refreshes routing
-//! once if a shard is missing, follows cluster redirections, and waits up to
-//! [`publish_timeout`](ProducerBuilder::publish_timeout) for Redis to become available. If a reply
-//! is lost, it returns [`PublishError::Indeterminate`] and leaves the decision to the application.
+//! The producer refreshes routing once if a shard is missing, follows cluster redirections, and
+//! waits up to [`publish_timeout`](ProducerBuilder::publish_timeout) for Redis to become available.
+//! If a reply is lost, it sends the batch again, and a receipt in Redis ensures that each message is
+//! **written once** (protocol: "Idempotent publishing"). It returns [`PublishError::Indeterminate`]
+//! only if Redis does not answer in time, or has no receipt.
 //!
 //! # Metrics
 //!
@@ -43,6 +44,7 @@ mod health;
 mod message;
 mod metrics;
 mod publish;
+mod receipt;
 mod refresh;
 mod sender;
 mod shared;

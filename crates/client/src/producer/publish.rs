@@ -1,5 +1,6 @@
 //! The caller's side of a publish: submits messages to the sender task and awaits their outcomes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rsc_redis::ErrorDetail;
@@ -18,7 +19,8 @@ pub(super) type Outcome = Result<Published, PublishError>;
 
 /// One call of `publish` or `publish_batch`.
 pub(super) struct Call {
-    pub(super) messages: Vec<Message>,
+    /// Shared with the batches in flight.
+    pub(super) messages: Arc<Vec<Message>>,
     /// Closed if the call was cancelled.
     pub(super) reply: oneshot::Sender<Vec<Outcome>>,
 }
@@ -28,7 +30,8 @@ pub(super) async fn publish(shared: &Shared, messages: Vec<Message>) -> Vec<Outc
     let started = Instant::now();
     let count = messages.len();
     let (reply, outcomes) = oneshot::channel();
-    let outcomes = if shared.inbox.send(Input::Publish(Call { messages, reply })).is_err() {
+    let call = Call { messages: Arc::new(messages), reply };
+    let outcomes = if shared.inbox.send(Input::Publish(call)).is_err() {
         vec![Err(PublishError::Closed); count]
     } else if let Ok(Ok(outcomes)) = timeout_at(started + shared.max_call_time + SENDER_GRACE, outcomes).await
     {

@@ -16,8 +16,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::batch::{Reply, Request, Stop};
+use super::command::check_fits_script;
 use super::error::PublishError;
 use super::publish::{Call, Outcome};
+use super::receipt::{Receipt, Receipts};
 use super::refresh::Fetch;
 use super::shared::{Input, Shared};
 use crate::state::{Batch, BatchOutcome, ProducerAction, ProducerEvent, RouteError, Submission};
@@ -39,7 +41,9 @@ pub(super) async fn run(
 ) {
     let mut sender = Sender {
         shared: &shared,
+        redis: &redis,
         fetch: &fetch,
+        receipts: Receipts::new(),
         calls: BTreeMap::new(),
         next_publish_id: 0,
         errors: HashMap::new(),
@@ -83,7 +87,7 @@ pub(super) async fn run(
         if has_response {
             shared.notify_changed();
         }
-        in_flight.extend(sender.requests.drain(..).map(|request| request.send(&shared, &redis)));
+        in_flight.extend(sender.requests.drain(..).map(|(request, receipt)| request.send(receipt)));
         let wakeup = Instant::now() + wakes_in.clamp(MIN_SLEEP, MAX_SLEEP);
         if has_fired || wakeup < timer.deadline() {
             timer.as_mut().reset(wakeup);
@@ -100,7 +104,9 @@ struct OpenCall {
 
 struct Sender<'a> {
     shared: &'a Shared,
+    redis: &'a Redis,
     fetch: &'a watch::Sender<Fetch>,
+    receipts: Receipts,
     /// Keyed by the publish ID of the first message. The others have consecutive IDs.
     calls: BTreeMap<u64, OpenCall>,
     next_publish_id: u64,
@@ -109,7 +115,7 @@ struct Sender<'a> {
     /// The events that the state machine has not seen yet.
     events: Vec<ProducerEvent>,
     /// The batches to start.
-    requests: Vec<Request>,
+    requests: Vec<(Request<'a>, Receipt)>,
 }
 
 impl Sender<'_> {
@@ -118,9 +124,11 @@ impl Sender<'_> {
         let first_id = self.next_publish_id;
         let before = submissions.len();
         self.next_publish_id += call.messages.len() as u64;
-        let outcomes = (first_id..).zip(&call.messages).map(|(publish_id, message)| {
+        let outcomes = (first_id..).zip(call.messages.iter()).map(|(publish_id, message)| {
             self.shared.xadd.check(message)?;
-            submissions.push(Submission { publish_id, key: message.key.clone(), size: message.size() });
+            // A message that cannot have a receipt is sent alone, so that the others keep theirs.
+            let size = check_fits_script(message).map_or(usize::MAX, |()| message.size());
+            submissions.push(Submission { publish_id, key: message.key.clone(), size });
             // A placeholder until `finish` is called.
             Err(PublishError::Closed)
         });
@@ -159,24 +167,25 @@ impl Sender<'_> {
         wakes_in
     }
 
-    /// Builds the commands for a batch, without the messages of cancelled calls.
+    /// Builds the request for a batch, without the messages of cancelled calls.
     fn prepare(&mut self, batch: &Batch) {
-        let mut request = Request::new(self.shared, batch);
+        let mut request = Request::new(self.shared, self.redis, batch);
         for &publish_id in &batch.publish_ids {
             let Some((first_id, open)) = self.calls.range(..=publish_id).next_back() else { continue };
             let added = if open.call.reply.is_closed() {
                 Err(PublishError::Closed)
             } else {
-                request.add(self.shared, publish_id, &open.call.messages[(publish_id - first_id) as usize])
+                request.add(publish_id, &open.call.messages, (publish_id - first_id) as usize)
             };
             if let Err(error) = added {
                 self.finish(publish_id, Err(error));
             }
         }
-        self.requests.push(request);
+        self.requests.push((request, self.receipts.take(self.shared, batch.shard)));
     }
 
-    fn on_reply(&mut self, Reply { shard, mut publish_ids, outcomes, stop, timed_out }: Reply) {
+    fn on_reply(&mut self, Reply { shard, mut publish_ids, outcomes, stop, timed_out, receipt }: Reply) {
+        self.receipts.put_back(shard, receipt);
         let is_raise = publish_ids.is_empty();
         let mut unsent = publish_ids.split_off(outcomes.len());
         for (publish_id, outcome) in publish_ids.into_iter().zip(outcomes) {

@@ -33,6 +33,8 @@ pub(super) struct Shared {
     pub(super) max_call_time: Duration,
     /// Whether a failed exact trim has been logged.
     pub(super) trim_warned: AtomicBool,
+    /// Whether a refused receipt has been logged.
+    pub(super) receipt_warned: AtomicBool,
     /// The order in this channel is the submission order.
     pub(super) inbox: mpsc::UnboundedSender<Input>,
     /// Never held during I/O.
@@ -65,6 +67,7 @@ impl Shared {
             xadd,
             max_call_time: settings.publish_timeout + command_timeout,
             trim_warned: AtomicBool::new(false),
+            receipt_warned: AtomicBool::new(false),
             inbox,
             state: Mutex::new(State {
                 machine: ProducerState::new(settings),

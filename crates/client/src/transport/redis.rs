@@ -57,6 +57,10 @@ impl Redis {
         *self.max_silence.lock()
     }
 
+    pub(crate) fn command_timeout(&self) -> Duration {
+        self.command_timeout
+    }
+
     fn deadline(&self) -> Instant {
         Instant::now() + self.command_timeout
     }

@@ -19,6 +19,7 @@ use rsc_protocol::routing::ProducerRouting;
 
 use self::backoff::RoutingRetry;
 use self::cache::{CachedRouting, Refresh};
+pub(crate) use self::queues::MAX_BATCH_BYTES;
 use self::queues::{Lease, Queues, Route};
 
 /// Timing settings of a producer.
@@ -117,6 +118,8 @@ pub struct Batch {
     pub publish_ids: Vec<u64>,
     /// The send deadline. After it, report [`BatchOutcome::Retry`] instead of sending.
     pub valid_until: Duration,
+    /// When the publish timeout of the oldest message ends. Not before `valid_until`.
+    pub deadline: Duration,
 }
 
 /// How a [`Batch`] ended.

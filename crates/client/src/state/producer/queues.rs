@@ -17,7 +17,7 @@ use crate::state::jitter::Jitter;
 /// Limits how long one batch blocks Redis.
 const MAX_BATCH_MESSAGES: usize = 1_000;
 /// A larger message is sent alone, so a message that exceeds a limit of Redis fails alone.
-const MAX_BATCH_BYTES: usize = 1024 * 1024;
+pub(crate) const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
@@ -296,6 +296,7 @@ impl Queues {
                 layout: self.route.layout,
                 publish_ids: batch.iter().map(|queued| queued.message.publish_id).collect(),
                 valid_until: lease_end.min(deadline),
+                deadline,
             }));
         }
     }

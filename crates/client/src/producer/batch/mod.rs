@@ -1,0 +1,383 @@
+//! Sends one batch to its shard and works out which messages were written.
+
+mod resend;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ::redis::{Cmd, Value, from_redis_value};
+use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::ordering::ShardLayout;
+use rsc_protocol::shell_quote;
+use rsc_redis::{
+    CommandError, ConnectionRole, Hint, RedisClientError, ServerError, SettingNameStyle, text, unexpected,
+};
+use thiserror::Error;
+
+use super::command::{Lua, PUBLISH_SCRIPT, check_fits_script};
+use super::error::PublishError;
+use super::message::{Message, Published};
+use super::publish::Outcome;
+use super::receipt::Receipt;
+use super::shared::Shared;
+use crate::state::Batch;
+use crate::transport::redis::{Redis, is_transient_code};
+
+/// One batch with its messages.
+pub(super) struct Request<'a> {
+    shared: &'a Shared,
+    redis: &'a Redis,
+    target: Target,
+    /// See [`Batch::valid_until`].
+    valid_until: Duration,
+    /// When the calls must have their outcomes.
+    ends_at: Duration,
+    publish_ids: Vec<u64>,
+    /// The messages of a call, and the position of the one that is in this batch.
+    messages: Vec<(Arc<Vec<Message>>, usize)>,
+}
+
+/// The shard of a batch, which interprets its replies.
+struct Target {
+    shard: u32,
+    stream_key: String,
+    /// The fence's key and the layout to raise it to, if the stream is ordered.
+    fence: Option<(String, ShardLayout)>,
+    is_raise: bool,
+}
+
+/// The outcomes of a batch's first messages, and what applies to the rest.
+type Ending = (Vec<Outcome>, Stop);
+
+/// The status, IDs and details that `publish.lua` describes.
+type ScriptReply = (String, Vec<String>, Vec<Option<Vec<u8>>>);
+
+/// Limits one command.
+#[derive(Clone, Copy)]
+enum Limit {
+    /// It may write messages, so it is sent only until [`Request::valid_until`].
+    SendDeadline,
+    /// It writes no messages, and only has to end by [`Request::ends_at`].
+    EndOfCall,
+}
+
+/// The result of a [`Request`].
+pub(super) struct Reply {
+    pub(super) shard: u32,
+    pub(super) publish_ids: Vec<u64>,
+    /// The outcomes of the first messages. `stop` applies to the rest.
+    pub(super) outcomes: Vec<Outcome>,
+    pub(super) stop: Stop,
+    /// Whether the send deadline has passed.
+    pub(super) timed_out: bool,
+    pub(super) receipt: Receipt,
+}
+
+/// Why a batch ended. Only `Failed` can apply to messages that may have been written.
+pub(super) enum Stop {
+    Done,
+    Fenced(ShardLayout),
+    NoStream,
+    Retry(PublishError),
+    Failed(PublishError),
+}
+
+/// Explains an error of the publish script.
+#[derive(Debug, Error)]
+enum Diagnosis {
+    #[error(
+        "publishing to an ordered stream needs +evalsha +eval +type +hmget +hset +xadd on {} and {}; {}",
+        .0, .1, Hint::GrantPermission.render(SettingNameStyle::default())
+    )]
+    Permissions(String, String),
+    #[error("find out what wrote the key, then DEL {}; the next publish restores it", shell_quote(.0))]
+    DamagedFence(String),
+}
+
+impl<'a> Request<'a> {
+    /// Creates a request without messages.
+    pub(super) fn new(shared: &'a Shared, redis: &'a Redis, batch: &Batch) -> Self {
+        let target = Target {
+            shard: batch.shard,
+            stream_key: shard_key(&shared.stream, batch.shard),
+            fence: batch.layout.map(|layout| (fence_key(&shared.stream, batch.shard), layout)),
+            is_raise: batch.publish_ids.is_empty(),
+        };
+        Request {
+            shared,
+            redis,
+            target,
+            valid_until: batch.valid_until,
+            ends_at: batch.deadline.saturating_add(redis.command_timeout()),
+            publish_ids: Vec::with_capacity(batch.publish_ids.len()),
+            messages: Vec::with_capacity(batch.publish_ids.len()),
+        }
+    }
+
+    /// Adds the message at `index` of a call's `messages`.
+    pub(super) fn add(
+        &mut self,
+        publish_id: u64,
+        messages: &Arc<Vec<Message>>,
+        index: usize,
+    ) -> Result<(), PublishError> {
+        if self.shared.xadd.needs_script(self.target.layout()) {
+            check_fits_script(&messages[index])?;
+        }
+        self.publish_ids.push(publish_id);
+        self.messages.push((Arc::clone(messages), index));
+        Ok(())
+    }
+
+    /// Sends the batch. Ends within the command timeout of its oldest message's deadline.
+    pub(super) async fn send(self, mut receipt: Receipt) -> Reply {
+        let (outcomes, stop) = if self.target.is_raise {
+            self.send_without_receipt().await
+        } else if self.messages.is_empty() {
+            (Vec::new(), Stop::Done)
+        } else {
+            self.append(&mut receipt).await
+        };
+        if outcomes.iter().any(Result::is_ok) {
+            self.trim_exactly().await;
+        }
+        let timed_out = self.time_to_send().is_zero();
+        Reply { shard: self.target.shard, publish_ids: self.publish_ids, outcomes, stop, timed_out, receipt }
+    }
+
+    /// Appends the messages, with a receipt if Redis allows it.
+    async fn append(&self, receipt: &mut Receipt) -> Ending {
+        let Shared { clock, metrics, receipt_warned, .. } = self.shared;
+        let mut refusal = None;
+        let fits_script = self.messages().all(|message| check_fits_script(message).is_ok());
+        if fits_script && !receipt.is_suspended(clock.now()) {
+            match self.send_with_receipt(receipt).await {
+                Ok(ending) => return ending,
+                Err(error) => refusal = Some(error),
+            }
+        }
+        let (outcomes, stop) = self.send_without_receipt().await;
+        let written = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
+        metrics.without_receipt.increment(written as u64);
+        // If this failed too, the receipt was not the problem.
+        if let Some(error) = refusal.filter(|_| written > 0) {
+            receipt.suspend(clock.now());
+            if !receipt_warned.swap(true, Ordering::Relaxed) {
+                tracing::warn!(
+                    key = receipt.key(),
+                    %error,
+                    "publishing without receipts; a lost reply leaves the outcome unknown"
+                );
+            }
+        }
+        (outcomes, stop)
+    }
+
+    /// Makes a single attempt.
+    async fn send_without_receipt(&self) -> Ending {
+        let (xadd, target) = (&self.shared.xadd, &self.target);
+        if !xadd.needs_script(target.layout()) {
+            let commands: Vec<Cmd> =
+                self.messages().map(|message| xadd.xadd(&target.stream_key, message)).collect();
+            return target.parse_pipeline(self.pipeline(&commands, Limit::SendDeadline).await);
+        }
+        let mut call = self.script_call(&PUBLISH_SCRIPT, None);
+        if target.fence.is_none() {
+            // The producers of an unordered stream may lack the permission for `EVALSHA`.
+            call = PUBLISH_SCRIPT.with_source(&call);
+        }
+        match self.run(&PUBLISH_SCRIPT, &call, Limit::SendDeadline).await {
+            Ok(reply) => self.ending(reply),
+            Err(error) => (Vec::new(), target.classify(error)),
+        }
+    }
+
+    async fn trim_exactly(&self) {
+        let stream_key = &self.target.stream_key;
+        if let Some(trim) = self.shared.xadd.trim.and_then(|trim| trim.follow_up(stream_key))
+            && let Err(CommandError::Rejected(error)) = self.command(&trim, Limit::SendDeadline).await
+            && !self.shared.trim_warned.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(stream_key, %error, "exact trim failed; trimming approximately");
+        }
+    }
+
+    fn messages(&self) -> impl Iterator<Item = &Message> {
+        self.messages.iter().map(|(messages, index)| &messages[*index])
+    }
+
+    /// Builds a call with the keys and arguments of `publish.lua`, and optionally one more key.
+    fn script_call(&self, script: &Lua, receipt_key: Option<&str>) -> Cmd {
+        let fence_key = self.target.fence.as_ref().map(|(key, _)| key.as_str());
+        let keys = [Some(self.target.stream_key.as_str()), fence_key, receipt_key];
+        let mut call = script.call(&keys.into_iter().flatten().collect::<Vec<_>>());
+        self.shared.xadd.write_batch(&mut call, self.target.layout(), self.messages());
+        call
+    }
+
+    fn ending(&self, reply: ScriptReply) -> Ending {
+        let parsed = self.target.parse_script(reply, self.messages.len(), self.shared.xadd.capacity);
+        parsed.unwrap_or_else(|error| (Vec::new(), self.target.classify(error)))
+    }
+
+    fn time_to_send(&self) -> Duration {
+        self.valid_until.saturating_sub(self.shared.clock.now())
+    }
+
+    fn time_to_end(&self) -> Duration {
+        self.ends_at.saturating_sub(self.shared.clock.now())
+    }
+
+    /// Sends a call of `script`, and its source if Redis does not have it.
+    async fn run(&self, script: &Lua, call: &Cmd, limit: Limit) -> Result<ScriptReply, CommandError> {
+        let mut reply = self.command(call, limit).await;
+        if matches!(&reply, Err(CommandError::Rejected(error)) if error.code == "NOSCRIPT") {
+            reply = self.command(&script.with_source(call), limit).await;
+        }
+        from_redis_value(reply?).map_err(|_| malformed())
+    }
+
+    async fn command(&self, command: &Cmd, limit: Limit) -> Result<Value, CommandError> {
+        let mut replies = self.pipeline(std::slice::from_ref(command), limit).await;
+        replies.pop().unwrap_or_else(|| Err(CommandError::missing_reply()))
+    }
+
+    async fn pipeline(&self, commands: &[Cmd], limit: Limit) -> Vec<Result<Value, CommandError>> {
+        let key = &self.target.stream_key;
+        match limit {
+            Limit::SendDeadline => self.redis.send_independent(key, commands, &|| self.time_to_send()).await,
+            Limit::EndOfCall => {
+                let timeout = self.time_to_end().min(self.redis.command_timeout());
+                self.redis.send_with_timeout(ConnectionRole::Default, key, commands, timeout).await
+            }
+        }
+    }
+}
+
+impl Target {
+    fn layout(&self) -> Option<ShardLayout> {
+        self.fence.as_ref().map(|(_, layout)| *layout)
+    }
+
+    fn published(&self, id: String) -> Published {
+        Published { shard: self.shard, stream_key: self.stream_key.clone(), id }
+    }
+
+    /// Interprets the replies to `XADD`. Only failures at the end may be retried, which keeps order.
+    fn parse_pipeline(&self, replies: Vec<Result<Value, CommandError>>) -> Ending {
+        let attempt = |reply| match reply {
+            Ok(Value::Nil) => Err(Stop::NoStream),
+            Ok(id) => text(id).map_err(|error| self.classify(CommandError::Unknown(error))),
+            Err(error) => Err(self.classify(error)),
+        };
+        let mut attempts: Vec<_> = replies.into_iter().map(attempt).collect();
+        let last_final = attempts.iter().rposition(|attempt| matches!(attempt, Ok(_) | Err(Stop::Failed(_))));
+        let stop = attempts.drain(last_final.map_or(0, |last| last + 1)..).find_map(Result::err);
+        let outcomes = attempts.into_iter().map(|attempt| match attempt {
+            Ok(id) => Ok(self.published(id)),
+            Err(Stop::Retry(error) | Stop::Failed(error)) => Err(error),
+            Err(_) => Err(PublishError::StaleRoute { stream_key: self.stream_key.clone(), cause: None }),
+        });
+        (outcomes.collect(), stop.unwrap_or(Stop::Done))
+    }
+
+    /// Interprets the script's reply to a batch of `count` messages.
+    fn parse_script(
+        &self,
+        (status, ids, details): ScriptReply,
+        count: usize,
+        capacity: Option<u64>,
+    ) -> Result<Ending, CommandError> {
+        let detail = |index: usize| std::str::from_utf8(details.get(index)?.as_ref()?).ok();
+        let stop = match status.as_str() {
+            _ if ids.len() > count => return Err(malformed()),
+            "OK" if ids.len() == count => Stop::Done,
+            "NO_STREAM" => Stop::NoStream,
+            "FENCED" | "BAD_FENCE" => {
+                let (key, sent) = self.fence.as_ref().ok_or_else(malformed)?;
+                match parse_layout(detail).filter(|layout| layout.is_valid() && layout.epoch > sent.epoch) {
+                    Some(layout) => Stop::Fenced(layout),
+                    None => {
+                        let mut error = server_error(&format!("ERR key {key} does not hold a valid fence"));
+                        error.diagnosis = Some(Arc::new(Diagnosis::DamagedFence(key.clone())));
+                        self.classify(CommandError::Rejected(error))
+                    }
+                }
+            }
+            "FULL" => Stop::Failed(PublishError::StreamFull {
+                stream_key: self.stream_key.clone(),
+                length: detail(0).and_then(|length| length.parse().ok()).unwrap_or_default(),
+                capacity: capacity.unwrap_or_default(),
+            }),
+            "ERROR" => self.classify(CommandError::Rejected(server_error(detail(0).unwrap_or("ERR")))),
+            _ => return Err(malformed()),
+        };
+        Ok((ids.into_iter().map(|id| Ok(self.published(id))).collect(), stop))
+    }
+
+    fn classify(&self, error: CommandError) -> Stop {
+        let stream_key = self.stream_key.clone();
+        match error {
+            CommandError::Rejected(error) if error.is_out_of_memory() => {
+                Stop::Failed(PublishError::OutOfMemory { stream_key, cause: error.into() })
+            }
+            CommandError::Rejected(error) if is_transient_code(&error.code) => {
+                Stop::Retry(PublishError::Rejected { stream_key, cause: error.into() })
+            }
+            CommandError::Rejected(mut error) => {
+                if let Some((fence_key, _)) = self.fence.as_ref().filter(|_| error.is_permission_denied()) {
+                    error.diagnosis =
+                        Some(Arc::new(Diagnosis::Permissions(stream_key.clone(), fence_key.clone())));
+                }
+                Stop::Failed(PublishError::Rejected { stream_key, cause: error.into() })
+            }
+            CommandError::NotSent(error @ RedisClientError::Misconfigured(_)) => {
+                Stop::Failed(PublishError::Misconfigured { stream_key, cause: error.into() })
+            }
+            CommandError::Unknown(error) if !self.is_raise => {
+                Stop::Failed(PublishError::Indeterminate { stream_key, cause: error.into() })
+            }
+            // Raising a fence twice is harmless.
+            CommandError::NotSent(error) | CommandError::Unknown(error) => {
+                Stop::Retry(PublishError::Unavailable { stream_key, cause: error.into() })
+            }
+        }
+    }
+}
+
+fn malformed() -> CommandError {
+    CommandError::Unknown(unexpected("malformed reply from the publish script"))
+}
+
+fn parse_layout<'a>(field: impl Fn(usize) -> Option<&'a str>) -> Option<ShardLayout> {
+    Some(ShardLayout {
+        epoch: field(0)?.parse().ok()?,
+        shard_count: field(1)?.parse().ok()?,
+        previous_shard_count: field(2)?.parse().ok()?,
+    })
+}
+
+fn server_error(message: &str) -> ServerError {
+    ServerError::parse(message.to_owned(), SettingNameStyle::default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn does_not_retry_message_after_later_one_was_written() {
+        let target = Target { shard: 0, stream_key: "s:0".to_owned(), fence: None, is_raise: false };
+        let loading = || Err(CommandError::Rejected(server_error("LOADING wait")));
+        let added = Ok(Value::SimpleString("1-0".to_owned()));
+        let (outcomes, stop) = target.parse_pipeline(vec![Ok(Value::Nil), loading(), added, loading()]);
+        assert!(matches!(
+            outcomes[..],
+            [Err(PublishError::StaleRoute { .. }), Err(PublishError::Rejected { .. }), Ok(_)]
+        ));
+        assert!(matches!(stop, Stop::Retry(_)));
+        let (outcomes, stop) = target.parse_pipeline(vec![Ok(Value::Nil), Ok(Value::Nil)]);
+        assert!(outcomes.is_empty() && matches!(stop, Stop::NoStream));
+    }
+}

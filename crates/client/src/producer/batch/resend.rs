@@ -1,0 +1,129 @@
+//! Sends a batch with a receipt, and finds out its outcome if the reply is lost (protocol:
+//! "Idempotent publishing").
+
+use std::time::Duration;
+
+use ::redis::Cmd;
+use rsc_protocol::backoff::{Backoff, jitter};
+use rsc_redis::{CommandError, ErrorDetail, RedisClientError, ServerError};
+use thiserror::Error;
+
+use super::{Ending, Limit, Request, Stop};
+use crate::producer::command::RECEIPT_SCRIPT;
+use crate::producer::error::PublishError;
+use crate::producer::receipt::Receipt;
+use crate::state::MAX_BATCH_BYTES;
+use crate::transport::redis::is_transient_code;
+
+const RESEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(100));
+
+/// A batch is cancelled after this many sends without an answer, because it may be their cause.
+const MAX_SENDS: u32 = 3;
+
+/// Why a batch cannot have a receipt. None of its messages was written.
+#[derive(Debug, Error)]
+pub(super) enum Refusal {
+    #[error("{}; allow +evalsha +eval on the shards, and +get +set on their receipts", .0.message)]
+    Denied(Box<ServerError>),
+    #[error(transparent)]
+    Rejected(Box<ServerError>),
+    #[error("redis evicts receipts as soon as they are written; raise maxmemory")]
+    Evicted,
+}
+
+impl Refusal {
+    fn new(error: ServerError) -> Self {
+        if error.is_command_unavailable() {
+            Refusal::Denied(error.into())
+        } else {
+            Refusal::Rejected(error.into())
+        }
+    }
+}
+
+impl Request<'_> {
+    /// Appends the batch once, after creating the receipt if Redis may not have it.
+    pub(super) async fn send_with_receipt(&self, receipt: &mut Receipt) -> Result<Ending, Refusal> {
+        loop {
+            let started = self.shared.clock.now();
+            let is_new = !receipt.is_fresh(started);
+            if is_new {
+                match self.run(&RECEIPT_SCRIPT, &receipt.create(), Limit::SendDeadline).await {
+                    Ok(_) => receipt.written(started),
+                    Err(CommandError::Rejected(error)) if !is_transient_code(&error.code) => {
+                        return Err(Refusal::new(error));
+                    }
+                    // No message has been sent yet.
+                    Err(CommandError::Unknown(error)) => return Ok(self.fail(CommandError::NotSent(error))),
+                    Err(error) => return Ok(self.fail(error)),
+                }
+            }
+            let call = self.script_call(&RECEIPT_SCRIPT, Some(receipt.key()));
+            let call = receipt.append(call);
+            match self.run(&RECEIPT_SCRIPT, &call, Limit::SendDeadline).await {
+                Ok((status, ..)) if status == "NO_RECEIPT" => receipt.lost(),
+                Ok(reply) => {
+                    receipt.written(started);
+                    return Ok(self.ending(reply));
+                }
+                Err(CommandError::Unknown(cause)) => return Ok(self.recover(receipt, &call, cause).await),
+                // A cluster answers `TRYAGAIN` while the keys of a slot are on two nodes.
+                Err(CommandError::Rejected(error))
+                    if error.is_command_unavailable() || error.code == "TRYAGAIN" =>
+                {
+                    return Err(Refusal::new(error));
+                }
+                Err(error) => return Ok(self.fail(error)),
+            }
+            if is_new {
+                return Err(Refusal::Evicted);
+            }
+        }
+    }
+
+    /// Repeats `call`, whose reply was lost, until the script answers or the time is up.
+    ///
+    /// An error reply is no answer: it says nothing about the first call, which may still arrive.
+    async fn recover(&self, receipt: &mut Receipt, call: &Cmd, cause: RedisClientError) -> Ending {
+        self.shared.metrics.lost_replies.increment(1);
+        let mut backoff = RESEND_BACKOFF;
+        let mut sends = 1;
+        loop {
+            tokio::time::sleep(jitter(backoff.next_delay(), rand::random()).min(self.time_to_end())).await;
+            if self.time_to_end().is_zero() {
+                return self.fail(CommandError::Unknown(cause));
+            }
+            let reply = if sends < MAX_SENDS && !self.time_to_send().is_zero() {
+                let reply = self.run(&RECEIPT_SCRIPT, call, Limit::SendDeadline).await;
+                sends += u32::from(!matches!(reply, Err(CommandError::NotSent(_))));
+                reply
+            } else {
+                self.run(&RECEIPT_SCRIPT, &receipt.cancel(), Limit::EndOfCall).await
+            };
+            let Ok(reply) = reply else { continue };
+            return match reply.0.as_str() {
+                "EMPTY" => (Vec::new(), self.cancelled(cause, sends)),
+                "NO_RECEIPT" | "NO_REPLY" => {
+                    receipt.lost();
+                    let detail = ErrorDetail::other("the reply was lost, and redis has no receipt for it");
+                    self.fail(CommandError::Unknown(detail.unavailable()))
+                }
+                _ => self.ending(reply),
+            };
+        }
+    }
+
+    /// Ends a batch that was cancelled before it ran.
+    fn cancelled(&self, cause: RedisClientError, sends: u32) -> Stop {
+        let stream_key = self.target.stream_key.clone();
+        let error = PublishError::Unavailable { stream_key, cause: cause.into() };
+        // Redis closes the connection if a message exceeds its limits. More attempts would use up the
+        // time of the messages behind it.
+        let may_be_too_large = self.messages().any(|message| message.size() > MAX_BATCH_BYTES);
+        if may_be_too_large && sends >= MAX_SENDS { Stop::Failed(error) } else { Stop::Retry(error) }
+    }
+
+    fn fail(&self, error: CommandError) -> Ending {
+        (Vec::new(), self.target.classify(error))
+    }
+}

@@ -1,0 +1,235 @@
+//! Receipts on real Redis (protocol: "Idempotent publishing").
+
+use std::time::Duration;
+
+use rsc_client::producer::{Producer, ProducerBuilder, PublishError, Published};
+use rsc_protocol::ordering::ShardLayout;
+use rsc_testkit::{Proxy, RedisServer, wait_until};
+
+use super::fixture::{
+    NEW, OLD, SINGLE, builder, builder_with_ttl, message, numbers, publish, run_script, start_redis, stored,
+};
+
+/// A producer behind a proxy. It has published message 0.
+struct Fixture {
+    redis: RedisServer,
+    proxy: Proxy,
+    producer: Producer,
+}
+
+type Outcomes = Vec<Result<Published, PublishError>>;
+
+impl Fixture {
+    async fn new(layout: Option<ShardLayout>, configure: fn(ProducerBuilder) -> ProducerBuilder) -> Self {
+        let redis = start_redis();
+        let builder = configure(builder(&redis, layout).await);
+        Self::start(redis, builder).await
+    }
+
+    async fn start(redis: RedisServer, builder: ProducerBuilder) -> Self {
+        let proxy = Proxy::start(redis.port());
+        let producer = builder.redis(proxy.redis_url()).start().await.unwrap();
+        publish(&producer, "key", 0).await.unwrap();
+        Fixture { redis, proxy, producer }
+    }
+
+    /// Publishes messages 1 to 3. Their reply is lost, and `meanwhile` runs before they are resent.
+    async fn publish_and_lose_reply(&self, meanwhile: impl AsyncFnOnce()) -> Outcomes {
+        let written = self.redis.call_count("xadd");
+        self.proxy.mute_open_connections();
+        let fault = async {
+            wait_until("the batch has run", async || self.redis.call_count("xadd") > written).await;
+            meanwhile().await;
+            self.proxy.set_upstream(Some(self.redis.port()));
+        };
+        tokio::join!(self.producer.publish_batch((1..=3).map(message).collect()), fault).0
+    }
+
+    fn receipts(&self) -> Vec<String> {
+        self.redis.query(&["KEYS", "orders:receipt:*"])
+    }
+
+    fn all_numbers(&self) -> Vec<u64> {
+        (0..3).flat_map(|shard| stored(&self.redis, shard)).map(|(.., number)| number).collect()
+    }
+}
+
+/// Creates a user with these commands on the stream's keys, and returns its URL.
+fn user(redis: &RedisServer, commands: &str) -> String {
+    let rules = format!("ACL SETUSER app on >pw ~orders:* {commands}");
+    redis.exec(&rules.split(' ').collect::<Vec<_>>());
+    format!("redis://app:pw@127.0.0.1:{}", redis.port())
+}
+
+#[tokio::test]
+async fn lost_reply_is_replaced_by_the_stored_one() {
+    for layout in [None, Some(SINGLE)] {
+        let fixture = Fixture::new(layout, |builder| builder).await;
+        let outcomes = fixture.publish_and_lose_reply(async || ()).await;
+        let entries: Vec<(String, Vec<String>)> = fixture.redis.query(&["XRANGE", "orders:0", "-", "+"]);
+        let ids = outcomes.into_iter().map(|outcome| outcome.unwrap().id);
+        assert!(entries.into_iter().skip(1).map(|(id, _)| id).eq(ids));
+        let [receipt] = &fixture.receipts()[..] else { panic!("{:?}", fixture.receipts()) };
+        assert!(fixture.redis.query::<i64>(&["PTTL", receipt]) > 0);
+    }
+}
+
+/// Rule 1. Otherwise the fence would reject the resend, and the batch would be written again.
+#[tokio::test]
+async fn resize_before_the_resend_does_not_repeat_the_batch() {
+    let fixture = Fixture::new(Some(OLD), |builder| builder).await;
+    let resize = async || (0..3).for_each(|shard| drop(run_script(&fixture.redis, shard, NEW, "")));
+    let outcomes = fixture.publish_and_lose_reply(resize).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(fixture.all_numbers(), [0, 1, 2, 3]);
+}
+
+#[tokio::test]
+async fn receipt_outlives_a_deleted_shard() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let delete = async || fixture.redis.exec(&["DEL", "orders:0", "orders:fence:{orders:0}"]);
+    let outcomes = fixture.publish_and_lose_reply(delete).await;
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(fixture.redis.query::<Vec<String>>(&["KEYS", "*orders:0*"]), fixture.receipts());
+}
+
+#[tokio::test]
+async fn partly_written_batch_keeps_its_outcomes() {
+    let fixture = Fixture::new(None, |builder| builder.capacity(3)).await;
+    let make_room = async || fixture.redis.exec(&["XTRIM", "orders:0", "MAXLEN", "2"]);
+    let outcomes = fixture.publish_and_lose_reply(make_room).await;
+    assert!(matches!(outcomes[..], [Ok(_), Ok(_), Err(PublishError::StreamFull { .. })]), "{outcomes:?}");
+    assert_eq!(numbers(&fixture.redis), [1, 2]);
+}
+
+/// Rule 2.
+#[tokio::test]
+async fn late_request_writes_nothing() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| builder.command_timeout(Duration::from_secs(1))).await;
+    let late = fixture.proxy.delay_next("number");
+    for number in [1, 2] {
+        publish(&fixture.producer, "key", number).await.unwrap();
+    }
+    let calls = fixture.redis.call_count("evalsha");
+    late.release();
+    wait_until("the request arrives", async || fixture.redis.call_count("evalsha") > calls).await;
+    assert_eq!(numbers(&fixture.redis), [0, 1, 2]);
+}
+
+/// Rule 3. Otherwise the script would append the message, and be unable to record that.
+#[tokio::test]
+async fn missing_permission_fails_before_any_message() {
+    let redis = start_redis();
+    let url = user(&redis, "+@all");
+    let producer = builder(&redis, Some(SINGLE)).await.redis(url).start().await.unwrap();
+    publish(&producer, "key", 0).await.unwrap();
+    user(&redis, "-set");
+    redis.exec(&["CONFIG", "RESETSTAT"]);
+    publish(&producer, "key", 1).await.unwrap();
+    assert_eq!(numbers(&redis), [0, 1]);
+    assert_eq!(redis.call_count("eval"), 1, "the script without a receipt wrote the message");
+}
+
+/// Rule 4. `LOADING` and the like say nothing about the first call.
+#[tokio::test]
+async fn error_reply_to_a_resend_is_no_answer() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let deny = async || fixture.redis.exec(&["ACL", "SETUSER", "default", "-evalsha"]);
+    let allow = async {
+        let denials = || fixture.redis.query::<Vec<redis::Value>>(&["ACL", "LOG"]);
+        wait_until("a resend is rejected", async || !denials().is_empty()).await;
+        fixture.redis.exec(&["ACL", "SETUSER", "default", "+evalsha"]);
+    };
+    let (outcomes, ()) = tokio::join!(fixture.publish_and_lose_reply(deny), allow);
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(numbers(&fixture.redis), [0, 1, 2, 3]);
+}
+
+#[tokio::test]
+async fn evicted_receipt_gives_an_unknown_outcome_and_no_duplicate() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    let evict = async || fixture.redis.exec(&["DEL", &fixture.receipts()[0]]);
+    let outcomes = fixture.publish_and_lose_reply(evict).await;
+    assert!(outcomes.iter().all(|it| it.as_ref().is_err_and(PublishError::may_be_published)), "{outcomes:?}");
+    publish(&fixture.producer, "key", 4).await.unwrap();
+    // Between two batches, an eviction does no harm.
+    evict().await;
+    publish(&fixture.producer, "key", 5).await.unwrap();
+    assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2, 3, 4, 5], 1));
+}
+
+#[tokio::test]
+async fn outcome_is_known_after_the_routing_has_expired() {
+    for is_written in [true, false] {
+        let redis = start_redis();
+        let builder = builder_with_ttl(&redis, Some(SINGLE), Duration::from_secs(2)).await;
+        let fixture = Fixture::start(redis, builder).await;
+        let expiry = async || {
+            wait_until("the routing expires", async || fixture.producer.health().valid_for.is_zero()).await;
+        };
+        if is_written {
+            let outcomes = fixture.publish_and_lose_reply(expiry).await;
+            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+            continue;
+        }
+        let _lost = fixture.proxy.delay_next("number");
+        let fault = async {
+            expiry().await;
+            fixture.proxy.set_upstream(Some(fixture.redis.port()));
+        };
+        let error = tokio::join!(publish(&fixture.producer, "key", 1), fault).0.unwrap_err();
+        assert!(!error.may_be_published(), "{error}");
+        assert_eq!(numbers(&fixture.redis), [0]);
+    }
+}
+
+#[tokio::test]
+async fn message_that_redis_cannot_take_fails_alone() {
+    let redis = start_redis();
+    redis.exec(&["CONFIG", "SET", "client-query-buffer-limit", "1mb"]);
+    let producer = builder(&redis, Some(SINGLE)).await.start().await.unwrap();
+    let outcomes =
+        producer.publish_batch(vec![message(0).field("large", vec![0; 4 << 20]), message(1)]).await;
+    assert!(matches!(&outcomes[..], [Err(error), Ok(_)] if !error.may_be_published()), "{outcomes:?}");
+    assert_eq!(numbers(&redis), [1]);
+}
+
+#[tokio::test]
+async fn each_producer_has_a_receipt_that_its_clones_share() {
+    let fixture = Fixture::new(Some(SINGLE), |builder| builder).await;
+    publish(&fixture.producer.clone(), "key", 1).await.unwrap();
+    let other = builder(&fixture.redis, Some(SINGLE)).await.start().await.unwrap();
+    publish(&other, "key", 2).await.unwrap();
+    assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2], 2));
+}
+
+#[tokio::test]
+async fn user_without_the_permissions_publishes_once_without_a_receipt() {
+    for (layout, commands) in [(None, "+xadd"), (Some(SINGLE), "+xadd +evalsha +eval +type +hmget +hset")] {
+        let redis = start_redis();
+        user(&redis, commands);
+        let proxy = Proxy::start(redis.port());
+        let url = format!("redis://app:pw@127.0.0.1:{}", proxy.port());
+        let producer = builder(&redis, layout).await.redis(url).start().await.unwrap();
+        publish(&producer, "key", 0).await.unwrap();
+        let fixture = Fixture { redis, proxy, producer };
+        let outcomes = fixture.publish_and_lose_reply(async || ()).await;
+        assert!(matches!(outcomes[0], Err(PublishError::Indeterminate { .. })), "{outcomes:?}");
+        assert_eq!((numbers(&fixture.redis), fixture.receipts().len()), (vec![0, 1, 2, 3], 0));
+    }
+}
+
+#[tokio::test]
+async fn shipped_user_has_receipts() {
+    let users = include_str!("../../../deploy/redis/users.acl");
+    let redis = start_redis();
+    let rules = users.lines().find_map(|line| line.split_once("PRODUCER_PASSWORD ")).unwrap().1;
+    let (rules, selector) = rules.split_at(rules.find('(').unwrap());
+    let url = user(&redis, rules.trim_end());
+    // Redis 6.2 has no selectors, and cannot load the file.
+    if redis.try_query::<()>(&["ACL", "SETUSER", "app", selector]).is_ok() {
+        let producer = builder(&redis, Some(SINGLE)).await.redis(url).start().await.unwrap();
+        publish(&producer, "key", 0).await.unwrap();
+        assert!(redis.query::<Vec<redis::Value>>(&["ACL", "LOG"]).is_empty());
+    }
+}
