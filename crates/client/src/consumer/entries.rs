@@ -63,6 +63,7 @@ pub(crate) struct GroupInfo {
     pub(crate) last_delivered: EntryId,
     /// The number of undelivered messages, if Redis knows it.
     pub(crate) lag: Option<u64>,
+    pub(crate) has_pending: bool,
 }
 
 /// One row of `XPENDING`.
@@ -162,6 +163,7 @@ pub(crate) fn parse_group(reply: Value, group: &str) -> Result<Option<GroupInfo>
             match field.as_str() {
                 "name" => name = text(value)?,
                 "last-delivered-id" => found.last_delivered = entry_id(value)?,
+                "pending" => found.has_pending = integer(&value)? > 0,
                 "lag" => found.lag = integer(&value).ok().and_then(|lag| u64::try_from(lag).ok()),
                 _ => {}
             }

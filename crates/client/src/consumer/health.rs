@@ -185,15 +185,24 @@ async fn lag(session: &ShardSession) -> Result<Option<u64>, RedisClientError> {
     let context = &session.context;
     let key = session.key();
     let group = context.group.consumer_group();
-    let query = async |command| context.redis.command(key, command).await.map_err(CommandError::into_error);
+    let query = async |command: ::redis::Cmd| {
+        context.redis.command(key, &command).await.map_err(CommandError::into_error)
+    };
     let mut groups = ::redis::cmd("XINFO");
-    let mut last = ::redis::cmd("XREVRANGE");
     groups.arg("GROUPS").arg(key);
-    last.arg(key).arg("+").arg("-").arg("COUNT").arg(1);
-    let Some(group) = entries::parse_group(query(&groups).await?, group)? else { return Ok(None) };
-    if group.lag.is_some() {
+    let Some(group) = entries::parse_group(query(groups).await?, group)? else { return Ok(None) };
+    // On Redis 7.0, the lag keeps counting messages that were trimmed unread.
+    if group.lag.is_some_and(|lag| lag == 0 || group.has_pending) {
         return Ok(group.lag);
     }
-    let last = entries::parse_entries(query(&last).await?)?.pop();
-    Ok(Some(u64::from(last.is_some_and(|last| last.position > group.last_delivered))))
+    // The range leaves out delivered messages, because Redis copies the payload of what it returns.
+    let mut last = ::redis::cmd("XREVRANGE");
+    last.arg(key).arg("+").arg(entries::range_after(group.last_delivered)).arg("COUNT").arg(1);
+    let last = match query(last).await {
+        Ok(reply) => entries::parse_entries(reply)?.pop(),
+        Err(_) if group.lag.is_some() => return Ok(group.lag),
+        Err(error) => return Err(error),
+    };
+    let has_unread = last.is_some_and(|last| last.position > group.last_delivered);
+    Ok(Some(if has_unread { group.lag.unwrap_or(1) } else { 0 }))
 }
