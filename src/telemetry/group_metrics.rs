@@ -153,11 +153,23 @@ fn record_lag(labels: &Labels<'_>, lag: &GroupLag) {
     let Some(total) = lag.total.filter(|_| lag.status != FlowStatus::Stale) else { return };
     labels.set("rsc_group_lag", total.lag as f64);
     labels.set("rsc_group_lag_estimated", total.lag_is_estimate);
+    labels.set("rsc_group_unread", total.unread as f64);
     labels.set("rsc_group_pending", total.pending as f64);
     labels.set("rsc_group_length", total.length as f64);
     labels.set("rsc_group_oldest_unacked_age_seconds", lag.oldest_unpaused_age_ms as f64 / 1_000.0);
     labels.set("rsc_group_order_wait_shards", lag.waiting_for.len() as f64);
     labels.set("rsc_group_order_wait_seconds", lag.waiting_ms as f64 / 1_000.0);
+    let optional = [
+        ("rsc_group_publish_rate", lag.publish_rate.map(|rate| rate.0)),
+        ("rsc_group_ack_rate", lag.ack_rate.map(|rate| rate.0)),
+        ("rsc_group_dead_letters", lag.dead_letters.map(|count| count as f64)),
+        ("rsc_group_dead_letter_rate", lag.dead_letter_rate.map(|rate| rate.0)),
+    ];
+    for (name, value) in optional {
+        if let Some(value) = value {
+            labels.set(name, value);
+        }
+    }
     for (shard, backlog) in lag.shards.iter().filter_map(|row| Some((row.shard_index, row.backlog?))) {
         let labels = labels.with("shard", &shard.to_string());
         labels.set("rsc_shard_lag", backlog.lag as f64);

@@ -134,7 +134,8 @@ async fn shows_owner_of_removed_shard() {
 #[tokio::test]
 async fn reports_idle_consumer() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(10_000, 20_000).short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).lease(10_000, 20_000).short_routing_ttl();
+    let daemon = daemon.set("lag", "sample-interval", "500ms").set("lag", "stall-timeout", "10s").start();
     run_with_xadd("idle_consumer", &daemon.url(), &redis).await;
 }
 

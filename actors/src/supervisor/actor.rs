@@ -20,20 +20,26 @@ const TOMBSTONE_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Each job runs in its own task, so a panic in it does not stop the supervisor.
 pub(crate) struct Supervisor {
     shared: Arc<Shared>,
+    index_refreshes: usize,
     _shutdown_guard: TaskTrackerToken,
 }
 
 impl Supervisor {
     pub(crate) fn spawn(shared: &Arc<Shared>) {
         let runtime = &shared.runtime;
-        let actor = Self { shared: Arc::clone(shared), _shutdown_guard: runtime.shutdown.guard() };
+        let actor = Self {
+            shared: Arc::clone(shared),
+            index_refreshes: 0,
+            _shutdown_guard: runtime.shutdown.guard(),
+        };
         shared
             .supervisor
             .get_or_init(|| Self::start_in_arbiter(&runtime.arbiters.arbiter(0), |_| actor).recipient());
     }
 
     fn refresh_index(&mut self, ctx: &mut Context<Self>) {
-        let job = actix_rt::spawn(discovery::refresh_index(Arc::clone(&self.shared)));
+        let job = actix_rt::spawn(discovery::refresh_index(Arc::clone(&self.shared), self.index_refreshes));
+        self.index_refreshes = self.index_refreshes.wrapping_add(1);
         ctx.spawn(job.into_actor(self).map(|result, actor, ctx| {
             metrics::index_refreshed(matches!(result, Ok(Ok(()))));
             if let Some(hooks) = &actor.shared.hooks {

@@ -18,9 +18,13 @@ use crate::storage::index::{self, IndexEntry};
 use crate::storage::index_cache::Entry;
 
 const MAX_CONCURRENT_READS: usize = 8;
+/// Groups with members are polled more often anyway, so this delays only those without.
+const MAX_POLLS_PER_REFRESH: usize = 2_000;
 
-/// Reconciles the registry with the group index, then polls the version of every indexed group.
-pub(super) async fn refresh_index(shared: Arc<Shared>) -> Result<(), StoreError> {
+/// Reconciles the registry with the group index, then polls the versions of indexed groups.
+///
+/// `turn` counts the refreshes. Beyond [`MAX_POLLS_PER_REFRESH`] groups, they are polled in turns.
+pub(super) async fn refresh_index(shared: Arc<Shared>, turn: usize) -> Result<(), StoreError> {
     let registry = &shared.registry;
     let index = shared.catalog.index.read(Duration::ZERO).await?;
     let (indexed, unindexed): (Vec<&Entry>, Vec<&Entry>) =
@@ -32,7 +36,8 @@ pub(super) async fn refresh_index(shared: Arc<Shared>) -> Result<(), StoreError>
     let unindexed_groups = unindexed.iter().flat_map(|entry| &entry.candidates);
     run_all(unindexed_groups.map(|group| check_unindexed(&shared, group))).await;
 
-    let indexed_groups = indexed.iter().flat_map(|entry| &entry.candidates);
+    let turns = indexed.len().div_ceil(MAX_POLLS_PER_REFRESH).max(1);
+    let indexed_groups = indexed.iter().skip(turn % turns).step_by(turns).flat_map(|entry| &entry.candidates);
     run_all(indexed_groups.map(|group| poll_version(&shared, group))).await;
     Ok(())
 }

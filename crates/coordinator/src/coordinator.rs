@@ -87,6 +87,7 @@ impl Coordinator {
             health: Arc::clone(&health),
             drains: DrainChecker::new(Arc::clone(&storage.store)),
             forecaster: Forecaster::new(Arc::clone(storage), Arc::clone(&samples) as _),
+            known_problems: Arc::clone(&samples) as _,
             watches: Watches::default(),
         });
         let sampler = Arc::new(Sampler::new(Arc::clone(catalog), Arc::clone(&resizes), samples));

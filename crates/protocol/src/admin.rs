@@ -272,6 +272,9 @@ pub struct GroupResponse {
     /// The latest lag sample, and whether messages flow. Only on monitoring routes (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub flow: Option<Box<crate::lag::GroupLag>>,
+    /// The one status to show for the group. Only on monitoring routes (extension).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<GroupStatus>,
     /// When the group was created.
     #[serde(default)]
     pub created_at: Timestamp,
@@ -281,6 +284,40 @@ pub struct GroupResponse {
     /// Whether this is only the plan of a creation or deletion (extension).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dry_run: bool,
+}
+
+/// Sums up a group's health, message flow, controls and state. The first variant that applies wins.
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum GroupStatus {
+    /// The group rejects heartbeats.
+    Unhealthy,
+    /// A shard has a problem.
+    Degraded,
+    /// The lag sample is too old to judge.
+    Stale,
+    /// A seek is running.
+    Seeking,
+    /// Some or all shards are paused.
+    Paused,
+    /// An unacknowledged message is older than the stall timeout.
+    Behind,
+    /// The default dead-letter stream has messages.
+    DeadLetters,
+    /// A consumer misbehaves.
+    Warning,
+    /// A resize is running.
+    Resizing,
+    /// Shards are moving between members.
+    Rebalancing,
+    /// The group has no members.
+    NoConsumers,
+    /// None of the above.
+    Ok,
+    /// A status introduced by a newer version.
+    #[serde(other)]
+    Other,
 }
 
 fn yes() -> bool {

@@ -21,6 +21,21 @@ pub struct GroupLag {
     pub sampled_at: Option<Timestamp>,
     /// Sums over the assigned shards, and their highest age; `null` if there is no sample.
     pub total: Option<Backlog>,
+    /// Messages added per second, over the last six samples; `null` if unknown.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    pub publish_rate: Option<Rate>,
+    /// Messages acknowledged per second, including dead-lettered ones; `null` if unknown.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    pub ack_rate: Option<Rate>,
+    /// Messages in the group's default dead-letter stream; `null` if unknown.
+    #[serde(default)]
+    pub dead_letters: Option<u64>,
+    /// The growth of `deadLetters` per second; `null` if unknown.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    pub dead_letter_rate: Option<Rate>,
     /// The highest `oldestUnackedAgeMs` of the shards that are neither paused nor seeking, or 0.
     #[serde(default)]
     pub oldest_unpaused_age_ms: u64,
@@ -36,6 +51,14 @@ pub struct GroupLag {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shards: Vec<ShardLag>,
 }
+
+/// Messages per second.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Rate(pub f64);
+
+// JSON has no NaN, and a rate is never computed over an empty period.
+impl Eq for Rate {}
 
 /// Whether a group's messages flow.
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -68,34 +91,37 @@ impl FlowStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Backlog {
-    /// Messages not yet delivered to the group.
+    /// Messages not yet acknowledged: `unread` plus `pending`.
     pub lag: u64,
-    /// Whether `lag` is an estimate.
+    /// Whether `unread`, and therefore `lag`, is an estimate.
     pub lag_is_estimate: bool,
+    /// Messages not yet delivered to the group.
+    #[serde(default)]
+    pub unread: u64,
     /// Messages delivered and not acknowledged.
     pub pending: u64,
     /// Messages stored, including acknowledged ones.
     pub length: u64,
-    /// Milliseconds from publishing the oldest undelivered or pending message to the sample, or 0.
+    /// Redis's estimate of the memory that they take; `null` if `MEMORY USAGE` is denied.
+    #[serde(default)]
+    pub memory_bytes: Option<u64>,
+    /// Milliseconds from publishing the oldest unread or pending message to the sample, or 0. A lower
+    /// bound for an unread message in a shard with large messages.
     pub oldest_unacked_age_ms: u64,
-    /// Messages ever added; `null` before Redis 7.
+    /// Messages ever added; `null` if unknown, as before Redis 7.
     pub entries_added: Option<u64>,
 }
 
 impl Backlog {
-    /// Returns the number of undelivered and pending messages.
-    #[must_use]
-    pub fn unacked(&self) -> u64 {
-        self.lag.saturating_add(self.pending)
-    }
-
     /// Combines the backlogs of several shards.
     #[must_use]
     pub fn sum(shards: impl IntoIterator<Item = Backlog>) -> Backlog {
-        let empty = Backlog { entries_added: Some(0), ..Backlog::default() };
+        let empty = Backlog { entries_added: Some(0), memory_bytes: Some(0), ..Backlog::default() };
         shards.into_iter().fold(empty, |sum, shard| Backlog {
             lag: sum.lag.saturating_add(shard.lag),
             lag_is_estimate: sum.lag_is_estimate || shard.lag_is_estimate,
+            unread: sum.unread.saturating_add(shard.unread),
+            memory_bytes: sum.memory_bytes.zip(shard.memory_bytes).map(|(a, b)| a.saturating_add(b)),
             pending: sum.pending.saturating_add(shard.pending),
             length: sum.length.saturating_add(shard.length),
             oldest_unacked_age_ms: sum.oldest_unacked_age_ms.max(shard.oldest_unacked_age_ms),
@@ -103,11 +129,11 @@ impl Backlog {
         })
     }
 
-    /// Formats [`Self::unacked`] as `3 unprocessed messages` or `about 900 unprocessed messages`.
+    /// Formats the lag as `3 unprocessed messages` or `about 900 unprocessed messages`.
     #[must_use]
     pub fn describe(&self) -> String {
         let about = if self.lag_is_estimate { "about " } else { "" };
-        format!("{about}{}", crate::pluralize(self.unacked(), "unprocessed message"))
+        format!("{about}{}", crate::pluralize(self.lag, "unprocessed message"))
     }
 }
 
@@ -191,7 +217,10 @@ pub struct LagList {
     pub group_count: usize,
     /// How many of them are `DEGRADED` or `STALE`.
     pub degraded_count: usize,
-    /// Summaries, ordered by status and then by descending backlog.
+    /// The sum of their dead letters.
+    #[serde(default)]
+    pub dead_letters: u64,
+    /// Summaries, ordered by status, then by descending dead letters, then by descending lag.
     pub groups: Vec<GroupLag>,
 }
 

@@ -94,7 +94,7 @@ pub struct ShardOffsets {
     pub first_id: Option<EntryId>,
     /// The newest message.
     pub last_id: Option<EntryId>,
-    /// The last message ever added, even if it was deleted.
+    /// The last message ever added, even if it was deleted. `lastId` in a shard with large messages.
     pub last_generated_id: Option<EntryId>,
     /// Total messages ever added. Requires Redis 7.
     #[serde(default)]
@@ -105,13 +105,16 @@ pub struct ShardOffsets {
     pub cursor: Option<EntryId>,
     /// Messages delivered to this group and not acknowledged, including deleted ones.
     pub pending: Option<u64>,
-    /// Undelivered messages as reported by Redis. May be missing or wrong after deletions.
+    /// Messages that this group has not acknowledged: `undelivered` plus `pending`.
     pub lag: Option<u64>,
-    /// Messages after this group's cursor, counted up to a limit.
+    /// Whether `undelivered`, and therefore `lag`, is an estimate.
+    #[serde(default)]
+    pub lag_is_estimate: bool,
+    /// Messages after this group's cursor.
     pub undelivered: Option<u64>,
-    /// Whether `undelivered` is a lower bound.
+    /// The former name of `lagIsEstimate`.
     pub undelivered_is_at_least: bool,
-    /// Total messages delivered to this group as reported by Redis. Approximate, like `lag`.
+    /// Total messages delivered to this group as reported by Redis. Approximate.
     #[serde(default)]
     pub entries_read: Option<u64>,
     /// Every Redis consumer group on the key, coordinated or not.
@@ -132,7 +135,7 @@ pub struct GroupOffsets {
     pub cursor: EntryId,
     /// Messages delivered and not acknowledged, including deleted ones.
     pub pending: u64,
-    /// The number of undelivered messages, or null if Redis cannot compute it.
+    /// Messages not yet acknowledged, possibly an estimate. `null` if the key has too many groups.
     pub lag: Option<u64>,
     /// Number of consumers registered in the group.
     pub consumers: u64,

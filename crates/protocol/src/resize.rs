@@ -312,8 +312,8 @@ pub struct DrainWait {
     /// Pending entries whose message was deleted. They do not block the drain.
     #[serde(alias = "pendingWithoutRecord")]
     pub pending_deleted: u64,
-    /// When the drain stalled. Set if this coordinator saw no progress on any removed shard of the
-    /// same reader for longer than a lease and the rebalance timeout (extension).
+    /// When the drain stalled. Set while the lag sampler reports `SCALE_IN_STALLED` for this shard
+    /// and consumer group (extension).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled_since: Option<Timestamp>,
     /// Whether the group has paused the shard, so that it drains only after a resume (extension).

@@ -32,6 +32,16 @@ pub struct StreamSummary {
     pub ordered: Option<bool>,
     /// The stream's groups, sorted.
     pub consumer_groups: Vec<String>,
+    /// Messages stored, from the latest lag sample; `null` without a current one.
+    #[serde(default)]
+    pub length: Option<u64>,
+    /// Redis's estimate of the memory that they take, or `null`.
+    #[serde(default)]
+    pub memory_bytes: Option<u64>,
+    /// Messages added per second, or `null`.
+    #[serde(default)]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<f64>))]
+    pub publish_rate: Option<crate::lag::Rate>,
     /// The replay window in milliseconds, or `null` if retention is off.
     pub retention_window_ms: Option<u64>,
     /// Whether a deletion has started and not finished.

@@ -2,9 +2,7 @@
 
 use actix_web::web::Data;
 use actix_web::{HttpRequest, HttpResponse};
-use rsc_coordinator::{Coordinator, CoordinatorSettings, GroupQuery};
-use rsc_protocol::GroupKey;
-use rsc_protocol::admin::GroupResponse;
+use rsc_coordinator::{CoordinatorSettings, GroupQuery};
 use rsc_protocol::instance::Compatibility;
 
 use crate::auth::Streams;
@@ -51,15 +49,10 @@ pub(crate) async fn groups(
         GroupQuery { stream: parameter("stream"), after: parameter("after"), limit: query.optional_limit()? };
     background_json(&state.coordinator, move |coordinator| async move {
         let mut list = coordinator.queries().list(&query, &|stream| streams.allows(stream)).await?;
-        list.groups.iter_mut().for_each(|group| add_flow(&coordinator, group));
+        list.groups.iter_mut().for_each(|group| coordinator.lag().complete_group(group));
         Ok(list)
     })
     .await
-}
-
-fn add_flow(coordinator: &Coordinator, group: &mut GroupResponse) {
-    let key = GroupKey::new(&group.stream_prefix, &group.consumer_group).ok();
-    group.flow = key.map(|key| Box::new(coordinator.lag().summary(&key)));
 }
 
 /// `GET /monitoring/streams/{p}/groups/{g}`.
@@ -68,7 +61,7 @@ pub(crate) async fn summary(
     state: Data<AppState>,
 ) -> Result<HttpResponse, ApiError> {
     let mut summary = state.coordinator.queries().summary(&group).await?;
-    add_flow(&state.coordinator, &mut summary);
+    state.coordinator.lag().complete_group(&mut summary);
     Ok(json_response(HttpResponse::Ok(), &summary))
 }
 

@@ -27,9 +27,13 @@ pub(crate) async fn list(
     let after = query.get("after").unwrap_or_default().to_owned();
     let limit = query.limit()?;
     let include = move |prefix: &str| *prefix > *after && streams.allows(prefix);
-    let list = state
-        .coordinator
-        .in_background(async move |coordinator| coordinator.data().list_streams(include, limit).await);
+    let list = state.coordinator.in_background(async move |coordinator| {
+        let list = coordinator.data().list_streams(include, limit).await;
+        list.map(|mut list| {
+            list.streams.iter_mut().for_each(|stream| coordinator.lag().complete_stream(stream));
+            list
+        })
+    });
     Ok(json_response(HttpResponse::Ok(), &list.await??))
 }
 

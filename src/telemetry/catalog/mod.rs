@@ -148,16 +148,21 @@ const LAG: &[Metric] = define! {
     Gauge rsc_group_flow_problem(kind)
         "1 for each kind of problem that the group has, such as `STALLED` or `SAMPLE_STALE`.";
     Gauge rsc_group_lag_sample_age_seconds() "Time since the group was last sampled.";
-    Gauge rsc_group_lag() "Messages not yet delivered.";
+    Gauge rsc_group_lag() "Messages not yet acknowledged: the unread and the pending ones.";
     Gauge rsc_group_lag_estimated() "1 if the lag of any shard is an estimate.";
+    Gauge rsc_group_unread() "Messages not yet delivered.";
     Gauge rsc_group_pending() "Messages delivered and not acknowledged.";
     Gauge rsc_group_length() "Messages stored in the group's shards.";
+    Gauge rsc_group_publish_rate() "Messages added per second, over the last six samples.";
+    Gauge rsc_group_ack_rate() "Messages acknowledged per second, over the last six samples.";
+    Gauge rsc_group_dead_letters() "Messages in the group's default dead-letter stream.";
+    Gauge rsc_group_dead_letter_rate() "Growth of that stream per second, over the last six samples.";
     Gauge rsc_group_oldest_unacked_age_seconds()
         "Age of the oldest undelivered or pending message outside paused shards, or 0.";
     Gauge rsc_group_order_wait_shards()
         "Shards whose messages from before a resize hold back the group's newer messages.";
     Gauge rsc_group_order_wait_seconds() "Time for which this instance has seen such shards, or 0.";
-    Gauge rsc_shard_lag(shard) "Messages not yet delivered.";
+    Gauge rsc_shard_lag(shard) "Messages not yet acknowledged.";
     Gauge rsc_shard_pending(shard) "Messages delivered and not acknowledged.";
     Gauge rsc_shard_length(shard) "Messages stored.";
     Gauge rsc_shard_oldest_unacked_age_seconds(shard)

@@ -66,7 +66,7 @@ async fn hung_consumer_shows_in_every_view() {
         sample(&api, billing, |lag| lag.status == FlowStatus::Degraded && lag.total.unwrap().pending == 10)
             .await;
     let (total, stalled) = (lag.total.unwrap(), &lag.problems[0]);
-    assert_eq!((total.lag, total.lag_is_estimate, total.length), (14_090, false, 14_100));
+    assert_eq!((total.lag, total.unread, total.lag_is_estimate), (14_100, 14_090, false));
     assert!((900..600_000).contains(&total.oldest_unacked_age_ms), "{total:?}");
     assert_eq!((stalled.kind, stalled.member_id.as_deref()), (Kind::Stalled, Some("m1")));
     assert_eq!(lag.shards.iter().map(|shard| shard.hot).collect::<Vec<_>>(), [false, true, false]);
@@ -80,7 +80,7 @@ async fn hung_consumer_shows_in_every_view() {
     api.get("/readyz").await.success();
     api.get("/livez").await.success();
     for (metric, sum) in
-        [("rsc_group_lag", 28_190.0), ("rsc_shard_pending", 10.0), ("rsc_group_degraded", 2.0)]
+        [("rsc_group_lag", 28_200.0), ("rsc_shard_pending", 10.0), ("rsc_group_degraded", 2.0)]
     {
         wait_until(metric, async || api.metric(metric).await == sum).await;
     }
@@ -89,7 +89,7 @@ async fn hung_consumer_shows_in_every_view() {
         ["lag", "lag orders billing", "group orders billing", "groups", "explain orders billing --shard 1"]
     {
         let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
-        for part in ["14090", "shard 1 of member \"m1\": no progress", "restart it"] {
+        for part in ["14100", "shard 1 of member \"m1\": no progress", "restart it"] {
             assert!(text.contains(part), "{command}: {part} is missing in\n{text}");
         }
     }
@@ -328,4 +328,73 @@ async fn operations_warn_about_unread_messages() {
     add(&redis, "parcels:0", 1).await;
     let emptied = cli.run(&["scale", "parcels", "0", "--reason", "test"]).await.expect_success();
     expect(&json!(emptied.stderr), "to finish 1 unprocessed message in shard 0");
+}
+
+#[tokio::test]
+async fn dead_letters_and_stream_size_show_in_every_view() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).set("lag", "sample-interval", "200ms").start();
+    let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
+    let stream = consumed_stream(&api, &["billing"]).await;
+    sample(&api, stream.group(), |lag| lag.dead_letters == Some(0)).await;
+    assert_eq!(api.get(&monitoring_path(stream.group())).await.success()["status"], "OK");
+    add(&redis, "orders:0", 500).await;
+    run(&redis, "XREADGROUP GROUP billing m1 NOACK STREAMS orders:0 >").await;
+    add(&redis, "orders:billing:dlq", 500).await;
+    let is_flowing = |lag: &GroupLag| {
+        [lag.publish_rate, lag.ack_rate, lag.dead_letter_rate]
+            .iter()
+            .all(|it| it.is_some_and(|it| it.0 > 0.0))
+    };
+    assert_eq!(sample(&api, stream.group(), is_flowing).await.dead_letters, Some(500));
+
+    wait_until("the metric", async || api.metric("rsc_group_dead_letters").await == 500.0).await;
+    assert_eq!(api.get("/coord/v1/monitoring/lag").await.success()["deadLetters"], 500);
+    assert_eq!(api.get(&monitoring_path(stream.group())).await.success()["status"], "DEAD_LETTERS");
+    let listed = &api.get("/coord/v1/monitoring/streams").await.success()["streams"][0];
+    assert!(listed["length"] == 500 && listed["memoryBytes"].as_u64() > Some(500), "{listed}");
+    assert!(listed["publishRate"].is_number(), "{listed}");
+    for command in ["lag", "lag orders billing", "groups", "group orders billing", "explain orders billing"] {
+        let text = cli.run(&command.split(' ').collect::<Vec<_>>()).await.expect_success().stdout;
+        assert!(text.contains("500 dead letters") && text.contains("rsc dlq list"), "{command}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn reports_trimming_that_a_consumer_has_passed_before_the_next_sample() {
+    let redis = RedisServer::start();
+    let daemon = daemon(&redis).start();
+    let api = daemon.api();
+    let stream = consumed_stream(&api, &["billing"]).await;
+    sample(&api, stream.group(), |lag| lag.total.is_some()).await;
+    let script = "for i = 1, 1985 do redis.call('XADD', KEYS[1], 'MAXLEN', 200, '*', 'a', 'b') end
+                  redis.call('XREADGROUP', 'GROUP', 'billing', 'm1', 'NOACK', 'STREAMS', KEYS[1], '>')";
+    redis.exec(&["EVAL", script, "1", "orders:0"]);
+    let message = problem(&api, stream.group(), Kind::Trimmed).await.message;
+    assert!(message.ends_with("trimming removed at least 1785 unread messages"), "{message}");
+}
+
+#[tokio::test]
+async fn one_coordinator_watches_the_idle_streams_for_both() {
+    let redis = RedisServer::start();
+    let start =
+        || daemon(&redis).set("lag", "sample-interval", "300ms").set("lag", "stall-timeout", "3s").start();
+    let one = start();
+    one.api().create_stream("quiet", 300).await;
+    let group = one.api().create_stream("orders", 2).await;
+    wait_until("it watches", async || redis.exists("redis-stream:coord:active-streams")).await;
+    let other = start();
+    sample(&other.api(), &group, |lag| lag.status == FlowStatus::Ok).await;
+    sample(&other.api(), &GroupKey::new("quiet", "quiet").unwrap(), |lag| lag.total.is_some()).await;
+
+    let samples = || redis.call_count("xinfo|stream");
+    let before = samples();
+    add(&redis, "orders:1", 1).await;
+    for api in [one.api(), other.api()] {
+        assert_eq!(problem(&api, &group, Kind::NoConsumer).await.shards.to_string(), "1");
+    }
+    assert!(samples() - before < 300, "the idle stream was sampled");
+    drop(one);
+    add(&redis, "quiet:7", 1).await;
+    problem(&other.api(), &GroupKey::new("quiet", "quiet").unwrap(), Kind::NoConsumer).await;
 }

@@ -81,11 +81,10 @@ async fn offsets_report_every_shard_and_group() {
     assert_eq!((first.entries_added, first.entries_read), (Some(5), Some(2)));
     assert_eq!((text(first.cursor).as_deref(), first.pending), (Some("2-0"), Some(1)));
     assert_eq!((first.undelivered, first.undelivered_is_at_least), (Some(2), false));
-    // Redis cannot compute the lag after XDEL.
-    assert_eq!(first.lag, None);
+    assert_eq!((first.lag, first.lag_is_estimate), (Some(3), false), "despite XDEL");
     let groups: Vec<_> =
         first.groups.iter().map(|row| (row.consumer_group.as_str(), row.pending, row.lag)).collect();
-    assert_eq!(groups, [("audit", 0, None), ("foreign", 0, Some(0)), ("orders", 1, None)]);
+    assert_eq!(groups, [("audit", 0, Some(4)), ("foreign", 0, Some(0)), ("orders", 1, Some(3))]);
     let second = row(&shown, 1);
     assert_eq!((second.length, second.undelivered, second.lag), (Some(0), Some(0), Some(0)));
 

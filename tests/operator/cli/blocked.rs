@@ -38,7 +38,7 @@ async fn expect_cause_reported(cli: &Cli, cause: &str) {
     }
     let groups = stdout_of(cli, &["groups"]).await;
     let row = groups.lines().find(|line| line.starts_with("orders  g")).unwrap();
-    assert!(row.trim_end().ends_with("no"), "{groups}");
+    assert!(row.contains("UNHEALTHY"), "{groups}");
     let explained = cli.run(&["explain", "orders", "g", "--output", "json"]).await.json();
     assert_eq!(
         (&explained["stable"], &explained["reasons"][0]["reason"]),

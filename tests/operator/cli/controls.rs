@@ -139,7 +139,7 @@ async fn paused_shard_is_reported_as_paused_and_delays_a_scale_in() {
     let (shard, reasons) = (&assignments["shards"][1], assignments["reasons"].as_array().unwrap());
     assert_eq!((&shard["state"], reasons.len()), (&json!("PAUSED"), 1), "{assignments}");
     assert!(shard["until"].is_string() && shard["until"] == reasons[0]["until"], "{assignments}");
-    expect(&cli, "groups", 0, "STABLE (partly paused)").await;
+    expect(&cli, "groups", 0, "PAUSED").await;
     expect(&cli, "explain orders g", 0, "1 member reads 1 shard, with 1 paused").await;
     let id = stream.scale(1).await;
     stream.wait_for(&id, MigrationState::Draining).await;

@@ -50,7 +50,8 @@ async fn reports_unconfirmed_grant() {
 #[tokio::test]
 async fn reports_stalled_drain() {
     let redis = RedisServer::start();
-    let daemon = Daemon::redis(&redis).lease(8_000, 20_000).short_routing_ttl().start();
+    let daemon = Daemon::redis(&redis).long_lease().short_routing_ttl();
+    let daemon = daemon.set("lag", "sample-interval", "50ms").set("lag", "stall-timeout", "2s").start();
     let (api, cli) = (daemon.api(), Cli::for_daemon(&daemon));
     let stream = Stream::create(&api, "orders", 4, &["g"]).await;
     let mut members = [Member::new(&api, stream.group(), "w1")];
@@ -65,7 +66,7 @@ async fn reports_stalled_drain() {
     wait_until("the stall is detected", async || {
         members[0].heartbeat().await;
         explained = cli.run(&["explain", "orders", "g"]).await.expect_success().stdout;
-        explained.contains("no progress since")
+        explained.contains("has 2 undelivered and 0 pending messages (UNDELIVERED); no progress since")
     })
     .await;
     members[0].heartbeat().await;
@@ -90,8 +91,7 @@ async fn reports_stalled_drain() {
     assert_eq!(reported["waitsFor"], "shards 2-3 are not yet drained", "{reported}");
     let since = |shard: usize| reported["drain"][shard]["waitsFor"][0]["stalledSince"].as_str().unwrap();
     assert_eq!(since(0), since(1), "progress is tracked per reader: {reported}");
-    // A consumer may read shards sequentially, so progress on one clears the stall on both.
-    let read = ["XREADGROUP", "GROUP", "g", "w1", "STREAMS", &stream.key(3), ">"];
+    let read = ["XREADGROUP", "GROUP", "g", "w1", "NOACK", "STREAMS", "orders:2", "orders:3", ">", ">"];
     redis.command::<redis::Value>(&read).await;
     wait_until("the stall clears", async || {
         members[0].heartbeat().await;

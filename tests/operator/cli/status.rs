@@ -36,7 +36,7 @@ async fn prints_tables_and_api_responses() {
     let (of_group, monitored) = (group_path(&group), monitoring_path(&group));
     let all = "/coord/v1/monitoring";
     for (arguments, path, shown) in [
-        (vec!["groups"], format!("{all}/groups"), vec!["STREAM", "billing", "STABLE", "EMPTY", "yes"]),
+        (vec!["groups"], format!("{all}/groups"), vec!["STREAM", "billing", "OK", "NO_CONSUMERS"]),
         (vec!["group", "orders", "billing"], of_group, vec!["STABLE", "2 live", "4 of them owned"]),
         (vec!["members", "orders", "billing"], format!("{monitored}/members"), vec!["m1", "m2", "ACTIVE"]),
         (vec!["assignments", "orders", "billing"], format!("{monitored}/assignments"), vec!["OWNED"]),

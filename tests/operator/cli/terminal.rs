@@ -231,7 +231,7 @@ async fn fits_tables_with_very_long_names() {
     let cli = Cli::for_daemon(&daemon);
     let (stream, group) = (stream.as_str(), group.as_str());
     for (arguments, needed) in [
-        (&["groups"][..], &["STATE", "RESIZE"][..]),
+        (&["groups"][..], &["STATUS", "RESIZE"][..]),
         (&["members", stream, group], &["STATE", "LEASE LEFT"]),
         (&["assignments", stream, group], &["OWNER", "WAITS FOR", "IN FLIGHT", "TIME LEFT"]),
         (&["migrations", stream], &["STATE", "DRAINING"]),

@@ -157,7 +157,7 @@ fn unread(samples: &Samples, name: &str, includes: impl Fn(u32, bool) -> bool) -
     for (shard, sample) in samples {
         let ShardSample::Stream(stream) = sample else { continue };
         let left = backlog(stream, name);
-        if left.unacked() > 0 && includes(*shard, stream.groups.contains_key(name)) {
+        if left.lag > 0 && includes(*shard, stream.groups.contains_key(name)) {
             shards.insert(*shard);
             backlogs.push(left);
         }

@@ -242,9 +242,8 @@ fn count_unread<'a>(
         let Some(counted) = counted else { continue };
         let mut undelivered = counted.undelivered;
         if counted.undelivered_is_lower_bound {
-            // The count stopped at its limit. The lag that Redis reports is exact if it is plausible.
-            match group.lag {
-                Some(lag) if (undelivered..view.length).contains(&lag) => undelivered = lag,
+            match group.undelivered {
+                Some(measured) if !measured.is_estimate => undelivered = measured.count,
                 _ => total.undelivered_is_at_least = true,
             }
         }

@@ -85,6 +85,9 @@ async fn summarize(
         shard_count,
         ordered,
         consumer_groups: groups.iter().map(|group| group.consumer_group().to_owned()).collect(),
+        length: None,
+        memory_bytes: None,
+        publish_rate: None,
         retention_window_ms: settings.retention_window_ms,
         deleting: settings.deletion.is_some(),
     })

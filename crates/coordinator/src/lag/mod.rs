@@ -1,11 +1,15 @@
 //! Measures lag and detects stalled shards (protocol: "Lag and message flow", ADR 0034).
 //!
 //! The `sampler` reads every shard in the background, `shard` compares consecutive samples, and
-//! `problems` describes the result. `ordering` adds the state of an ordered stream. Views are served
+//! `problems` describes the result. `ordering` adds the state of an ordered stream, `drains` that of a
+//! scale-in, and `rates` the throughput. `idle` watches quiet streams at less cost. Views are served
 //! from memory.
 
+mod drains;
+mod idle;
 mod ordering;
 mod problems;
+mod rates;
 pub(crate) mod sampler;
 mod shard;
 #[cfg(test)]

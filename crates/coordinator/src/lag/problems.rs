@@ -8,19 +8,14 @@ use rsc_protocol::keys::shard_key;
 use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind as Kind};
 use rsc_protocol::{GroupKey, pluralize, shell_quote};
 
+use super::drains::StalledDrain;
 use super::sampler::Sample;
 use super::shard::{Advances, Head, ShardState};
-use crate::resize::status::StalledDrain;
 use crate::stream::shell_arguments;
 
 /// Lists a group's problems, most serious first, with one row per kind and owner.
-pub(super) fn find(
-    key: &GroupKey,
-    sample: &Sample,
-    drains: &[StalledDrain],
-    timeout: Duration,
-) -> Vec<FlowProblem> {
-    let Sample { group, shards, at, wait, .. } = sample;
+pub(super) fn find(key: &GroupKey, sample: &Sample, timeout: Duration) -> Vec<FlowProblem> {
+    let Sample { group, shards, at, wait, drains, .. } = sample;
     let advances = advances_by_member(sample);
     let mut rows: BTreeMap<_, Vec<(u32, &ShardState)>> = BTreeMap::new();
     for (index, state) in shards {
@@ -29,28 +24,46 @@ pub(super) fn find(
         let trimmed = state.trimmed.is_some().then_some(Kind::Trimmed);
         let stall =
             state.head.as_deref().and_then(|head| stall_kind(sample, *index, head, &advances, timeout));
+        // A pause that only holds up a scale-in is reported with that.
+        let stall = stall.filter(|_| !group.paused.contains(*index) || wait.blocking.contains(*index));
         for kind in [fault, trimmed, stall].into_iter().flatten() {
             let blocks = kind != Kind::Trimmed && wait.blocking.contains(*index);
             rows.entry((kind, owner, blocks)).or_default().push((*index, state));
         }
     }
     let mut problems = Vec::new();
+    let mut has_described_wait = false;
     for ((kind, owner, blocks), shards) in rows {
         let mut problem = describe(key, kind, owner, &shards, *at);
         if kind == Kind::NoConsumer && group.has_members {
             problem.hint = format!("run rsc explain {} to see why no member has it", shell_arguments(key));
         }
         if blocks {
-            problem.message += &format!("; {}", wait.describe());
+            // The description is about the whole group, so it is given once.
+            let effect = if has_described_wait {
+                "newer messages wait for this too".to_owned()
+            } else {
+                wait.describe()
+            };
+            has_described_wait = true;
+            problem.message += &format!("; {effect}");
             problem.hint +=
                 &format!("; to give up that order, run rsc skip-wait {} --reason TEXT", shell_arguments(key));
         }
         problems.push(problem);
     }
-    problems.extend(drains.iter().filter_map(|drain| stalled_scale_in(key, sample, drain)));
+    problems.extend(drains.iter().map(|drain| stalled_scale_in(key, sample, drain)));
     problems.extend(stalled_seek(key, sample, timeout));
     problems.sort_by_key(|problem| problem.kind);
     problems
+}
+
+/// Returns the shards without progress for `timeout`, and since when they have had none.
+pub(super) fn stuck_shards(sample: &Sample, timeout: Duration) -> Vec<(u32, Instant)> {
+    let advances = advances_by_member(sample);
+    let heads = sample.shards.iter().filter_map(|(index, state)| Some((*index, state.head.as_deref()?)));
+    let stuck = heads.filter(|(index, head)| stall_kind(sample, *index, head, &advances, timeout).is_some());
+    stuck.map(|(index, head)| (index, head.since)).collect()
 }
 
 /// Returns each member's latest advances among its shards with a backlog.
@@ -163,7 +176,10 @@ fn describe(
         ),
         Kind::MessageStuck => (
             format!("a message has been pending for {seconds}s while later ones are acknowledged{oldest}"),
-            "check the member's log and fix its handler, or let it dead-letter the message".to_owned(),
+            format!(
+                "run rsc pending {} to see its key and error, then fix the handler or skip it",
+                shell_arguments(key)
+            ),
         ),
         _ if owner.is_none() => (
             format!("paused for {seconds}s with {backlog}"),
@@ -171,7 +187,10 @@ fn describe(
         ),
         _ => (
             format!("no progress for {seconds}s with {backlog}{oldest}"),
-            "check the member's log for a hung or failing handler, and restart it".to_owned(),
+            format!(
+                "run rsc pending {} to see a failing message; if the member hangs, restart it",
+                shell_arguments(key)
+            ),
         ),
     };
     FlowProblem {
@@ -198,13 +217,9 @@ fn stalled_seek(key: &GroupKey, sample: &Sample, timeout: Duration) -> Option<Fl
 }
 
 /// Reports a stalled drain on the group that causes it, or on every group if that is unmanaged.
-fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Option<FlowProblem> {
-    let StalledDrain { consumer_group: name, is_coordinated, shards } = drain;
+fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> FlowProblem {
+    let StalledDrain { consumer_group: name, is_coordinated, shards, .. } = drain;
     let group = &sample.group;
-    let shards = if *is_coordinated { shards.minus(&sample.wait.delayed) } else { shards.clone() };
-    if shards.is_empty() || (*is_coordinated && name != key.consumer_group()) {
-        return None;
-    }
     let owner = if *is_coordinated { shards.iter().find_map(|shard| group.owner(shard)) } else { None };
     let (reader, hint) = match owner {
         _ if *is_coordinated && shards.iter().any(|shard| group.paused.contains(shard)) => {
@@ -217,11 +232,11 @@ fn stalled_scale_in(key: &GroupKey, sample: &Sample, drain: &StalledDrain) -> Op
             "check its consumers; if nothing reads it any more, remove it from these shards with XGROUP DESTROY",
         ),
     };
-    Some(FlowProblem {
+    FlowProblem {
         kind: Kind::ScaleInStalled,
         shards: shards.clone(),
         member_id: owner.map(str::to_owned),
         message: format!("the scale-in is stalled: {reader} is not draining {}", shards.describe()),
         hint: format!("{hint}; see rsc migrations {}", shell_quote(key.stream_prefix())),
-    })
+    }
 }

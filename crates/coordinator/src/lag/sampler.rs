@@ -16,12 +16,13 @@ use rsc_protocol::lag::{Backlog, FlowProblem};
 use rsc_protocol::{GroupKey, StoreRevision, Timestamp};
 use rsc_store::{SampleOptions, ShardSample};
 
+use super::drains::{self, StalledDrain, Unmanaged};
 use super::ordering::{Wait, has_lost_writes};
 use super::problems;
-use super::shard::ShardState;
+use super::rates::{Interval, Rates};
+use super::shard::{ShardState, Throughput};
 use crate::resize::Resizes;
 use crate::resize::forecast::KnownProblems;
-use crate::resize::status::{StalledDrain, stalled_drains};
 use crate::stream::groups::load_group;
 use crate::stream::samples::{MAX_CONCURRENT_READS, sample_shards};
 
@@ -32,7 +33,7 @@ const TRIMMED_REPORT_TIMEOUTS: u32 = 10;
 
 /// The latest sample of every group that has an actor in this process.
 pub struct Sampler {
-    storage: Arc<Storage>,
+    pub(super) storage: Arc<Storage>,
     catalog: Arc<Catalog>,
     resizes: Arc<Resizes>,
     pub(super) settings: LagSettings,
@@ -41,13 +42,32 @@ pub struct Sampler {
     spent_until: Mutex<Instant>,
 }
 
+/// The groups of each stream, by its prefix.
+pub(super) type Streams = BTreeMap<String, Vec<GroupKey>>;
+
+/// What was read from Redis for one group's sample.
+pub(super) struct Readings<'r> {
+    pub(super) at: Instant,
+    pub(super) shards: &'r BTreeMap<u32, ShardSample>,
+    /// The names of the stream's groups.
+    pub(super) coordinated: &'r [String],
+    pub(super) wait: Wait,
+    pub(super) dead_letters: Option<u64>,
+}
+
 /// The latest sample of each group.
 pub(crate) type Samples = DashMap<GroupKey, Entry>;
 
 impl KnownProblems for Samples {
     fn problems(&self, group: &GroupKey, timeout: Duration) -> Vec<FlowProblem> {
         let sample = self.get(group).and_then(|entry| entry.sample.clone());
-        sample.map(|sample| super::problems::find(group, &sample, &[], timeout)).unwrap_or_default()
+        sample.map(|sample| super::problems::find(group, &sample, timeout)).unwrap_or_default()
+    }
+
+    fn drain_stalled_since(&self, group: &GroupKey, reader: &str, shard: u32) -> Option<Timestamp> {
+        let sample = self.get(group)?.sample.clone()?;
+        let drain = sample.drains.iter().find(|drain| drain.consumer_group == reader)?;
+        drain.shards.contains(shard).then_some(drain.since)
     }
 }
 
@@ -79,16 +99,22 @@ pub(super) struct Sample {
     pub(super) wait: Wait,
     /// When a sample first showed shards that block the group, or else `at`.
     pub(super) waiting_since: Instant,
+    pub(super) dead_letters: Option<u64>,
+    pub(super) rates: Rates,
+    /// When a sample last differed from the one before it.
+    pub(super) changed_at: Option<Instant>,
+    pub(super) unmanaged: Unmanaged,
+    pub(super) drains: Vec<StalledDrain>,
     pub(super) problems: Vec<FlowProblem>,
 }
 
 /// The part of a group's metadata that the sampler needs. Reloaded when the revision changes.
 pub(super) struct SampledGroup {
-    revision: StoreRevision,
-    created_at: Timestamp,
+    pub(super) revision: StoreRevision,
+    pub(super) created_at: Timestamp,
     pub(super) read_set: ShardSet,
     /// `read_set`, and the removed shards that a stale producer could still write to.
-    known: ShardSet,
+    pub(super) known: ShardSet,
     /// Shards that a pause or a seek keeps unassigned.
     pub(super) paused: ShardSet,
     /// The ID and the shards of the running seek.
@@ -96,7 +122,8 @@ pub(super) struct SampledGroup {
     pub(super) rebalance_timeout: Duration,
     pub(super) has_members: bool,
     owners: BTreeMap<u32, Box<str>>,
-    is_scaling_in: bool,
+    /// The shards that the running migration removes.
+    pub(super) removed: ShardSet,
     ordering: Option<KeyOrder>,
 }
 
@@ -112,7 +139,7 @@ impl SampledGroup {
             rebalance_timeout: Duration::from_millis(group.settings(defaults).rebalance_timeout_ms),
             has_members: group.live_members().next().is_some(),
             owners: group.owners().into_iter().map(|(shard, id)| (shard, id.into())).collect(),
-            is_scaling_in: group.active_migration().is_some_and(|migration| !migration.removed().is_empty()),
+            removed: group.active_migration().map(|migration| migration.removed()).unwrap_or_default(),
             ordering: group.ordering.clone(),
         }
     }
@@ -130,9 +157,16 @@ impl SampledGroup {
             rebalance_timeout: Duration::from_secs(60),
             has_members: true,
             owners: (0..shard_count).map(|shard| (shard, member.into())).collect(),
-            is_scaling_in: false,
+            removed: ShardSet::new(),
             ordering: None,
         }
+    }
+
+    /// Returns whether a seek, a scale-in or a wait for key order is in progress.
+    pub(super) fn is_in_transition(&self) -> bool {
+        self.seek.is_some()
+            || !self.removed.is_empty()
+            || self.ordering.as_ref().is_some_and(KeyOrder::is_waiting)
     }
 
     pub(super) fn owner(&self, shard: u32) -> Option<&str> {
@@ -172,31 +206,41 @@ impl Sampler {
 
     async fn round(&self) {
         self.groups.retain(|key, _| self.catalog.registry.is_known_to_exist(key));
-        let mut streams: BTreeMap<String, Vec<GroupKey>> = BTreeMap::new();
+        let mut streams = Streams::new();
         let registry = &self.catalog.registry;
         for key in registry.groups().into_iter().filter(|key| registry.is_known_to_exist(key)) {
             let new = || Entry { added_at: Instant::now(), sample: None, error: None };
             self.groups.entry(key.clone()).or_insert_with(new);
             streams.entry(key.stream_prefix().to_owned()).or_default().push(key);
         }
-        let sample = |(prefix, keys): (String, Vec<GroupKey>)| async move {
-            if let Err(error) = self.sample_stream(&prefix, &keys).await {
-                keys.iter().for_each(|key| self.record_failure(key, &error));
+        let plan = self.plan(&streams).await;
+        let sample = |(prefix, may_be_idle): (String, bool)| {
+            let keys = streams.get(&prefix).map_or(&[][..], Vec::as_slice);
+            async move {
+                if may_be_idle && self.confirm_idle(&prefix, keys).await {
+                    return;
+                }
+                if let Err(error) = self.sample_stream(&prefix, keys).await {
+                    keys.iter().for_each(|key| self.record_failure(key, &error));
+                }
             }
         };
-        stream::iter(streams).for_each_concurrent(MAX_CONCURRENT_READS, sample).await;
+        let active = plan.active.into_iter().map(|prefix| (prefix, false));
+        let due = active.chain(plan.idle.into_iter().map(|prefix| (prefix, true)));
+        stream::iter(due).for_each_concurrent(MAX_CONCURRENT_READS, sample).await;
+        if plan.is_watching {
+            self.share_active_streams(&streams).await;
+        }
     }
 
     /// Samples each shard once for all groups of the stream.
     async fn sample_stream(&self, prefix: &str, keys: &[GroupKey]) -> Result<()> {
         let mut groups = Vec::new();
-        let mut names = Vec::new();
         let mut shards = ShardSet::new();
         for key in keys {
             match self.sampled_group(key).await {
                 Ok(Some(group)) => {
                     shards.extend(group.known.iter());
-                    names.push(key.consumer_group().to_owned());
                     groups.push((key, group));
                 }
                 Ok(None) => {}
@@ -209,18 +253,16 @@ impl Sampler {
             .filter_map(|(_, group)| Some((group.ordering.as_ref()?, &group.read_set)))
             .collect();
         let options = SampleOptions { fence: !ordered.is_empty(), until: None };
+        let coordinated: Vec<String> = keys.iter().map(|key| key.consumer_group().to_owned()).collect();
+        // A scale-in also waits for unmanaged consumer groups, so all groups are sampled then.
+        let is_scaling_in = groups.iter().any(|(_, group)| !group.removed.is_empty());
+        let names = if is_scaling_in { &[][..] } else { &coordinated[..] };
         let at = Instant::now();
         let samples =
-            sample_shards(&self.storage, prefix, &shards, &names, options, |cost| self.spend(cost)).await;
+            sample_shards(&self.storage, prefix, &shards, names, options, |cost| self.spend(cost)).await;
         let samples = samples.map_err(|error| CoordinatorError::store(&error))?;
         if has_lost_writes(&ordered, &samples) {
             self.resizes.watch(WatchStream { prefix: prefix.to_owned(), immediately: false });
-        }
-        let mut drains = Vec::new();
-        if groups.iter().any(|(_, group)| group.is_scaling_in) {
-            // Unusable metadata in one group is reported there, and must not hide the others' lag.
-            drains =
-                stalled_drains(&self.resizes, prefix, self.settings.stall_timeout).await.unwrap_or_default();
         }
         for (key, group) in groups {
             let mut wait = Wait::default();
@@ -228,11 +270,12 @@ impl Sampler {
                 wait = Wait::read(&self.storage, key, ordering, &group.read_set).await;
                 self.spend(group.read_set.len() as u64).await;
             }
+            let dead_letters = self.storage.store.dead_letter_count(key).await.unwrap_or_default();
             let Some(mut entry) = self.groups.get_mut(key) else { continue };
             let previous =
                 entry.sample.take().filter(|previous| previous.group.created_at == group.created_at);
-            let sample =
-                Sample::next(previous.as_deref(), key, group, &samples, (&drains, wait), at, &self.settings);
+            let readings = Readings { at, shards: &samples, coordinated: &coordinated, wait, dead_letters };
+            let sample = Sample::next(previous.as_deref(), key, group, readings, &self.settings);
             log_changes(
                 key,
                 previous.as_ref().map_or(&[], |previous| previous.problems.as_slice()),
@@ -270,7 +313,7 @@ impl Sampler {
     }
 
     /// Charges `cost` reads to the budget, and waits until it has recovered.
-    async fn spend(&self, cost: u64) {
+    pub(super) async fn spend(&self, cost: u64) {
         let now = Instant::now();
         let until = {
             let mut until = self.spent_until.lock();
@@ -285,16 +328,16 @@ impl Sampler {
 }
 
 impl Sample {
-    /// Builds the sample that follows `previous`, from the stream's `samples` taken at `at`.
+    /// Builds the sample that follows `previous`.
     pub(super) fn next(
         previous: Option<&Sample>,
         key: &GroupKey,
         group: Arc<SampledGroup>,
-        samples: &BTreeMap<u32, ShardSample>,
-        (drains, wait): (&[StalledDrain], Wait),
-        at: Instant,
+        readings: Readings<'_>,
         settings: &LagSettings,
     ) -> Sample {
+        let unmanaged = drains::track_unmanaged(previous, &group, &readings);
+        let Readings { at, shards: samples, wait, dead_letters, .. } = readings;
         let earlier = previous.map_or(&[][..], |previous| &previous.shards);
         let report_period = settings.stall_timeout * TRIMMED_REPORT_TIMEOUTS;
         let idle = idle_shards(&group, &wait, previous);
@@ -303,6 +346,11 @@ impl Sample {
             let position = earlier.binary_search_by_key(index, |(index, _)| *index).ok();
             let before = position.map(|position| &earlier[position].1);
             let mut state = ShardState::next(before, sample, key.consumer_group(), group.created_at, at);
+            if let (Some(previous), Some(before)) = (previous, before)
+                && previous.group.revision == group.revision
+            {
+                state.backdate(before, at - previous.at);
+            }
             state.trimmed.take_if(|trimmed| at - trimmed.at > report_period);
             if idle.contains(*index)
                 && let Some(head) = &mut state.head
@@ -313,7 +361,12 @@ impl Sample {
             }
             shards.push((*index, state));
         }
-        let unreadable = Backlog { lag_is_estimate: true, entries_added: Some(0), ..Backlog::default() };
+        let unreadable = Backlog {
+            lag_is_estimate: true,
+            entries_added: Some(0),
+            memory_bytes: Some(0),
+            ..Backlog::default()
+        };
         let assigned = shards.iter().filter(|(index, _)| group.read_set.contains(*index));
         let unpaused = assigned.clone().filter(|(index, _)| !group.paused.contains(*index));
         let oldest_unpaused_age_ms =
@@ -343,23 +396,60 @@ impl Sample {
             seeking_since,
             wait,
             waiting_since,
+            dead_letters,
+            rates: Rates::default(),
+            changed_at: None,
+            unmanaged,
+            drains: Vec::new(),
             problems: Vec::new(),
         };
-        sample.problems = problems::find(key, &sample, drains, settings.stall_timeout);
+        if let Some(previous) = previous {
+            sample.rates = previous.rates.followed_by(sample.interval_since(previous));
+            sample.changed_at = if sample.differs_from(previous) { Some(at) } else { previous.changed_at };
+        }
+        sample.drains = drains::find(key, &sample, previous, settings.stall_timeout);
+        sample.problems = problems::find(key, &sample, settings.stall_timeout);
         sample
+    }
+
+    fn interval_since(&self, previous: &Sample) -> Interval {
+        let readable = self.shards.iter().filter(|(_, state)| state.fault.is_none());
+        let shards: Option<Vec<_>> = readable.map(|(_, state)| state.throughput).collect();
+        let sum = |count: fn(&Throughput) -> u64| {
+            Some(shards.as_ref()?.iter().map(count).fold(0, u64::saturating_add))
+        };
+        Interval {
+            length: self.at - previous.at,
+            published: sum(|shard| shard.published),
+            acknowledged: sum(|shard| shard.acknowledged),
+            dead_lettered: self
+                .dead_letters
+                .zip(previous.dead_letters)
+                .map(|(now, before)| now.saturating_sub(before)),
+        }
+    }
+
+    fn differs_from(&self, previous: &Sample) -> bool {
+        let facts = |sample: &Sample| (sample.group.revision, sample.total.length, sample.dead_letters);
+        let cursor = |(_, state): &(u32, ShardState)| state.cursor;
+        facts(self) != facts(previous)
+            || self.shards.iter().map(cursor).ne(previous.shards.iter().map(cursor))
     }
 }
 
 /// Returns the shards that are not expected to make progress.
 fn idle_shards(group: &SampledGroup, wait: &Wait, previous: Option<&Sample>) -> ShardSet {
-    // A paused shard is expected to make progress only if unpaused shards wait for it.
+    // A paused shard is expected to make progress only if unpaused shards or a scale-in wait for it.
     let is_awaited = group.seek.is_none() && !wait.delayed.minus(&group.paused).is_empty();
     let mut idle = if is_awaited { group.paused.minus(&wait.blocking) } else { group.paused.clone() };
+    if group.seek.is_none() {
+        idle = idle.minus(&group.removed);
+    }
     idle.extend(wait.delayed.iter().filter(|shard| group.owner(*shard).is_some()));
     if let Some(previous) = previous {
-        // The timeout of a blocking shard kept running during its pause, so restart it on a resume.
+        // The timeout of such a shard kept running during its pause, so restart it on a resume.
         let resumed = previous.group.paused.minus(&group.paused);
-        idle.extend(resumed.iter().filter(|shard| previous.wait.blocking.contains(*shard)));
+        idle.extend(resumed.iter());
     }
     idle
 }

@@ -1,6 +1,8 @@
 //! Tracks one group's progress in one shard by comparing consecutive samples. Performs no I/O.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use rsc_actors::runtime::time::millis;
 
 use rsc_protocol::Timestamp;
 use rsc_protocol::lag::{Backlog, FlowProblemKind};
@@ -8,6 +10,8 @@ use rsc_protocol::monitoring::EntryId;
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
 use crate::stream::samples::{backlog, unix_millis};
+
+const NEW_GROUP_MS: i64 = 60_000;
 
 /// One group's latest sample of a shard, and what earlier samples showed.
 #[derive(Clone, Debug, Default)]
@@ -19,13 +23,23 @@ pub(super) struct ShardState {
     /// `None` while the group has nothing to process.
     pub(super) head: Option<Box<Head>>,
     pub(super) trimmed: Option<Box<Trimmed>>,
-    cursor: EntryId,
+    pub(super) cursor: EntryId,
+    /// What happened since the previous sample. `None` if the samples do not show it.
+    pub(super) throughput: Option<Throughput>,
+    first_id: Option<EntryId>,
     /// The last known [`GroupSample::skipped`].
     skipped: Option<u64>,
     /// The last [`GroupSample::trimmed_pending`].
     trimmed_pending: u64,
     /// The newest message known to have been removed from the start of the stream.
     removed_id: EntryId,
+}
+
+/// Numbers of messages between two samples.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Throughput {
+    pub(super) published: u64,
+    pub(super) acknowledged: u64,
 }
 
 /// The oldest message that the group has not finished.
@@ -74,9 +88,9 @@ impl ShardState {
             ShardSample::OtherType(_) => return broken(FlowProblemKind::WrongType, None),
             ShardSample::Stream(stream) => stream,
         };
-        let backlog = Some(backlog(stream, name));
+        let mut backlog = backlog(stream, name);
         let Some(group) = stream.groups.get(name) else {
-            return broken(FlowProblemKind::GroupMissing, backlog);
+            return broken(FlowProblemKind::GroupMissing, Some(backlog));
         };
         // A repair or a rewind puts the cursor before messages that were removed long ago.
         let is_reset =
@@ -93,15 +107,53 @@ impl ShardState {
             total.pending = total.pending.saturating_add(lost_pending);
             total.at = at;
         }
+        let head = Head::next(previous, group, at);
+        if let Some(head) = head.as_ref().filter(|head| head.pending_id.or(head.next_id).is_none()) {
+            // The oldest message was not read, because it may be large.
+            backlog.oldest_unacked_age_ms = millis(at - head.since).unsigned_abs();
+        }
         ShardState {
-            backlog,
+            backlog: Some(backlog),
             fault: None,
-            head: Head::next(previous, group, at).map(Box::new),
+            throughput: previous
+                .map_or(Some(Throughput::default()), |it| it.throughput(stream, &backlog, lost)),
+            first_id: stream.first_id,
+            head: head.map(Box::new),
             trimmed,
             trimmed_pending: group.trimmed_pending,
             cursor: group.cursor,
             skipped: group.skipped.or(previous.and_then(|previous| previous.skipped)),
             removed_id,
+        }
+    }
+
+    /// Compares this state with a later sample, before which trimming removed `lost` unread messages.
+    fn throughput(&self, stream: &StreamSample, now: &Backlog, lost: u64) -> Option<Throughput> {
+        let before = self.backlog?;
+        let is_untrimmed =
+            before.length == 0 || (self.first_id.is_some() && self.first_id == stream.first_id);
+        let published = match before.entries_added.zip(now.entries_added) {
+            Some((before, now)) => now.saturating_sub(before),
+            None if is_untrimmed => now.length.saturating_sub(before.length),
+            None => return None,
+        };
+        let acknowledged = published.saturating_add(before.lag).saturating_sub(now.lag).saturating_sub(lost);
+        Some(Throughput { published, acknowledged })
+    }
+
+    /// Starts the stall timeout when the oldest message was published, if the shard had no backlog
+    /// `gap` ago and nothing has been acknowledged since. An idle shard is sampled rarely.
+    pub(super) fn backdate(&mut self, previous: &ShardState, gap: Duration) {
+        let has_acked =
+            self.cursor != previous.cursor && self.throughput.is_none_or(|it| it.acknowledged > 0);
+        if let (Some(head), Some(backlog)) = (&mut self.head, self.backlog)
+            && previous.head.is_none()
+            && previous.fault.is_none()
+            && self.cursor >= previous.cursor
+            && !has_acked
+        {
+            let age = Duration::from_millis(backlog.oldest_unacked_age_ms).min(gap);
+            head.since = head.since.checked_sub(age).unwrap_or(head.since);
         }
     }
 }
@@ -110,7 +162,7 @@ impl Head {
     fn next(previous: Option<&ShardState>, group: &GroupSample, at: Instant) -> Option<Head> {
         let pending_id = group.oldest_pending_id;
         let next_id = group.next_id;
-        if pending_id.is_none() && next_id.is_none() {
+        if pending_id.is_none() && group.unread == 0 {
             return None;
         }
         let new = Head { pending_id, next_id, since: at, is_overtaken: false, advances: Advances::default() };
@@ -140,7 +192,7 @@ fn removed_id(stream: &StreamSample, group: &GroupSample) -> EntryId {
         return EntryId::MIN;
     }
     match group.next_id {
-        None => stream.last_generated_id,
+        None => stream.last_generated_id.unwrap_or(EntryId::MIN),
         Some(first) if first.sequence > 0 => first.previous().unwrap_or(EntryId::MIN),
         Some(_) => EntryId::MIN,
     }
@@ -162,8 +214,14 @@ fn count_trimmed(
         && previous.is_none_or(|previous| previous.removed_id < removed);
     let Some(previous) = previous else {
         // On the first sample, only the counters of Redis or a gap can reveal a loss.
-        let first = group.next_id.unwrap_or(stream.last_generated_id);
-        let is_relevant = group.is_at_start && (group.cursor > EntryId::MIN || is_in_lifetime(first));
+        let first = group.next_id.or(stream.last_generated_id);
+        let has_read = group.cursor > EntryId::MIN;
+        // The counters do not show when a loss happened, but in a new group it is recent.
+        let is_new = stream.now.since(created_at) < NEW_GROUP_MS;
+        let is_relevant = match group.is_at_start {
+            true => has_read || first.is_some_and(is_in_lifetime),
+            false => is_new && !stream.has_deletions,
+        };
         return match group.skipped {
             Some(skipped) if is_relevant => skipped,
             _ => u64::from(has_new_gap),
@@ -175,10 +233,14 @@ fn count_trimmed(
     }
     // Without counters, a message was trimmed if it was next in line and is gone undelivered.
     let expected = previous.head.as_ref().and_then(|head| head.next_id);
+    let unread = previous.backlog.filter(|backlog| !backlog.lag_is_estimate).map_or(0, |it| it.unread);
+    let decrease = unread.saturating_sub(group.unread);
+    if group.unread > 0 && group.next_id.is_none() {
+        // The next message was not read, because it may be large.
+        return if group.is_at_start && group.cursor == previous.cursor { decrease } else { 0 };
+    }
     if group.is_at_start && expected.is_some_and(|id| group.cursor < id && group.next_id != Some(id)) {
-        let lag =
-            previous.backlog.filter(|backlog| !backlog.lag_is_estimate).map_or(0, |backlog| backlog.lag);
-        return lag.saturating_sub(group.lag).max(1);
+        return decrease.max(1);
     }
     u64::from(has_new_gap)
 }

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rsc_protocol::lag::FlowProblemKind::{self, MessageStuck, SeekStalled, Stalled, Trimmed};
+use rsc_protocol::lag::Rate;
 use rsc_protocol::monitoring::EntryId;
 use rsc_protocol::ordering::WaitCause;
 use rsc_protocol::{GroupKey, Timestamp};
 use rsc_store::{GroupSample, ShardSample, StreamSample};
 
 use super::ordering::Wait;
-use super::sampler::{Sample, SampledGroup};
+use super::sampler::{Readings, Sample, SampledGroup};
 use crate::LagSettings;
 
 fn id(milliseconds: u64) -> EntryId {
@@ -21,7 +22,7 @@ fn id(milliseconds: u64) -> EntryId {
 fn at(cursor: u64, pending: &[u64]) -> GroupSample {
     GroupSample {
         cursor: id(cursor),
-        lag: 1_000 - cursor,
+        unread: 1_000 - cursor,
         next_id: (cursor < 1_000).then(|| id(cursor + 1)),
         pending: pending.len() as u64,
         oldest_pending_id: pending.first().copied().map(id),
@@ -64,7 +65,10 @@ fn sample_waiting<const N: usize>(
             ShardSample::Stream(StreamSample {
                 now: Timestamp::from_millis(5_000),
                 length: 1_000,
-                last_generated_id: id(1_000),
+                memory_bytes: None,
+                has_large_messages: false,
+                first_id: Some(id(1)),
+                last_generated_id: Some(id(1_000)),
                 entries_added: None,
                 has_deletions: false,
                 fence_epoch: None,
@@ -78,9 +82,7 @@ fn sample_waiting<const N: usize>(
             sample.as_ref(),
             &key,
             Arc::clone(&group),
-            &samples,
-            (&[], wait(round)),
-            now,
+            Readings { at: now, shards: &samples, coordinated: &[], wait: wait(round), dead_letters: None },
             &LagSettings::default(),
         ));
     }
@@ -198,4 +200,20 @@ fn reports_a_paused_shard_only_if_unpaused_shards_wait_for_it() {
     };
     assert_eq!(run(0..1), on(Stalled, "0"));
     assert_eq!(run(0..2), []);
+}
+
+#[test]
+fn rates_count_acknowledgements_and_not_deliveries() {
+    let only_reads = |round: u64| [at(5 + round * 50, &Vec::from_iter(5..=5 + round * 50))];
+    let sample = last_sample(SampledGroup::owned_by("m", 1), 3, only_reads);
+    assert_eq!((sample.total.lag, sample.total.unread, sample.rates.ack()), (996, 895, Some(Rate(0.0))));
+    let sample = last_sample(SampledGroup::owned_by("m", 1), 3, |round| [at(round * 50, &[])]);
+    assert_eq!((sample.rates.ack(), sample.rates.publish()), (Some(Rate(10.0)), Some(Rate(0.0))));
+}
+
+#[test]
+fn reports_a_stall_without_the_id_of_a_large_message() {
+    let unknown = |_| [GroupSample { next_id: None, ..at(5, &[]) }];
+    let sample = last_sample(SampledGroup::owned_by("m", 1), 7, unknown);
+    assert_eq!((kinds(&sample), sample.total.oldest_unacked_age_ms), (on(Stalled, "0"), 30_000));
 }

@@ -25,8 +25,8 @@ use super::lookup::{
 
 /// The most groups that one health check reads.
 const MAX_HEALTH_READS: usize = 32;
-/// The delay after each batch of the scan, which limits it to 500 groups per second.
-const SCAN_DELAY: Duration = Duration::from_millis(2 * MAX_CONCURRENT_READS as u64);
+/// The delay after each batch of the scan, which limits it to 40 groups per second.
+const SCAN_DELAY: Duration = Duration::from_millis(25 * MAX_CONCURRENT_READS as u64);
 
 /// A group's stored metadata and the status of its actor in this process.
 #[derive(Clone, Debug)]

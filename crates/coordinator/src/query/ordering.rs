@@ -60,15 +60,16 @@ async fn count_until(
     let ShardSample::Stream(stream) = sample else { return Ok(row(0, false)) };
     // A missing Redis consumer group would be recreated at the start of the shard.
     let Some(group) = stream.groups.get(name) else { return Ok(row(stream.length, true)) };
-    let until = until.unwrap_or(stream.last_generated_id);
+    let until = until.or(stream.last_generated_id).unwrap_or(EntryId::MAX);
     let (range, uncounted) = match group.cursor > until {
         // Later messages were delivered, and stay pending while they wait.
         true => (CountRange { after: EntryId::MIN, until, pending: true }, 0),
         false => (CountRange { after: group.cursor, until, pending: false }, group.pending),
     };
-    let estimate = group.lag.saturating_add(group.pending);
-    if !range.pending && (!group.lag_is_estimate || group.lag > MAX_EXACT_COUNT) {
-        return Ok(row(estimate, group.lag_is_estimate));
+    let estimate = group.unread.saturating_add(group.pending);
+    let is_countable = group.unread <= MAX_EXACT_COUNT && !stream.has_large_messages;
+    if !range.pending && (!group.unread_is_estimate || !is_countable) {
+        return Ok(row(estimate, group.unread_is_estimate));
     }
     let (counted, is_complete) = store.count(key, shard_index, range, deadline).await?;
     let counted = counted.saturating_add(uncounted);

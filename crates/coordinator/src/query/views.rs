@@ -11,7 +11,7 @@ use rsc_protocol::hash::redis_slot;
 use rsc_protocol::keys::shard_key;
 use rsc_protocol::monitoring::{EntryId, GroupOffsets, HistoryEntry, OffsetsResponse, ShardOffsets};
 use rsc_protocol::resize::DrainWait;
-use rsc_store::{DrainBlocker, ShardView, StreamView};
+use rsc_store::{DrainBlocker, GroupView, ShardView, StreamView};
 
 /// Returns whether any shard outside the producer routing has a backlog.
 pub(crate) fn any_backlog(views: &BTreeMap<u32, ShardView>) -> bool {
@@ -42,7 +42,7 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
                 row.exists = true;
                 row.key_type = Some(found.clone());
             }
-            ShardView::Stream(view) => fill_offsets(&mut row, view, groups),
+            ShardView::Stream(view) => fill_offsets(&mut row, view, group.key.consumer_group(), groups),
         }
         row
     };
@@ -66,7 +66,7 @@ pub(crate) fn offsets(group: &Group, groups: &[Group], views: &BTreeMap<u32, Sha
     }
 }
 
-fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
+fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, name: &str, groups: &[Group]) {
     row.exists = true;
     row.key_type = Some("stream".to_owned());
     row.length = Some(view.length);
@@ -75,21 +75,23 @@ fn fill_offsets(row: &mut ShardOffsets, view: &StreamView, groups: &[Group]) {
     row.last_generated_id = Some(view.last_generated_id);
     row.entries_added = view.entries_added;
     row.memory_bytes = view.memory_bytes;
-    // The store counts undelivered messages only for the requested group.
-    let own = view.groups.iter().find_map(|own| own.undelivered.map(|undelivered| (own, undelivered)));
-    if let Some((own, undelivered)) = own {
+    let lag = |group: &GroupView| group.undelivered.map(|unread| unread.count.saturating_add(group.pending));
+    if let Some(own) = view.groups.iter().find(|own| own.consumer_group == name)
+        && let Some(undelivered) = own.undelivered
+    {
         row.cursor = Some(own.cursor);
         row.pending = Some(own.pending);
-        row.lag = own.lag;
+        row.lag = lag(own);
+        row.lag_is_estimate = undelivered.is_estimate;
         row.entries_read = own.entries_read;
         row.undelivered = Some(undelivered.count);
-        row.undelivered_is_at_least = undelivered.is_lower_bound;
+        row.undelivered_is_at_least = undelivered.is_estimate;
     }
-    let group_row = |group: &rsc_store::GroupView| GroupOffsets {
+    let group_row = |group: &GroupView| GroupOffsets {
         consumer_group: group.consumer_group.clone(),
         cursor: group.cursor,
         pending: group.pending,
-        lag: group.lag,
+        lag: lag(group),
         consumers: group.consumers,
     };
     row.groups = view.groups.iter().map(group_row).collect();

@@ -10,8 +10,6 @@ use rsc_core::resize::DrainCheck;
 use rsc_core::{Group, ShardSet};
 use rsc_store::{BlockReason, DrainBlocker, DrainStatus, GroupStore};
 
-use super::stall::StallTracker;
-
 const CACHE_TTL: Duration = Duration::from_secs(1);
 const MAX_CACHED_STREAMS: u64 = 1_000;
 
@@ -21,13 +19,12 @@ pub(super) type DrainStatuses = BTreeMap<u32, DrainStatus>;
 pub(crate) struct DrainChecker {
     store: Arc<dyn GroupStore>,
     cache: Cache<String, Arc<DrainStatuses>>,
-    pub(super) stalls: StallTracker,
 }
 
 impl DrainChecker {
     pub(crate) fn new(store: Arc<dyn GroupStore>) -> Self {
         let cache = Cache::builder().max_capacity(MAX_CACHED_STREAMS).time_to_live(CACHE_TTL).build();
-        Self { store, cache, stalls: StallTracker::default() }
+        Self { store, cache }
     }
 
     /// Checks `shards` for every Redis consumer group, including those that are not in `groups`.
@@ -38,10 +35,7 @@ impl DrainChecker {
         groups: &[Group],
     ) -> Result<DrainStatuses> {
         let failed = |error| CoordinatorError::store_logged(&error, "inspect shards", prefix);
-        let statuses =
-            self.store.check_drained(prefix, shards, &group_names(groups)).await.map_err(failed)?;
-        self.stalls.track(prefix, groups, &statuses);
-        Ok(statuses)
+        self.store.check_drained(prefix, shards, &group_names(groups)).await.map_err(failed)
     }
 
     /// Like [`Self::check`], but cached per stream so that dashboards do not overload Redis.

@@ -12,7 +12,7 @@ use rsc_actors::storage::Storage;
 use rsc_core::{Group, ScanLimits, ShardSet};
 use rsc_protocol::lag::{Backlog, FlowProblem, FlowProblemKind};
 use rsc_protocol::resize::{WaitReason, WaitScope, WaitingGroup, WaitingShards};
-use rsc_protocol::{GroupKey, pluralize};
+use rsc_protocol::{GroupKey, Timestamp, pluralize};
 use rsc_store::ShardSample;
 
 use crate::stream::samples::{backlog, sample_now};
@@ -35,6 +35,10 @@ pub(crate) struct Forecast {
 pub(crate) trait KnownProblems: Send + Sync {
     /// Returns the problems in a group's latest sample, counting a shard as stuck after `timeout`.
     fn problems(&self, group: &GroupKey, timeout: Duration) -> Vec<FlowProblem>;
+
+    /// Returns when the Redis consumer group `reader` stopped draining a removed shard, according to
+    /// the latest sample of `group`. That is the reader itself, unless the reader is unmanaged.
+    fn drain_stalled_since(&self, group: &GroupKey, reader: &str, shard: u32) -> Option<Timestamp>;
 }
 
 pub(crate) struct Forecaster {
@@ -110,7 +114,7 @@ impl Forecaster {
             };
             let reason = if seeking.contains(shard) {
                 WaitReason::Seeking
-            } else if left.unacked() == 0 {
+            } else if left.lag == 0 {
                 continue;
             } else if group.controls.is_paused(shard) {
                 WaitReason::Paused
@@ -128,9 +132,9 @@ impl Forecaster {
         let mut causes = Vec::new();
         for (reason, shards) in by_reason {
             let total = Backlog::sum(shards.iter().map(|(_, left)| *left));
-            if reason != WaitReason::Backlog || total.unacked() >= LARGE_BACKLOG || self.is_delayed(&total) {
+            if reason != WaitReason::Backlog || total.lag >= LARGE_BACKLOG || self.is_delayed(&total) {
                 let shards = shards.iter().map(|(shard, _)| *shard).collect();
-                causes.push(WaitingShards { reason, shards, messages: total.unacked() });
+                causes.push(WaitingShards { reason, shards, messages: total.lag });
             }
         }
         causes

@@ -12,7 +12,6 @@ pub(crate) mod forecast;
 mod key_order;
 mod preconditions;
 mod reconcile;
-mod stall;
 pub(crate) mod status;
 pub(crate) mod watcher;
 
@@ -24,7 +23,7 @@ use rsc_actors::storage::Storage;
 use rsc_actors::storage::catalog::Catalog;
 
 use self::drain::DrainChecker;
-use self::forecast::Forecaster;
+use self::forecast::{Forecaster, KnownProblems};
 use self::watcher::Watches;
 use crate::admin::task::AdminTasks;
 use crate::health::Health;
@@ -41,5 +40,6 @@ pub struct Resizes {
     pub(crate) health: Arc<Health>,
     pub(crate) drains: DrainChecker,
     pub(crate) forecaster: Forecaster,
+    pub(crate) known_problems: Arc<dyn KnownProblems>,
     pub(crate) watches: Watches,
 }

@@ -2,10 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use rsc_actors::error::Result;
-use rsc_actors::storage::fences;
 use rsc_core::resize::{Action, Plan, StreamView, plan_next};
 use rsc_core::{Group, Migration, MigrationStep, ShardSet};
 use rsc_protocol::resize::{DrainRow, MigrationResponse, MigrationsResponse, UnreadGroup};
@@ -104,7 +102,7 @@ async fn explain(
         })
         .collect();
     for shard in &mut row.drain {
-        mark_stalled_readers(resizes, prefix, &groups, shard, now).await;
+        mark_stalled_readers(resizes, group, &groups, shard);
     }
     let added = ShardSet::from(migration.from_shard_count..migration.to_shard_count);
     let can_roll_back = !migration.state.is_rollback() && row.can_be_rolled_back;
@@ -117,74 +115,18 @@ async fn explain(
 }
 
 /// Marks the consumer groups that a removed shard waits for as paused or stalled.
-async fn mark_stalled_readers(
-    resizes: &Resizes,
-    prefix: &str,
-    groups: &[Group],
-    shard: &mut DrainRow,
-    now: Timestamp,
-) {
+fn mark_stalled_readers(resizes: &Resizes, group: &Group, groups: &[Group], shard: &mut DrainRow) {
     let index = shard.shard_index;
-    let defaults = &resizes.storage.settings.timing;
     for blocker in &mut shard.waits_for {
         let name = blocker.consumer_group.as_str();
         let reader = groups.iter().find(|group| group.key.consumer_group() == name);
         blocker.paused = reader.is_some_and(|group| group.controls.is_paused(index));
         let is_draining = shard.since.is_some();
-        if blocker.paused || !is_draining {
-            continue;
-        }
-        // Allow for a consumer that is processing one slow message.
-        let timing = reader.map_or_else(|| defaults.clone(), |group| group.settings(defaults));
-        let threshold = Duration::from_millis(timing.rebalance_timeout_ms.max(timing.member_lease_ttl_ms));
-        let Some(since) = resizes.drains.stalls.stalled_since(prefix, index, name, threshold, now) else {
-            continue;
-        };
-        // A consumer is not stalled on messages that wait for the watermark.
-        if let Some(ordering) = reader.and_then(|group| group.ordering.as_ref())
-            && ordering.is_waiting()
-            && let Ok(fence) = fences::read(&resizes.storage, prefix, &[index].into(), None, Some(name)).await
-            && ordering.delayed(&fence).contains(index)
-        {
-            continue;
-        }
-        blocker.stalled_since = Some(since);
-    }
-}
-
-/// A consumer group that is not making progress in shards that are being removed.
-pub(crate) struct StalledDrain {
-    pub(crate) consumer_group: String,
-    pub(crate) is_coordinated: bool,
-    pub(crate) shards: ShardSet,
-}
-
-/// Returns the consumer groups that have blocked the stream's resize for at least `threshold`.
-pub(crate) async fn stalled_drains(
-    resizes: &Resizes,
-    prefix: &str,
-    threshold: Duration,
-) -> Result<Vec<StalledDrain>> {
-    let groups = load_stream_groups(&resizes.catalog, prefix).await?;
-    let migrations = groups.iter().filter_map(Group::active_migration);
-    let removed = migrations.flat_map(|migration| migration.removed().iter().collect::<Vec<_>>()).collect();
-    let statuses = resizes.drains.check(prefix, &removed, &groups).await?;
-    let now = resizes.storage.redis_time(prefix).await?;
-    let mut stalled: BTreeMap<&str, ShardSet> = BTreeMap::new();
-    for (shard, status) in &statuses {
-        let DrainStatus::NotEmpty { blockers } = status else { continue };
-        for name in blockers.iter().map(|blocker| blocker.consumer_group.as_str()) {
-            if resizes.drains.stalls.stalled_since(prefix, *shard, name, threshold, now).is_some() {
-                stalled.entry(name).or_default().insert(*shard);
-            }
+        if is_draining && !blocker.paused {
+            let sampled = &reader.unwrap_or(group).key;
+            blocker.stalled_since = resizes.known_problems.drain_stalled_since(sampled, name, index);
         }
     }
-    let row = |(name, shards): (&str, ShardSet)| StalledDrain {
-        consumer_group: name.to_owned(),
-        is_coordinated: groups.iter().any(|group| group.key.consumer_group() == name),
-        shards,
-    };
-    Ok(stalled.into_iter().map(row).collect())
 }
 
 fn has_active_members(group: &Group) -> bool {

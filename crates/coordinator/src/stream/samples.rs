@@ -50,12 +50,20 @@ pub(crate) async fn sample_now(
 
 /// Returns a group's backlog in a shard. A missing Redis consumer group has the whole shard to read.
 pub(crate) fn backlog(stream: &StreamSample, group: &str) -> Backlog {
-    let whole = Backlog { length: stream.length, entries_added: stream.entries_added, ..Backlog::default() };
-    let Some(group) = stream.groups.get(group) else { return Backlog { lag: stream.length, ..whole } };
+    let whole = Backlog {
+        length: stream.length,
+        memory_bytes: stream.memory_bytes,
+        entries_added: stream.entries_added,
+        ..Backlog::default()
+    };
+    let Some(group) = stream.groups.get(group) else {
+        return Backlog { lag: stream.length, unread: stream.length, ..whole };
+    };
     let oldest = group.oldest_pending_id.into_iter().chain(group.next_id).min();
     Backlog {
-        lag: group.lag,
-        lag_is_estimate: group.lag_is_estimate,
+        lag: group.unread.saturating_add(group.pending),
+        lag_is_estimate: group.unread_is_estimate,
+        unread: group.unread,
         pending: group.pending,
         oldest_unacked_age_ms: oldest.map_or(0, |id| unix_millis(stream.now).saturating_sub(id.milliseconds)),
         ..whole

@@ -296,6 +296,7 @@ impl Group {
             warnings: self.warning_messages(),
             controls: self.controls.clone(),
             flow: None,
+            status: None,
             dry_run: false,
             created_at: self.created_at,
             updated_at: self.updated_at,

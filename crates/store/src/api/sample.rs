@@ -10,7 +10,7 @@ use rsc_protocol::monitoring::EntryId;
 pub struct SampleOptions {
     /// Also read [`StreamSample::fence_epoch`].
     pub fence: bool,
-    /// Count only the messages up to and including this ID as [`GroupSample::lag`].
+    /// Count only the messages up to and including this ID as [`GroupSample::unread`].
     pub until: Option<EntryId>,
 }
 
@@ -32,11 +32,17 @@ pub struct StreamSample {
     pub now: Timestamp,
     /// Number of messages.
     pub length: u64,
-    /// The highest ID ever added.
-    pub last_generated_id: EntryId,
-    /// Number of messages ever added. `None` before Redis 7.
+    /// `None` if `MEMORY USAGE` is denied.
+    pub memory_bytes: Option<u64>,
+    /// Whether the sample avoided reading messages, because some may be large.
+    pub has_large_messages: bool,
+    /// The oldest message. `None` if there is none, or with large messages.
+    pub first_id: Option<EntryId>,
+    /// The highest ID ever added. `None` with large messages.
+    pub last_generated_id: Option<EntryId>,
+    /// Number of messages ever added. `None` before Redis 7. With large messages, a lower bound or `None`.
     pub entries_added: Option<u64>,
-    /// Whether `XDEL` ever removed a message. `false` before Redis 7.
+    /// Whether `XDEL` may have removed a message. Before Redis 7, only set with large messages.
     pub has_deletions: bool,
     /// The epoch of the shard's fence, or 0 without one. `None` if it was not or could not be read.
     pub fence_epoch: Option<u64>,
@@ -52,14 +58,14 @@ pub struct GroupSample {
     /// The last delivered ID.
     pub cursor: EntryId,
     /// Number of messages after the cursor.
-    pub lag: u64,
-    /// Whether `lag` is an estimate.
-    pub lag_is_estimate: bool,
+    pub unread: u64,
+    /// Whether `unread` is an estimate.
+    pub unread_is_estimate: bool,
     /// Number of pending entries, including those whose message was deleted.
     pub pending: u64,
-    /// The first message after the cursor.
+    /// The first message after the cursor. May be unknown with large messages.
     pub next_id: Option<EntryId>,
-    /// The oldest pending message that still exists.
+    /// The oldest pending message that still exists. With large messages, it may have been deleted.
     pub oldest_pending_id: Option<EntryId>,
     /// Whether the stream has no message at or before the cursor.
     pub is_at_start: bool,
@@ -68,4 +74,24 @@ pub struct GroupSample {
     pub skipped: Option<u64>,
     /// Pending entries that are older than the first message. Counting may stop at 100.
     pub trimmed_pending: u64,
+}
+
+/// What `XLEN` and `XINFO GROUPS` report about a shard. Neither reads a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShardCounters {
+    /// Number of messages.
+    pub length: u64,
+    /// All Redis consumer groups.
+    pub groups: BTreeMap<String, GroupCounters>,
+}
+
+/// One row of `XINFO GROUPS`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupCounters {
+    /// The last delivered ID.
+    pub cursor: EntryId,
+    /// Number of pending entries.
+    pub pending: u64,
+    /// Redis's `lag`. `None` before Redis 7, and possibly `None` or too high after removals.
+    pub unread: Option<u64>,
 }

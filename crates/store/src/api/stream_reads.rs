@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use rsc_core::ShardSet;
@@ -9,7 +10,7 @@ use rsc_protocol::GroupKey;
 use rsc_protocol::monitoring::EntryId;
 
 use crate::api::drain::DrainBlocker;
-use crate::api::sample::{SampleOptions, ShardSample};
+use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
 use crate::api::types::StoreError;
 
 /// Lock-free reads of shard streams and group histories.
@@ -20,7 +21,7 @@ use crate::api::types::StoreError;
 pub trait StreamReads: Send + Sync + 'static {
     /// Returns a view of each shard. Each view is atomic, but the set of views is not.
     ///
-    /// Undelivered messages are counted for `consumer_group`. Shards in `check_backlog` also get a
+    /// `consumer_group` is measured even if a shard has too many groups. Shards in `check_backlog` also get a
     /// [`StreamView::backlog`].
     async fn shard_views(
         &self,
@@ -40,6 +41,31 @@ pub trait StreamReads: Send + Sync + 'static {
         _options: SampleOptions,
     ) -> Result<ShardSample, StoreError> {
         Ok(ShardSample::Absent)
+    }
+
+    /// Reads the counters of `shards`, with two commands each. Omits a shard that is not a stream or
+    /// for which Redis rejects a command.
+    async fn shard_counters(
+        &self,
+        _stream_prefix: &str,
+        _shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, ShardCounters>, StoreError> {
+        Ok(BTreeMap::new())
+    }
+
+    /// Returns the length of a group's default dead-letter stream, or `None` if Redis rejects `XLEN`.
+    async fn dead_letter_count(&self, _group: &GroupKey) -> Result<Option<u64>, StoreError> {
+        Ok(None)
+    }
+
+    /// Returns the last list of [`Self::set_active_streams`], unless it has expired or is unreadable.
+    async fn active_streams(&self) -> Result<Option<String>, StoreError> {
+        Ok(None)
+    }
+
+    /// Shares the sampler's list of active streams with other instances for `ttl`.
+    async fn set_active_streams(&self, _list: &str, _ttl: Duration) -> Result<(), StoreError> {
+        Ok(())
     }
 
     /// Returns the shards whose keys are streams.
@@ -127,7 +153,7 @@ pub struct StreamView {
     pub first_id: Option<EntryId>,
     /// ID of the newest message.
     pub last_id: Option<EntryId>,
-    /// The highest ID ever added.
+    /// The highest ID ever added. `last_id` in a shard with large messages.
     pub last_generated_id: EntryId,
     /// Number of messages ever added. `None` before Redis 7.
     pub entries_added: Option<u64>,
@@ -150,21 +176,19 @@ pub struct GroupView {
     pub pending: u64,
     /// The last delivered ID.
     pub cursor: EntryId,
-    /// The `lag` of `XINFO GROUPS`, if known.
-    pub lag: Option<u64>,
     /// The `entries-read` of `XINFO GROUPS`, if known.
     pub entries_read: Option<u64>,
-    /// Set only for the queried group.
+    /// `None` if the shard has too many groups to measure, and this is not the queried one.
     pub undelivered: Option<Undelivered>,
 }
 
 /// The number of messages after a group's last delivered ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Undelivered {
-    /// Counting stops at 100 messages or 256 KiB.
+    /// Measured like [`GroupSample::unread`](crate::GroupSample::unread).
     pub count: u64,
-    /// Counting stopped early.
-    pub is_lower_bound: bool,
+    /// Whether `count` is an estimate.
+    pub is_estimate: bool,
 }
 
 /// A range of messages to read.

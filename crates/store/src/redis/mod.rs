@@ -12,6 +12,8 @@ mod audit;
 mod commit;
 mod cursors;
 mod fences;
+mod idle;
+mod large;
 mod preflight;
 mod provision;
 mod reply;
@@ -63,6 +65,7 @@ pub struct RedisStore {
     max_metadata_bytes: String,
     page_permits: Semaphore,
     oldest_messages: fences::OldestMessages,
+    large_messages: large::Notes,
     command_timeout: Duration,
     connect_timeout: Duration,
     wait_replicas: u32,
@@ -92,6 +95,7 @@ impl RedisStore {
             max_metadata_bytes: settings.max_metadata_bytes.to_string(),
             page_permits: Semaphore::new(stream_reads::MAX_CONCURRENT_PAGES),
             oldest_messages: fences::OldestMessages::default(),
+            large_messages: large::Notes::default(),
             command_timeout: settings.command_timeout,
             connect_timeout: settings.connection.connect_timeout,
             wait_replicas: settings.wait_replicas,

@@ -67,13 +67,15 @@ pub(super) async fn provision(
             .await
             .map_err(|failure| ProvisionError::Store(failure.into_error()))?;
         let mut failures: Vec<(String, ServerError)> = Vec::new();
+        let mut created = Vec::new();
         for ((key, _), reply) in commands.into_iter().zip(replies) {
-            if let Err(error) = reply
-                && error.code != mode.expected_error()
-            {
-                failures.push((key, error));
+            match reply {
+                Ok(_) => created.push(key),
+                Err(error) if error.code == mode.expected_error() => {}
+                Err(error) => failures.push((key, error)),
             }
         }
+        count_reads(client, created, consumer_group, deadline).await;
         // A full Redis replies `OOM` even if the group exists. `XPENDING` succeeds only if it does.
         let exists = |key: &str| {
             redis::cmd("XPENDING").arg(key).arg(consumer_group).arg("-").arg("+").arg(1).to_owned()
@@ -90,6 +92,19 @@ pub(super) async fn provision(
         }
     }
     Ok(())
+}
+
+/// Runs `count_reads.lua` on `keys`. A failure is ignored, because only the report of a loss needs it.
+async fn count_reads(client: &RedisClient, keys: Vec<String>, consumer_group: &str, deadline: Instant) {
+    let command = |key: String| {
+        let mut command = redis::cmd("EVAL");
+        command.arg(include_str!("lua/count_reads.lua")).arg(1).arg(&key).arg(consumer_group);
+        (key, command)
+    };
+    let commands: Vec<_> = keys.into_iter().map(command).collect();
+    if !commands.is_empty() {
+        let _replies = client.multi_key_pipeline(ConnectionRole::Default, &commands, deadline).await;
+    }
 }
 
 /// Adds the key, and its actual type after `WRONGTYPE`, to a server error.

@@ -3,6 +3,7 @@
 use redis::Value;
 use rsc_protocol::Timestamp;
 use rsc_protocol::monitoring::EntryId;
+use rsc_redis::ConnectionRole;
 
 use super::RedisStore;
 use super::reply::{list, number, optional, parse_id, row, text, unexpected};
@@ -40,8 +41,9 @@ impl RedisStore {
         groups: &[String],
         until: Option<EntryId>,
     ) -> Result<(ShardSample, Vec<String>), StoreError> {
-        let arguments = [&[until.map(|id| id.to_string()).unwrap_or_default()], groups].concat();
-        let reply = self.run_bulk(&SCRIPTS.sample, keys, &arguments).await?;
+        let until = until.map(|id| id.to_string()).unwrap_or_default();
+        let arguments: Vec<&[u8]> = [&until].into_iter().chain(groups).map(String::as_bytes).collect();
+        let reply = self.run_with_note(ConnectionRole::Bulk, &SCRIPTS.sample, keys, &arguments).await?;
         let mut items = list(reply)?.into_iter();
         let mut next = || items.next().ok_or_else(|| unexpected("truncated shard sample"));
         match text(next()?)?.as_str() {
@@ -52,7 +54,10 @@ impl RedisStore {
         let stream = StreamSample {
             now: Timestamp::from_millis(i64::try_from(number(next()?)?).unwrap_or(i64::MAX)),
             length: number(next()?)?,
-            last_generated_id: parse_id(next()?)?,
+            memory_bytes: optional(next()?, number)?,
+            has_large_messages: number(next()?)? != 0,
+            first_id: optional(next()?, parse_id)?,
+            last_generated_id: optional(next()?, parse_id)?,
             entries_added: optional(next()?, number)?,
             has_deletions: number(next()?)? != 0,
             fence_epoch: optional(next()?, text)?.and_then(|epoch| epoch.parse().ok()),
@@ -64,12 +69,22 @@ impl RedisStore {
 }
 
 fn parse_group(value: Value) -> Result<(String, GroupSample), StoreError> {
-    let [name, cursor, lag, is_estimate, pending, next_id, oldest_pending_id, is_at_start, skipped, trimmed] =
-        row(value)?;
+    let [
+        name,
+        cursor,
+        unread,
+        is_estimate,
+        pending,
+        next_id,
+        oldest_pending_id,
+        is_at_start,
+        skipped,
+        trimmed,
+    ] = row(value)?;
     let sample = GroupSample {
         cursor: parse_id(cursor)?,
-        lag: number(lag)?,
-        lag_is_estimate: number(is_estimate)? != 0,
+        unread: number(unread)?,
+        unread_is_estimate: number(is_estimate)? != 0,
         pending: number(pending)?,
         next_id: optional(next_id, parse_id)?,
         oldest_pending_id: optional(oldest_pending_id, parse_id)?,

@@ -8,7 +8,7 @@ use redis::Value;
 use rsc_core::ShardSet;
 use rsc_protocol::Timestamp;
 use rsc_protocol::keys::{fence_key, shard_key};
-use rsc_redis::CommandError;
+use rsc_redis::{CommandError, ConnectionRole};
 
 use super::reply::{ScriptReply, bytes, list, number, parse_time, row, text, unexpected};
 use super::scripts::{SCRIPTS, Script};
@@ -179,7 +179,7 @@ async fn run_check(
     let mut arguments: Vec<&[u8]> = vec![count.as_bytes()];
     arguments.extend(coordinated.iter().map(String::as_bytes));
     arguments.extend(cursors.iter().map(Vec::as_slice));
-    parse_reply(store.run(script, keys, &arguments).await.map_err(CommandError::into_error)?)
+    parse_reply(store.run_with_note(ConnectionRole::Default, script, keys, &arguments).await?)
 }
 
 fn parse_reply(value: Value) -> Result<DrainReply, StoreError> {

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::{Cmd, Value};
 use rsc_core::ShardSet;
 use rsc_protocol::GroupKey;
-use rsc_protocol::keys::{fence_key, shard_key};
+use rsc_protocol::keys::{dead_letter_key, fence_key, shard_key};
 use rsc_protocol::monitoring::EntryId;
 use rsc_redis::{CommandError, ConnectionRole, KeyHint, Reply, WrongTypeError};
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ use super::RedisStore;
 use super::reply::{bytes, list, number, optional, parse_id, row, text, unexpected};
 use super::scripts::SCRIPTS;
 use super::stream_admin::parse_blocker;
-use crate::api::sample::{SampleOptions, ShardSample};
+use crate::api::sample::{SampleOptions, ShardCounters, ShardSample};
 use crate::api::stream_reads::{
     GroupView, HistoryPage, MessagePage, MessageRange, ShardView, StreamMessage, StreamReads, StreamView,
     Undelivered,
@@ -59,8 +60,9 @@ impl StreamReads for RedisStore {
             .map(|shard| async move {
                 let key = shard_key(stream_prefix, shard);
                 let with_backlog = if check_backlog.contains(shard) { "1" } else { "0" };
-                let arguments = [consumer_group, with_backlog];
-                let reply = self.run_bulk(&SCRIPTS.view, &[&key], &arguments).await?;
+                let arguments = [consumer_group.as_bytes(), with_backlog.as_bytes()];
+                let reply =
+                    self.run_with_note(ConnectionRole::Bulk, &SCRIPTS.view, &[&key], &arguments).await?;
                 Ok((shard, parse_shard_view(reply)?))
             })
             .buffer_unordered(MAX_IN_FLIGHT)
@@ -84,6 +86,26 @@ impl StreamReads for RedisStore {
             }
         }
         self.sample(&[&key], groups, options.until).await
+    }
+
+    async fn shard_counters(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, ShardCounters>, StoreError> {
+        self.read_counters(stream_prefix, shards).await
+    }
+
+    async fn dead_letter_count(&self, group: &GroupKey) -> Result<Option<u64>, StoreError> {
+        self.read_length(&dead_letter_key(group)).await
+    }
+
+    async fn active_streams(&self) -> Result<Option<String>, StoreError> {
+        self.read_active_streams().await
+    }
+
+    async fn set_active_streams(&self, list: &str, ttl: Duration) -> Result<(), StoreError> {
+        self.write_active_streams(list, ttl).await
     }
 
     async fn existing_streams(
@@ -293,17 +315,15 @@ fn parse_shard_view(value: Value) -> Result<ShardView, StoreError> {
 }
 
 fn parse_group_view(value: Value) -> Result<GroupView, StoreError> {
-    let [name, consumers, pending, cursor, lag, read, undelivered, at_least] = row(value)?;
-    let is_lower_bound = number(at_least)? != 0;
+    let [name, consumers, pending, cursor, read, undelivered, is_estimate] = row(value)?;
+    let is_estimate = number(is_estimate)? != 0;
     Ok(GroupView {
         consumer_group: text(name)?,
         consumers: number(consumers)?,
         pending: number(pending)?,
         cursor: parse_id(cursor)?,
-        // Redis can report a negative lag after deletions. Treat it as unknown.
-        lag: optional(lag, |lag| Ok(number(lag).ok()))?.flatten(),
         entries_read: optional(read, |read| Ok(number(read).ok()))?.flatten(),
-        undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_lower_bound }),
+        undelivered: optional(undelivered, number)?.map(|count| Undelivered { count, is_estimate }),
     })
 }
 

@@ -1,7 +1,8 @@
 //! Lag samples, on servers with and without the `lag` of `XINFO GROUPS`.
 
 use crate::support::stores::store;
-use rsc_store::{GroupSample, ShardSample, StreamReads, StreamSample};
+use rsc_core::ShardSet;
+use rsc_store::{DrainStatus, GroupSample, ShardSample, ShardView, StreamAdmin, StreamReads, StreamSample};
 use rsc_testkit::RedisServer;
 
 fn run(server: &RedisServer, command: &str) {
@@ -40,7 +41,7 @@ async fn counts_exactly_near_either_end_despite_deletions() {
     let server = start();
     let lag = async || {
         let sample = billing(&server).await;
-        (sample.lag, sample.lag_is_estimate)
+        (sample.unread, sample.unread_is_estimate)
     };
     assert_eq!(lag().await, (0, false));
     add(&server, 14_090, 1, 1, 1);
@@ -75,14 +76,14 @@ async fn estimates_long_backlogs_at_bounded_cost() {
         run(&server, "XREADGROUP GROUP billing a COUNT 5000 NOACK STREAMS orders:0 >");
         if server.reports_lag("orders:0") {
             let sample = billing(&server).await;
-            assert_eq!((sample.lag, sample.lag_is_estimate), (15_000, false), "{name}");
+            assert_eq!((sample.unread, sample.unread_is_estimate), (15_000, false), "{name}");
         }
         // After this, no version of Redis knows the lag.
         run(&server, "XADD orders:0 99000000-0 a b");
         run(&server, "XDEL orders:0 99000000-0");
         let found = stream(&server, &[]).await;
         let sample = found.groups["billing"];
-        assert!(sample.lag_is_estimate && sample.lag.abs_diff(15_000) <= 1_500, "{name}: {sample:?}");
+        assert!(sample.unread_is_estimate && sample.unread.abs_diff(15_000) <= 1_500, "{name}: {sample:?}");
         assert!(found.cost <= 130, "{name}: cost {}", found.cost);
     }
 }
@@ -95,7 +96,73 @@ async fn splits_many_groups_over_several_calls() {
     names.iter().for_each(|name| run(&server, &format!("XGROUP CREATE orders:0 {name} 60-0")));
     let sample = stream(&server, &[names.clone(), vec!["absent".to_owned()]].concat()).await;
     assert_eq!(sample.groups.len(), 60);
-    assert!(sample.groups.values().all(|group| group.lag == 90), "{sample:?}");
+    assert!(sample.groups.values().all(|group| group.unread == 90), "{sample:?}");
     assert!(server.call_count("xinfo") + server.call_count("xinfo|groups") >= 3);
     assert_eq!(stream(&server, &[]).await.groups.len(), 61);
+}
+
+/// Adds a message of 64 MiB with the ID `id`.
+fn add_large(server: &RedisServer, id: u32) {
+    server.exec(&["XADD", "orders:0", &format!("{id}-0"), "a", &"x".repeat(64 << 20)]);
+}
+
+/// Returns the time that Redis has spent in the commands that copy messages, in microseconds.
+fn copy_time(server: &RedisServer) -> u64 {
+    let stats = server.info("commandstats").unwrap();
+    let time = |name: &str| {
+        let (_, rest) = stats.get(&format!("cmdstat_{name}"))?.split_once("usec=")?;
+        rest.split(',').next()?.parse::<u64>().ok()
+    };
+    ["xrange", "xrevrange", "xinfo|stream", "xinfo"].into_iter().filter_map(time).sum()
+}
+
+/// Copying 64 MiB takes longer than this on any machine, and a few small reads take far less.
+const COPY_MICROSECONDS: u64 = 5_000;
+
+#[tokio::test]
+async fn never_reads_a_large_message_that_the_counters_cover() {
+    let server = start();
+    add_large(&server, 1);
+    add(&server, 3, 2, 1, 1);
+    add_large(&server, 5);
+    let check = async |command: &str, expected: (u64, u64)| {
+        run(&server, command);
+        run(&server, "CONFIG RESETSTAT");
+        let sample = billing(&server).await;
+        assert_eq!((sample.unread, sample.pending), expected, "{command}");
+        assert!(!sample.unread_is_estimate && copy_time(&server) < COPY_MICROSECONDS, "{command}");
+    };
+    check("PING", (5, 0)).await;
+    check("XREADGROUP GROUP billing a STREAMS orders:0 >", (0, 5)).await;
+    check("XACK orders:0 billing 1-0 2-0 3-0 4-0 5-0", (0, 0)).await;
+}
+
+#[tokio::test]
+async fn reads_a_large_message_only_once_until_it_is_deleted() {
+    let server = start();
+    // So many small messages hide the large ones, and the deletion invalidates the counters.
+    add_large(&server, 1);
+    add(&server, 20_000, 2, 1, 1);
+    add_large(&server, 30_000);
+    run(&server, "XDEL orders:0 20001-0");
+    run(&server, "XGROUP SETID orders:0 billing 19999-0");
+    run(&server, "XCLAIM orders:0 billing a 0 1-0 FORCE JUSTID");
+    let store = store(server.url());
+    let shards = ShardSet::from([0]);
+    let measure = async || {
+        let sample = store.sample_shard("orders", 0, &[], Default::default()).await.unwrap();
+        let ShardSample::Stream(sample) = sample else { panic!("{sample:?}") };
+        let view = store.shard_views("orders", "billing", &shards, &shards).await.unwrap().remove(&0);
+        let Some(ShardView::Stream(view)) = view else { panic!("{view:?}") };
+        let unread = sample.groups["billing"].unread;
+        assert_eq!(view.groups[0].undelivered.unwrap().count, unread);
+        let drain = store.check_drained("orders", &shards, &[]).await.unwrap().remove(&0).unwrap();
+        (unread, matches!(drain, DrainStatus::Empty { .. }))
+    };
+    assert_eq!(measure().await, (2, false));
+    run(&server, "CONFIG RESETSTAT");
+    assert_eq!(measure().await, (2, false));
+    assert!(copy_time(&server) < COPY_MICROSECONDS, "{} µs", copy_time(&server));
+    run(&server, "XDEL orders:0 1-0 20000-0 30000-0");
+    assert_eq!(measure().await, (0, true));
 }

@@ -10,7 +10,7 @@ use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ShardSet, pluralize};
 use serde_json::{Value, json};
 
-use super::lag::{describe_backlog, describe_problem, describe_sample};
+use super::lag::{describe_backlog, describe_dead_letters, describe_problem, describe_sample};
 use super::migrations::{describe_blockers, fetch_related};
 use super::ordering::describe_key_order_wait;
 use super::status::find_member;
@@ -184,9 +184,10 @@ impl GroupDetails {
             format!("{name} is not stable: it is {state}")
         };
         let mut lines = vec![headline];
-        if self.lag.total.is_some_and(|total| total.unacked() > 0) {
+        if self.lag.total.is_some_and(|total| total.lag > 0) {
             lines.push(format!("- backlog: {}", describe_sample(&self.lag)));
         }
+        lines.extend(describe_dead_letters(&self.lag).map(|line| format!("- {line}")));
         lines.extend(self.problems(|_| true));
         lines.extend(self.reasons(|_| true));
         lines.extend(self.waits(|_| true));
@@ -249,7 +250,7 @@ impl GroupDetails {
             name(&shard.target_member_id)
         )];
         if let Some(row) = self.lag.shards.iter().find(|row| row.shard_index == index)
-            && row.backlog.is_some_and(|backlog| backlog.unacked() > 0)
+            && row.backlog.is_some_and(|backlog| backlog.lag > 0)
         {
             lines.push(format!("- backlog: {}", describe_backlog(&self.lag, row.backlog)));
         }

@@ -4,7 +4,9 @@ use std::cmp::Reverse;
 
 use clap::{Args, ValueEnum};
 use reqwest::Method;
-use rsc_protocol::lag::{Backlog, FlowProblem, FlowStatus, GroupLag, LagList, RepairResponse, ShardLag};
+use rsc_protocol::lag::{
+    Backlog, FlowProblem, FlowStatus, GroupLag, LagList, Rate, RepairResponse, ShardLag,
+};
 use rsc_protocol::pluralize;
 use serde_json::json;
 
@@ -16,12 +18,14 @@ use crate::admin::output::format::{
     Field, NONE, duration, escaped, field, or_none, or_unknown, plain, state, unknown, wire_name,
 };
 use crate::admin::output::screen::Screen;
+use crate::admin::output::shell::shell_command;
 use crate::admin::output::table::TableBuilder;
 
 /// Show which groups or shards are behind or stuck.
 ///
-/// Lists groups, worst first, or the shards of one group. The values come from the coordinator's
-/// latest sample. Estimates start with ~.
+/// Lists groups, worst first, or the shards of one group. LAG counts every message that is not
+/// acknowledged: UNREAD plus PENDING. The values come from the coordinator's latest sample.
+/// Estimates start with ~.
 #[derive(Args, Clone, Debug)]
 pub struct LagArguments {
     /// Only groups of this stream
@@ -43,6 +47,7 @@ pub struct LagArguments {
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Column {
     Lag,
+    Unread,
     Pending,
     Length,
     Age,
@@ -90,12 +95,22 @@ pub(crate) async fn lag(client: &Client, screen: &Screen, arguments: &LagArgumen
     if list.groups.is_empty() {
         return screen.print("no group has been sampled yet");
     }
-    let names = ["STREAM", "GROUP", "STATUS", "LAG", "PENDING", "LENGTH", "OLDEST", "SAMPLED"];
-    let mut table = TableBuilder::new(screen, &names).optional(&["LENGTH", "PENDING"]);
+    let names = [
+        "STREAM", "GROUP", "STATUS", "LAG", "UNREAD", "PENDING", "LENGTH", "OLDEST", "IN/S", "ACK/S", "DEAD",
+        "SAMPLED",
+    ];
+    let mut table =
+        TableBuilder::new(screen, &names).optional(&["LENGTH", "UNREAD", "IN/S", "PENDING", "ACK/S", "DEAD"]);
     for group in &list.groups {
         let names =
             [field(&group.stream_prefix), field(&group.consumer_group), state(&wire_name(group.status))];
-        table.row(names.into_iter().chain(backlog_fields(group.total)).chain([sample_age(group)]));
+        let rest = [
+            rate(group.publish_rate),
+            rate(group.ack_rate),
+            or_unknown(group.dead_letters),
+            sample_age(group),
+        ];
+        table.row(names.into_iter().chain(backlog_fields(group.total)).chain(rest));
     }
     table.print()?;
     if list.group_count > list.groups.len() {
@@ -109,16 +124,19 @@ fn print_shards(screen: &Screen, mut group: GroupLag, sort: Option<Column>) -> C
     if let Some(column) = sort {
         let value = |backlog: Backlog| match column {
             Column::Lag => backlog.lag,
+            Column::Unread => backlog.unread,
             Column::Pending => backlog.pending,
             Column::Length => backlog.length,
             Column::Age => backlog.oldest_unacked_age_ms,
         };
         group.shards.sort_by_key(|shard| Reverse(shard.backlog.map(value)));
     }
-    let mut table =
-        TableBuilder::new(screen, &["SHARD", "OWNER", "LAG", "PENDING", "LENGTH", "OLDEST", "NOTE"])
-            .abbreviated(&["OWNER"])
-            .optional(&["LENGTH", "PENDING"]);
+    let mut table = TableBuilder::new(
+        screen,
+        &["SHARD", "OWNER", "LAG", "UNREAD", "PENDING", "LENGTH", "OLDEST", "NOTE"],
+    )
+    .abbreviated(&["OWNER"])
+    .optional(&["LENGTH", "UNREAD", "PENDING"]);
     for shard in &group.shards {
         let names = [plain(shard.shard_index), or_none(shard.owner.as_ref())];
         table.row(names.into_iter().chain(backlog_fields(shard.backlog)).chain([note(shard)]));
@@ -140,20 +158,36 @@ fn note(shard: &ShardLag) -> Field {
     }
 }
 
-/// Returns the lag, pending count, length and age of the oldest unacknowledged message.
+/// Returns the lag, unread and pending counts, length and age of the oldest unacknowledged message.
 ///
 /// All are unknown if there is no `backlog`, because it has not been sampled.
-pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 4] {
-    let Some(backlog) = backlog else { return [unknown(), unknown(), unknown(), unknown()] };
+pub(crate) fn backlog_fields(backlog: Option<Backlog>) -> [Field; 5] {
+    let Some(backlog) = backlog else { return std::array::from_fn(|_| unknown()) };
     let about = if backlog.lag_is_estimate { "~" } else { "" };
-    let oldest = if backlog.unacked() == 0 {
+    let oldest = if backlog.lag == 0 {
         plain(NONE)
     } else if backlog.oldest_unacked_age_ms == 0 {
         unknown()
     } else {
         plain(millis(backlog.oldest_unacked_age_ms))
     };
-    [plain(format!("{about}{}", backlog.lag)), plain(backlog.pending), plain(backlog.length), oldest]
+    let estimated = |count: u64| plain(format!("{about}{count}"));
+    [estimated(backlog.lag), estimated(backlog.unread), plain(backlog.pending), plain(backlog.length), oldest]
+}
+
+/// Formats messages per second.
+pub(crate) fn rate(rate: Option<Rate>) -> Field {
+    or_unknown(rate.map(|Rate(rate)| format!("{rate:.*}", usize::from(rate > 0.0 && rate < 10.0))))
+}
+
+/// Describes a group's dead letters, if it has any.
+pub(crate) fn describe_dead_letters(group: &GroupLag) -> Option<String> {
+    let count = pluralize(group.dead_letters.filter(|count| *count > 0)?, "dead letter");
+    let growth = group.dead_letter_rate.filter(|growth| growth.0 > 0.0);
+    let growth =
+        growth.map(|growth| format!(", {} more per second", rate(Some(growth)).text)).unwrap_or_default();
+    let list = shell_command("dlq list", &[&group.stream_prefix, &group.consumer_group], "");
+    Some(format!("{count}{growth}: see {list}"))
 }
 
 pub(crate) fn sample_age(group: &GroupLag) -> Field {
@@ -175,9 +209,12 @@ pub(crate) fn describe_backlog(group: &GroupLag, backlog: Option<Backlog>) -> St
     if group.total.is_none() {
         return "lag has not been sampled".to_owned();
     }
-    let [lag, pending, _, age] = backlog_fields(backlog).map(|field| field.text);
+    let [lag, unread, pending, _, age] = backlog_fields(backlog).map(|field| field.text);
     let oldest = if age == NONE { String::new() } else { format!(", the oldest {age} old") };
-    format!("{lag} undelivered and {pending} pending messages{oldest} (sampled {})", sample_age(group).text)
+    format!(
+        "lag {lag}: {unread} unread and {pending} pending messages{oldest} (sampled {})",
+        sample_age(group).text
+    )
 }
 
 /// Returns the message of a problem and a line with its hint.
@@ -185,10 +222,13 @@ pub(crate) fn describe_problem(problem: &FlowProblem) -> [String; 2] {
     [problem.message.clone(), format!("  hint: {}", problem.hint)]
 }
 
-/// Prints a group's problems, preceded by its name if `is_named`.
+/// Prints a group's dead letters and problems, preceded by its name if `is_named`.
 pub(crate) fn print_problems(screen: &Screen, group: &GroupLag, is_named: bool) -> CommandResult {
     let name =
         if is_named { format!("{}/{}: ", group.stream_prefix, group.consumer_group) } else { String::new() };
+    if let Some(dead_letters) = describe_dead_letters(group) {
+        screen.print(&escaped(&format!("warning: {name}{dead_letters}")))?;
+    }
     group.problems.iter().map(describe_problem).try_for_each(|[message, hint]| {
         screen.print(&escaped(&format!("degraded: {name}{message}")))?;
         screen.print(&escaped(&hint))

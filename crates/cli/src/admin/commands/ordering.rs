@@ -91,7 +91,9 @@ pub(super) fn describe_key_order_wait(
         }
         None => format!("to keep key order, newer messages wait for {shards}"),
     };
-    shards.iter().map(describe).collect()
+    // The cause and the keys are those of the whole group, so only the first line names them.
+    let others = shards.iter().skip(1).map(|shards| format!("they also wait for {shards}"));
+    shards.first().map(describe).into_iter().chain(others).collect()
 }
 
 /// The older messages that are left in some shards.

@@ -5,19 +5,18 @@ use std::fmt;
 use clap::Args;
 use rsc_protocol::admin::{GroupResponse, GroupState};
 use rsc_protocol::diagnostics::{Assignments, MemberRow, Members, Reason, ShardRow, ShardState, Termination};
-use rsc_protocol::lag::FlowStatus;
 use rsc_protocol::resize::{MigrationResponse, MigrationsResponse};
 use rsc_protocol::{ErrorCode, MetadataVersion, ShardSet, Timestamp};
 
 use super::controls::format_millis;
-use super::lag::{backlog_fields, print_problems, sample_age};
+use super::lag::{backlog_fields, print_problems, rate, sample_age};
 use super::migrations::{describe_change, describe_migration_wait};
 use crate::admin::api::client::{Client, monitoring_path};
 use crate::admin::args::{CommonArguments, GroupArguments};
 use crate::admin::error::{CommandError, CommandResult, api_error};
 use crate::admin::output::format::{
-    NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain, ranges,
-    state, unknown, wire_name,
+    Field, NONE, UNKNOWN, duration, escaped, field, migration_state, mode, or_none, or_unknown, plain,
+    ranges, state, wire_name,
 };
 use crate::admin::output::screen::Screen;
 use crate::admin::output::shell::shell_command;
@@ -58,14 +57,12 @@ fn describe_state(group: &GroupResponse, state: GroupState) -> String {
     wire_name(state) + note
 }
 
-/// Returns the value of the HEALTHY column.
-fn health(group: &GroupResponse) -> &'static str {
-    match group.flow.as_ref().map(|flow| flow.status) {
-        _ if !group.healthy => "no",
-        Some(FlowStatus::Degraded) => "degraded",
-        Some(FlowStatus::Stale) => "stale",
-        _ if !group.warnings.is_empty() => "warning",
-        _ => "yes",
+/// Returns the group's status, which a coordinator of version 0.2.0 does not send.
+fn status(group: &GroupResponse) -> Field {
+    match group.status {
+        Some(status) => state(&wire_name(status)),
+        None if group.healthy => state(&wire_name(group.state)),
+        None => state("UNHEALTHY"),
     }
 }
 
@@ -75,12 +72,11 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
         let json = serde_json::to_string(&list).map_err(|error| CommandError::failed(error.to_string()))?;
         return screen.json(&json);
     }
-    // HEALTHY is optional because unhealthy groups are also listed below the table.
     let mut table = TableBuilder::new(
         screen,
-        &["STREAM", "GROUP", "STATE", "SHARDS", "MEMBERS", "LAG", "RESIZE", "HEALTHY"],
+        &["STREAM", "GROUP", "STATUS", "SHARDS", "MEMBERS", "LAG", "ACK/S", "RESIZE"],
     )
-    .optional(&["LAG", "HEALTHY", "RESIZE"])
+    .optional(&["ACK/S", "LAG", "RESIZE"])
     .required_if_filled(&["RESIZE"]);
     for group in &list.groups {
         let has_metadata = has_metadata(group);
@@ -88,12 +84,12 @@ pub(crate) async fn groups(client: &Client, screen: &Screen, _: &GroupsArguments
         table.row([
             field(&group.stream_prefix),
             field(&group.consumer_group),
-            if has_metadata { state(&describe_state(group, group.state)) } else { unknown() },
+            status(group),
             or_unknown(has_metadata.then_some(group.shard_count)),
             or_unknown(has_metadata.then_some(group.live_members)),
             lag,
+            rate(group.flow.as_ref().and_then(|flow| flow.ack_rate)),
             if group.active_migration.is_some() { state("running") } else { plain(NONE) },
-            state(health(group)),
         ]);
     }
     if table.is_empty() {
@@ -151,8 +147,8 @@ fn print_group_table(
 ) -> CommandResult {
     let title = escaped(&format!("{}/{}", group.stream_prefix, group.consumer_group));
     let mut table = TableBuilder::new(screen, &["GROUP", &title]).wrappable(&[(&title, 0)]);
-    table.row([plain("state"), state(&describe_state(group, assignments.state))]);
-    table.row([plain("healthy"), state(health(group))]);
+    table.row([plain("status"), status(group)]);
+    table.row([plain("state"), plain(describe_state(group, assignments.state))]);
     table.row([plain("shards"), plain(describe_shard_counts(assignments))]);
     table.row([plain("mode"), plain(mode(group.ordered))]);
 
@@ -169,11 +165,15 @@ fn print_group_table(
     table.row([plain("metadata version"), plain(group.metadata_version)]);
 
     let flow = group.flow.as_deref();
-    let [undelivered, pending, length, oldest] = backlog_fields(flow.and_then(|flow| flow.total));
-    table.row([plain("undelivered"), undelivered]);
+    let [lag, unread, pending, length, oldest] = backlog_fields(flow.and_then(|flow| flow.total));
+    table.row([plain("lag"), lag]);
+    table.row([plain("unread"), unread]);
     table.row([plain("pending"), pending]);
     table.row([plain("length"), length]);
     table.row([plain("oldest unacked"), oldest]);
+    table.row([plain("published/s"), rate(flow.and_then(|flow| flow.publish_rate))]);
+    table.row([plain("acknowledged/s"), rate(flow.and_then(|flow| flow.ack_rate))]);
+    table.row([plain("dead letters"), or_unknown(flow.and_then(|flow| flow.dead_letters))]);
     table.row([plain("sampled"), flow.map_or_else(|| plain(UNKNOWN), sample_age)]);
 
     let migration = running

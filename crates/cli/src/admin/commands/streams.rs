@@ -7,11 +7,12 @@ use rsc_protocol::{ErrorCode, ShardSet, pluralize};
 use serde_json::json;
 
 use super::controls::{format_millis, parse_millis};
+use super::lag::rate;
 use super::mutation::{Mutation, Outcome};
 use crate::admin::api::client::Client;
 use crate::admin::args::{ChangeArguments, CommonArguments};
 use crate::admin::error::{CommandError, CommandResult};
-use crate::admin::output::format::{at_least, escaped, field, mode, or_none, or_unknown};
+use crate::admin::output::format::{at_least, bytes, escaped, field, mode, or_none, or_unknown};
 use crate::admin::output::screen::Screen;
 use crate::admin::output::table::TableBuilder;
 
@@ -76,14 +77,21 @@ pub(crate) async fn streams(client: &Client, screen: &Screen, _: &StreamsArgumen
     if list.streams.is_empty() {
         return screen.print("no streams; create one with rsc create");
     }
-    let mut table = TableBuilder::new(screen, &["STREAM", "SHARDS", "MODE", "RETENTION", "GROUPS"])
-        .wrappable(&[("GROUPS", 40)]);
+    let mut table = TableBuilder::new(
+        screen,
+        &["STREAM", "SHARDS", "MODE", "LENGTH", "MEMORY", "IN/S", "RETENTION", "GROUPS"],
+    )
+    .optional(&["MEMORY", "IN/S", "LENGTH"])
+    .wrappable(&[("GROUPS", 40)]);
     for stream in list.streams {
         let groups = Some(stream.consumer_groups.join(", ")).filter(|groups| !groups.is_empty());
         table.row([
             field(stream.stream_prefix + if stream.deleting { " (deleting)" } else { "" }),
             or_unknown(stream.shard_count),
             or_unknown(stream.ordered.map(mode)),
+            or_unknown(stream.length),
+            or_unknown(stream.memory_bytes.map(bytes)),
+            rate(stream.publish_rate),
             field(stream.retention_window_ms.map_or_else(|| "off".to_owned(), format_millis)),
             or_none(groups),
         ]);

@@ -56,9 +56,9 @@ pub(crate) fn or_none(value: Option<impl AsRef<str>>) -> Field {
 pub(crate) fn state(text: &str) -> Field {
     let tone = match text {
         "STABLE" | "ACTIVE" | "OWNED" | "yes" | "DONE" | "OK" => Tone::Good,
-        "EMPTY" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
+        "EMPTY" | "NO_CONSUMERS" | "COMPLETED" | "ROLLED_BACK" | "EXPIRED" | "LEFT" | "PLANNED" => Tone::Dim,
         "FENCED" | "no" | "FAILED" | "UNKNOWN" | "UNANSWERED" | "UNOWNED" | "REFUSED" => Tone::Bad,
-        "DEGRADED" | "degraded" | "STALE" | "stale" => Tone::Bad,
+        "UNHEALTHY" | "DEGRADED" | "STALE" => Tone::Bad,
         _ => Tone::Waiting,
     };
     Field { text: escaped(text), tone }
@@ -85,6 +85,15 @@ pub(crate) fn state_name(state: MigrationState) -> &'static str {
 /// Formats shards as `0-3,7`, or as `-` if there are none.
 pub(crate) fn ranges(shards: &ShardSet) -> String {
     if shards.is_empty() { NONE.to_owned() } else { shards.to_string() }
+}
+
+/// Formats a size as `12 KiB`, `3.4 MiB` or `1.2 GiB`.
+pub(crate) fn bytes(count: u64) -> String {
+    match count.div_ceil(1 << 10) {
+        kibibytes @ ..1_024 => format!("{kibibytes} KiB"),
+        kibibytes @ ..1_048_576 => format!("{:.1} MiB", kibibytes as f64 / 1_024.0),
+        kibibytes => format!("{:.1} GiB", kibibytes as f64 / 1_048_576.0),
+    }
 }
 
 /// Formats milliseconds as `800ms`, `12.3s`, `4m 5s` or `2h 3m`.

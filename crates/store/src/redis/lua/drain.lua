@@ -49,6 +49,82 @@ local function unlink(key)
   end
 end
 
+-- Redis cannot list IDs without copying the payloads, which takes long for a large message. With
+-- `large.lua`, a script notes such messages by their ID and does not read them again.
+local spares_large = false
+local known_large = {}
+local found_large = {}
+local LARGE_BYTES = 1048576
+-- What a known large message counts for, so that a count passes only a few of them.
+local KNOWN_LARGE_BYTES = MAX_COUNT_BYTES / 4
+
+-- Returns a message's size in bytes, and notes it if it is large.
+local function weigh(message)
+  if message.is_known_large then
+    return KNOWN_LARGE_BYTES
+  end
+  local bytes = 0
+  for _, text in ipairs(message[2]) do
+    bytes = bytes + #text
+  end
+  -- Many small fields are as slow to copy as a large one.
+  local weight = bytes + #message[2] * 64
+  if weight >= LARGE_BYTES then
+    found_large[message[1]] = weight
+    if spares_large then
+      known_large[message[1]] = true
+    end
+  end
+  return bytes
+end
+
+-- Converts an ID or a range bound to a string that sorts like it.
+local function sortable(bound, default_sequence)
+  local ms, sequence = string.match(bound == '+' and LAST_ID or bound, '(%d+)-?(%d*)')
+  ms = ms or '0'
+  sequence = (sequence or '') == '' and default_sequence or sequence
+  return string.rep('0', 20 - #ms) .. ms .. string.rep('0', 20 - #sequence) .. sequence
+end
+
+-- Returns the first or the last known large message in a range. Only `start` may be exclusive.
+local function known_large_in(start, stop, wants_last)
+  if not next(known_large) then
+    return nil
+  end
+  local lowest, highest = sortable(start, '0'), sortable(stop, '18446744073709551615')
+  local is_exclusive = string.sub(start, 1, 1) == '('
+  local best, best_position
+  for id in pairs(known_large) do
+    local position = sortable(id)
+    local is_in_range = position <= highest and (position > lowest or (position == lowest and not is_exclusive))
+    if is_in_range and (not best or (position > best_position) == wants_last) then
+      best, best_position = id, position
+    end
+  end
+  return best and { best, {}, is_known_large = true }
+end
+
+-- Like XRANGE, but a known large message is not read and has no fields. Also returns the bytes.
+local function read_range(key, start, stop, count)
+  local messages, bytes = {}, 0
+  while start and #messages < count do
+    local large = known_large_in(start, stop, false)
+    local batch = {}
+    if not large or large[1] ~= start then
+      batch = redis.call('XRANGE', key, start, large and '(' .. large[1] or stop, 'COUNT', count - #messages)
+    end
+    if large and #messages + #batch < count then
+      batch[#batch + 1] = large
+    end
+    for _, message in ipairs(batch) do
+      messages[#messages + 1] = message
+      bytes = bytes + weigh(message)
+    end
+    start = large and after(large[1])
+  end
+  return messages, bytes
+end
+
 -- Returns the number of messages after an ID, 1 if that is a lower bound, the oldest ID, the last
 -- ID counted (for a lower bound) and roughly the bytes read. `stop` and `limit` are optional.
 local function count_after(key, id, stop, limit)
@@ -60,7 +136,7 @@ local function count_after(key, id, stop, limit)
   local oldest = ''
   local batch_size = 1
   while start do
-    local messages = redis.call('XRANGE', key, start, stop, 'COUNT', batch_size)
+    local messages, batch_bytes = read_range(key, start, stop, batch_size)
     if counted == 0 and #messages > 0 then
       oldest = messages[1][1]
     end
@@ -68,11 +144,7 @@ local function count_after(key, id, stop, limit)
     if #messages < batch_size then
       return counted, 0, oldest, nil, bytes
     end
-    for _, message in ipairs(messages) do
-      for _, text in ipairs(message[2]) do
-        bytes = bytes + #text
-      end
-    end
+    bytes = bytes + batch_bytes
     if counted >= limit or bytes >= MAX_COUNT_BYTES then
       return counted, 1, oldest, messages[#messages][1], bytes
     end
@@ -88,7 +160,7 @@ local function oldest_pending(key, group, max_runs)
   local message
   for _ = 0, max_runs do
     local entry = redis.call('XPENDING', key, group, message and message[1] or '-', '+', 1)[1]
-    message = entry and redis.call('XRANGE', key, entry[1], '+', 'COUNT', 1)[1]
+    message = entry and read_range(key, entry[1], '+', 1)[1]
     if not message or message[1] == entry[1] then
       return message, message ~= nil
     end
@@ -111,7 +183,7 @@ local function walk_pending(key, group, start, limit)
     local skipped = false
     for _, entry in ipairs(entries) do
       local id = entry[1]
-      local messages = redis.call('XRANGE', key, id, '+', 'COUNT', 1)
+      local messages = read_range(key, id, '+', 1)
       walk.spent = walk.spent + 1
       if #messages == 0 then
         walk.complete = true
@@ -230,4 +302,13 @@ local function parse_drain_args()
     cursors[ARGV[i]] = ARGV[i + 1]
   end
   return coordinated, cursors
+end
+
+-- Returns the length of a stream. XINFO STREAM copies two payloads, so it is only the fallback.
+local function stream_length(key)
+  local length = redis.pcall('XLEN', key)
+  if type(length) == 'number' then
+    return length
+  end
+  return to_table(redis.call('XINFO', 'STREAM', key)).length
 end

@@ -1,40 +1,23 @@
--- Describes a shard's stream and its consumer groups. Unknown values are nil.
+-- Describes a shard's stream and its consumer groups. Unknown values are nil. Follows measure.lua.
 -- KEYS: 1 shard stream
--- ARGV: 1 group whose undelivered messages to count, 2 '1' to include drain blockers
--- Returns { 'absent' }, { 'wrong_type', type } or { 'stream', length, first ID, last ID, last
--- generated ID, entries added, memory, groups, blockers }. Each group is:
--- { name, consumers, pending, cursor, lag, entries read, undelivered, is lower bound }
-local kind = redis.call('TYPE', KEYS[1]).ok
-if kind == 'none' then
-  return { 'absent' }
-end
-if kind ~= 'stream' then
-  return { 'wrong_type', kind }
-end
-
-local function id_of(entry)
-  return entry and entry[1]
-end
-
-local stream = to_table(redis.call('XINFO', 'STREAM', KEYS[1]))
+-- ARGV: 1 group that must be measured, 2 '1' to include drain blockers
+-- Returns { 'stream', length, first ID, last ID, last generated ID, entries added, memory, groups,
+-- blockers }. Each group is: { name, consumers, pending, cursor, entries read, unread, is estimate }
 local groups = {}
-for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
-  local group = to_table(info)
-  local undelivered, is_lower_bound = false, 0
-  if group.name == ARGV[1] then
-    undelivered, is_lower_bound = count_after(KEYS[1], group['last-delivered-id'])
+for i, group in ipairs(all_groups) do
+  local unread, is_estimate = false, false
+  if group.name == ARGV[1] or cost < cost_limit then
+    unread, is_estimate = measure_unread(group)
   end
-  groups[#groups + 1] = { group.name, group.consumers, group.pending, group['last-delivered-id'],
-    group.lag or false, group['entries-read'] or false, undelivered, is_lower_bound }
+  groups[i] = { group.name, group.consumers, group.pending, group['last-delivered-id'],
+    group['entries-read'] or false, unread, is_estimate and 1 or 0 }
 end
 local blockers = {}
 if ARGV[2] == '1' then
-  blockers = find_blockers(KEYS[1], { ARGV[1] }, {}, RESUMABLE_BUDGET).rows
+  blockers = find_blockers(key, { ARGV[1] }, {}, RESUMABLE_BUDGET).rows
 end
--- Optional: the command may be unsupported or denied.
-local memory = redis.pcall('MEMORY', 'USAGE', KEYS[1])
-if type(memory) ~= 'number' then
-  memory = false
+if has_large_messages then
+  first_id, last_id = read_range(key, '-', '+', 1)[1][1], last_until('+')
 end
-return { 'stream', stream.length, id_of(stream['first-entry']), id_of(stream['last-entry']),
-  stream['last-generated-id'], stream['entries-added'] or false, memory, groups, blockers }
+return with_note({ 'stream', length, first_id or false, last_id or false,
+  stream['last-generated-id'] or last_id, added or false, shard_memory(), groups, blockers })

@@ -1,0 +1,75 @@
+//! Finds the consumer groups that hold up a scale-in. Performs no I/O.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use rsc_actors::runtime::time::millis;
+use rsc_core::ShardSet;
+use rsc_protocol::{GroupKey, Timestamp};
+
+use super::problems::stuck_shards;
+use super::sampler::{Readings, Sample, SampledGroup};
+use super::shard::ShardState;
+
+/// The progress of the unmanaged consumer groups in the shards being removed, by name and shard.
+pub(super) type Unmanaged = BTreeMap<String, BTreeMap<u32, ShardState>>;
+
+/// A consumer group that is not making progress in shards that are being removed.
+pub(super) struct StalledDrain {
+    pub(super) consumer_group: String,
+    pub(super) is_coordinated: bool,
+    pub(super) shards: ShardSet,
+    /// Its last progress, in Redis time.
+    pub(super) since: Timestamp,
+}
+
+/// Builds the states that follow `previous`.
+pub(super) fn track_unmanaged(
+    previous: Option<&Sample>,
+    group: &SampledGroup,
+    readings: &Readings<'_>,
+) -> Unmanaged {
+    let mut unmanaged = Unmanaged::new();
+    for (index, sample) in readings.shards.iter().filter(|(index, _)| group.removed.contains(**index)) {
+        let rsc_store::ShardSample::Stream(stream) = sample else { continue };
+        for name in stream.groups.keys().filter(|name| !readings.coordinated.contains(name)) {
+            let before = previous.and_then(|previous| previous.unmanaged.get(name)?.get(index));
+            let state = ShardState::next(before, sample, name, group.created_at, readings.at);
+            unmanaged.entry(name.clone()).or_default().insert(*index, state);
+        }
+    }
+    unmanaged
+}
+
+/// Returns the drains that the sample's own group or an unmanaged one has stalled.
+pub(super) fn find(
+    key: &GroupKey,
+    sample: &Sample,
+    previous: Option<&Sample>,
+    timeout: Duration,
+) -> Vec<StalledDrain> {
+    let drain = |name: &str, is_coordinated, heads: Vec<(u32, Instant)>| {
+        let idle_for = sample.at - heads.iter().map(|(_, since)| *since).max()?;
+        // Keeping the earlier time avoids the jitter of converting it again.
+        let earlier = previous.and_then(|it| it.drains.iter().find(|drain| drain.consumer_group == name));
+        let since =
+            earlier.map(|drain| drain.since).or(sample.redis_time.map(|now| now.plus(-millis(idle_for))))?;
+        let shards = heads.iter().map(|(shard, _)| *shard).collect();
+        (idle_for >= timeout).then(|| StalledDrain {
+            consumer_group: name.to_owned(),
+            is_coordinated,
+            shards,
+            since,
+        })
+    };
+    let removed = &sample.group.removed;
+    let mut own = if removed.is_empty() { Vec::new() } else { stuck_shards(sample, timeout) };
+    own.retain(|(shard, _)| removed.contains(*shard));
+    let mut drains = Vec::from_iter(drain(key.consumer_group(), true, own));
+    for (name, shards) in &sample.unmanaged {
+        // Its consumers are unknown, so progress in any shard counts for all of them.
+        let heads = shards.iter().filter_map(|(shard, state)| Some((*shard, state.head.as_ref()?.since)));
+        drains.extend(drain(name, false, heads.collect()));
+    }
+    drains
+}

@@ -1,0 +1,81 @@
+//! Plain commands with which the sampler watches idle streams and dead letters (ADR 0034).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use redis::Value;
+use rsc_core::ShardSet;
+use rsc_protocol::keys::shard_key;
+
+use super::RedisStore;
+use super::reply::{list, number, optional, parse_id, text, unexpected};
+use crate::api::sample::{GroupCounters, ShardCounters};
+use crate::api::types::StoreError;
+
+/// Shards per round trip.
+const BATCH_SIZE: usize = 125;
+
+impl RedisStore {
+    pub(super) async fn read_counters(
+        &self,
+        stream_prefix: &str,
+        shards: &ShardSet,
+    ) -> Result<BTreeMap<u32, ShardCounters>, StoreError> {
+        let shards: Vec<u32> = shards.iter().collect();
+        let mut counters = BTreeMap::new();
+        for batch in shards.chunks(BATCH_SIZE) {
+            let mut commands = Vec::new();
+            for key in batch.iter().map(|shard| shard_key(stream_prefix, *shard)) {
+                commands.push((key.clone(), redis::cmd("XLEN").arg(&key).to_owned()));
+                commands.push((key.clone(), redis::cmd("XINFO").arg("GROUPS").arg(&key).to_owned()));
+            }
+            let mut replies = self.monitoring_pipeline("counters", &commands).await?.into_iter();
+            for shard in batch {
+                if let (Some(Ok(length)), Some(Ok(groups))) = (replies.next(), replies.next()) {
+                    let groups = list(groups)?.into_iter().map(parse_group).collect::<Result<_, _>>()?;
+                    counters.insert(*shard, ShardCounters { length: number(length)?, groups });
+                }
+            }
+        }
+        Ok(counters)
+    }
+
+    pub(super) async fn read_length(&self, key: &str) -> Result<Option<u64>, StoreError> {
+        let command = redis::cmd("XLEN").arg(key).to_owned();
+        let reply = self.monitoring_pipeline("length", &[(key.to_owned(), command)]).await?.pop();
+        reply.and_then(Result::ok).map(number).transpose()
+    }
+
+    pub(super) async fn read_active_streams(&self) -> Result<Option<String>, StoreError> {
+        let key = self.keys.active_streams();
+        let command = redis::cmd("GET").arg(&key).to_owned();
+        let reply = self.monitoring_pipeline("active_streams", &[(key, command)]).await?.pop();
+        optional(reply.and_then(Result::ok).unwrap_or(Value::Nil), text)
+    }
+
+    pub(super) async fn write_active_streams(&self, list: &str, ttl: Duration) -> Result<(), StoreError> {
+        let key = self.keys.active_streams();
+        let ttl = ttl.as_millis().max(1).to_string();
+        let command = redis::cmd("SET").arg(&key).arg(list).arg("PX").arg(ttl).to_owned();
+        match self.monitoring_pipeline("active_streams", &[(key.clone(), command)]).await?.pop() {
+            Some(Err(server_error)) => Err(server_error.with_key(&key).into_error()),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Parses a row of `XINFO GROUPS`.
+fn parse_group(row: Value) -> Result<(String, GroupCounters), StoreError> {
+    let mut name = String::new();
+    let mut counters = GroupCounters::default();
+    for (field, value) in row.into_map_iter().map_err(|_| unexpected("expected a consumer group"))? {
+        match text(field)?.as_str() {
+            "name" => name = text(value)?,
+            "last-delivered-id" => counters.cursor = parse_id(value)?,
+            "pending" => counters.pending = number(value)?,
+            "lag" => counters.unread = number(value).ok(),
+            _ => {}
+        }
+    }
+    Ok((name, counters))
+}
