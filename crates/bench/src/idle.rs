@@ -1,48 +1,120 @@
-//! Measures the cost of idle groups on a freshly started coordinator.
+//! Measures the cost of idle groups on one and on two coordinators, and the time to report a stall.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result, ensure};
+use rsc_protocol::lag::{FlowStatus, GroupLag, LagList};
 
 use crate::Program;
 use crate::deployment::{Deployment, Server};
+use crate::http::Connection;
 use crate::process::{cpu, memory};
 use crate::throughput::prepare;
 
+/// The time in which every idle stream is checked once.
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
+const MAX_COMMANDS_PER_SECOND: f64 = 6_000.0;
+const MAX_SECOND_COORDINATOR_SHARE: f64 = 0.25;
+const MAX_STALL_DELAY: Duration = Duration::from_secs(60);
+/// Idle streams are checked in turn, so stalls start in several of them.
+const STALLED_GROUPS: usize = 20;
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) fn run(program: &Program, groups: usize) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut deployment = Deployment::start(Server::Coordinators(&program.rsc, 1))?;
     sleep(MEASUREMENT_PERIOD / 10);
-    let base_memory = pid(&deployment).map(memory).transpose()?.unwrap_or_default();
-    runtime.block_on(prepare(deployment.ports[0], groups, 4))?;
+    let base_memory = memory(pid(&deployment)?)?;
+    let authorization = runtime.block_on(prepare(deployment.ports[0], groups, 4))?;
     deployment.stop_coordinator()?;
     let started = Instant::now();
     deployment.start_coordinator(&program.rsc)?;
     let ready = started.elapsed();
-    let Some(pid) = pid(&deployment) else { return Ok(()) };
-    // Wait for the initial scan of the group index.
-    sleep(MEASUREMENT_PERIOD / 2);
-    let (before, commands) = (cpu(pid)?, deployment.stat("total_commands_processed")?);
-    sleep(MEASUREMENT_PERIOD);
-    let (after, later) = (cpu(pid)?, deployment.stat("total_commands_processed")?);
-    let busy = (after - before).as_secs_f64() / MEASUREMENT_PERIOD.as_secs_f64() * 100.0;
+    let pid = pid(&deployment)?;
+    let names: Vec<String> = (0..groups)
+        .step_by(groups.div_ceil(STALLED_GROUPS).max(1))
+        .map(|group| format!("s{group}"))
+        .collect();
+    let settle = |port| runtime.block_on(wait_until_sampled(port, &authorization, groups));
+
+    settle(deployment.ports[0])?;
+    let before = cpu(pid)?;
+    let alone = commands_per_second(&deployment)?;
+    let busy = (cpu(pid)? - before).as_secs_f64() / MEASUREMENT_PERIOD.as_secs_f64() * 100.0;
     let each = memory(pid)?.saturating_sub(base_memory) as f64 / groups as f64 / 1_024.0;
+    deployment.start_coordinator(&program.rsc)?;
+    settle(deployment.ports[1])?;
+    let together = commands_per_second(&deployment)?;
+    let added = together / alone - 1.0;
+
+    let stalled_at = Instant::now();
+    for name in &names {
+        deployment.redis.exec(&["XADD", &format!("{name}:0"), "*", "a", "b"]);
+    }
+    for port in &deployment.ports {
+        runtime.block_on(wait_until_degraded(*port, &authorization, &names))?;
+    }
+    let delay = stalled_at.elapsed();
+
     println!("| {groups} idle groups | |\n| --- | ---: |");
     println!("| startup time | {:.2} s |", ready.as_secs_f64());
     println!("| CPU, share of one core | {busy:.1} % |");
-    // Exclude our own INFO command.
-    println!(
-        "| commands to Redis in {} s | {} |",
-        MEASUREMENT_PERIOD.as_secs(),
-        (later - commands).saturating_sub(1)
-    );
     println!("| memory per group | {each:.1} KB |");
+    println!("| Redis commands per second | {alone:.0} |");
+    println!("| with a second coordinator | {together:.0} ({:+.0} %) |", added * 100.0);
+    println!("| time until both report a stall | {:.0} s |", delay.as_secs_f64());
+    ensure!(alone <= MAX_COMMANDS_PER_SECOND, "more than {MAX_COMMANDS_PER_SECOND} commands per second");
+    ensure!(added <= MAX_SECOND_COORDINATOR_SHARE, "the second coordinator adds too many commands");
+    ensure!(delay <= MAX_STALL_DELAY, "a stall was not reported within {MAX_STALL_DELAY:?}");
     Ok(())
 }
 
-fn pid(deployment: &Deployment) -> Option<u32> {
-    deployment.server_pids().first().copied()
+fn pid(deployment: &Deployment) -> Result<u32> {
+    deployment.server_pids().first().copied().context("no coordinator is running")
+}
+
+fn commands_per_second(deployment: &Deployment) -> Result<f64> {
+    let before = deployment.stat("total_commands_processed")?;
+    let started = Instant::now();
+    sleep(MEASUREMENT_PERIOD);
+    Ok((deployment.stat("total_commands_processed")? - before) as f64 / started.elapsed().as_secs_f64())
+}
+
+/// Waits until a coordinator has found and sampled all groups.
+async fn wait_until_sampled(port: u16, authorization: &str, groups: usize) -> Result<()> {
+    let mut connection = Connection::open(port, Some(authorization)).await?;
+    let started = Instant::now();
+    // The sampler takes the streams in the order of their names.
+    let last = (0..groups).map(|group| format!("s{group}")).max().unwrap_or_default();
+    loop {
+        let list: LagList =
+            serde_json::from_slice(connection.get("/coord/v1/monitoring/lag?limit=1", None).await?.body())?;
+        if list.group_count == groups && status(&mut connection, &last).await? == FlowStatus::Ok {
+            // Groups that were found late get their first sample in the next round.
+            tokio::time::sleep(MEASUREMENT_PERIOD / 2).await;
+            return Ok(());
+        }
+        ensure!(started.elapsed() < START_TIMEOUT, "the groups were not sampled");
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn wait_until_degraded(port: u16, authorization: &str, names: &[String]) -> Result<()> {
+    let mut connection = Connection::open(port, Some(authorization)).await?;
+    let started = Instant::now();
+    for name in names {
+        while status(&mut connection, name).await? != FlowStatus::Degraded {
+            ensure!(started.elapsed() < MAX_STALL_DELAY * 2, "the stall of {name} was not reported");
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
+}
+
+async fn status(connection: &mut Connection, name: &str) -> Result<FlowStatus> {
+    let path = format!("/coord/v1/monitoring/streams/{name}/groups/{name}/lag");
+    let lag: GroupLag = serde_json::from_slice(connection.get(&path, None).await?.body())?;
+    Ok(lag.status)
 }
