@@ -244,6 +244,19 @@ tests:
         eval_time: 10m30s
         exp_samples:
           - { labels: '{alertname="RscLagHigh"}', value: 2 }
+  # RscDeadLetters: once for all instances, until they are redriven or purged
+  - interval: 5s
+    input_series:
+      - { series: 'rsc_group_dead_letters{instance="a",stream="orders",group="billing"}', values: '0x24 500x24 0x24' }
+      - { series: 'rsc_group_dead_letters{instance="b",stream="orders",group="billing"}', values: '0x24 500x24 0x24' }
+    alert_rule_test:
+      - { alertname: RscDeadLetters, eval_time: 1m45s, exp_alerts: [] }
+      - { alertname: RscDeadLetters, eval_time: 5m30s, exp_alerts: [] }
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing", alertname!="RscDown"})
+        eval_time: 3m30s
+        exp_samples:
+          - { labels: '{alertname="RscDeadLetters"}', value: 1 }
   # RscLagSampleStale
   - interval: 5s
     input_series:

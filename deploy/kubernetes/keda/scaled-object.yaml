@@ -21,10 +21,7 @@ spec:
       metadata:
         serverAddress: http://prometheus-operated.monitoring:9090
         # Every coordinator exports the same group, so take the maximum rather than the sum.
-        # Pending messages count because consumers read ahead.
-        query: >-
-          max(rsc_group_lag{stream="orders", group="billing"}
-          + rsc_group_pending{stream="orders", group="billing"})
+        query: max(rsc_group_lag{stream="orders", group="billing"})
         # Unacknowledged messages per consumer.
         threshold: "1000"
         # A stale sample has no series. Treat that as an error rather than as no lag.

@@ -211,6 +211,14 @@ spec:
             summary: '{{ $labels.stream }}/{{ $labels.group }} is {{ $value | humanizeDuration }} behind'
             description: Consumers make progress, but too slowly. Set the threshold to the delay that your application tolerates.
             runbook_url: docs/runbooks/messages-not-flowing.md#lag-is-high
+        - alert: RscDeadLetters
+          expr: max without (instance) (rsc_group_dead_letters) > 0
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.stream }}/{{ $labels.group }} has {{ $value }} dead letters'
+            description: These messages were not processed. Run rsc dlq list to see their errors, then redrive or purge them.
+            runbook_url: docs/runbooks/messages-not-flowing.md#messages-were-dead-lettered
         - alert: RscLagSampleStale
           expr: rsc_group_flow_problem{kind="SAMPLE_STALE"} == 1
           for: 5m
