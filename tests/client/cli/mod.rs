@@ -5,5 +5,6 @@ mod blocked_stderr;
 mod connection;
 mod consume;
 mod fixture;
+mod listen;
 mod produce;
 mod redis_login;

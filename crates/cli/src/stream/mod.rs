@@ -4,6 +4,7 @@ pub mod consume;
 pub(crate) mod delivery_log;
 mod message_source;
 pub mod produce;
+mod sidecar;
 mod window;
 
 use std::process::ExitCode;

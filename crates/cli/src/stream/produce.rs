@@ -1,5 +1,6 @@
 //! `rsc produce`: publishes generated messages or lines from standard input.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -16,6 +17,8 @@ use tokio::time::Instant;
 
 use super::delivery_log::{DeliveryLog, Key, now_us};
 use super::message_source::{Input, MessageSource, Next};
+use super::sidecar::listen::Listener;
+use super::sidecar::status::StatusArguments;
 use super::start_error;
 use super::window::{Load, Window};
 use crate::connection::ConnectionArguments;
@@ -44,6 +47,12 @@ pub struct ProduceArguments {
     /// Where the coordinators and Redis are.
     #[command(flatten)]
     pub connection: ConnectionArguments,
+    /// Publish the messages of POST /publish requests to this address, such as 127.0.0.1:9000,
+    /// instead of standard input; any but a loopback address needs a secret in RSC_SIDECAR_SECRET
+    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["count", "keys", "size", "rate", "first_sequence", "batch", "log"])]
+    listen: Option<SocketAddr>,
+    #[command(flatten)]
+    status: StatusArguments,
     /// Generate N messages [default: read standard input]
     #[arg(long, value_name = "N")]
     count: Option<u64>,
@@ -147,11 +156,18 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(interrupted_at_startup()),
     };
+    let listener = arguments.listen.map(Listener::bind).transpose()?;
+    let status = arguments.status.serve()?;
     let started = builder(arguments).credentials(arguments.connection.credentials()?).start();
     let producer = tokio::select! {
         started = started => started.map_err(start_error)?,
         () = signals.next() => return Ok(interrupted_at_startup()),
     };
+    status.set_check(readiness(producer.clone()));
+    if let Some(listener) = listener {
+        let publish_time = arguments.publish_timeout.saturating_add(arguments.command_timeout);
+        return listener.serve(&producer, publish_time, &status, signals).await;
+    }
     let mut source = match arguments.count {
         Some(count) => MessageSource::generated(count, arguments.keys, usize::try_from(arguments.size)?),
         None => MessageSource::standard_input()?,
@@ -235,6 +251,18 @@ async fn produce(arguments: &ProduceArguments) -> anyhow::Result<ExitCode> {
         return Err(error.into());
     }
     Ok(if failed == 0 && !interrupted { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Returns the check for `/readyz`.
+fn readiness(producer: Producer) -> impl Fn() -> Result<(), String> {
+    move || {
+        let health = producer.health();
+        match &health.last_refresh_error {
+            _ if health.can_route() => Ok(()),
+            Some(error) => Err(format!("no shard to route to: {error}")),
+            None => Err("no shard to route to".to_owned()),
+        }
+    }
 }
 
 fn interrupted_at_startup() -> ExitCode {

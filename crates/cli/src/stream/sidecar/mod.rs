@@ -1,0 +1,10 @@
+//! The HTTP side of `rsc produce` and `rsc consume`, for applications in any language.
+//!
+//! `docs/reference/sidecar.openapi.json` describes the requests and responses.
+
+mod budget;
+pub(crate) mod listen;
+mod messages;
+pub(crate) mod secret;
+mod socket;
+pub(crate) mod status;

@@ -1,0 +1,37 @@
+//! The secret that an application and its sidecar share.
+
+use subtle::ConstantTimeEq;
+
+use crate::args::UsageError;
+
+/// There is no flag for the secret, because other users can read a process's arguments.
+pub(crate) const SECRET_ENV: &str = "RSC_SIDECAR_SECRET";
+
+/// A secret that is sent as `Authorization: Bearer SECRET`.
+#[derive(Clone)]
+pub(crate) struct Secret(String);
+
+impl Secret {
+    /// Reads [`SECRET_ENV`] without surrounding whitespace. Returns `None` if it is unset or empty.
+    pub(crate) fn from_env() -> Result<Option<Self>, UsageError> {
+        let value = std::env::var_os(SECRET_ENV).unwrap_or_default();
+        let value = value.to_string_lossy();
+        let secret = value.trim();
+        if !secret.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(UsageError::new(format!("{SECRET_ENV} must be printable ASCII without spaces")));
+        }
+        Ok((!secret.is_empty()).then(|| Secret(secret.to_owned())))
+    }
+
+    pub(crate) fn expose(&self) -> &str {
+        &self.0
+    }
+
+    /// Checks an `Authorization` header. The time taken reveals at most the secret's length.
+    pub(crate) fn matches(&self, authorization: &str) -> bool {
+        authorization.split_once(' ').is_some_and(|(scheme, token)| {
+            let is_equal = token.trim_start().as_bytes().ct_eq(self.expose().as_bytes());
+            scheme.eq_ignore_ascii_case("bearer") && bool::from(is_equal)
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! `--status-listen`: health checks and the client library's metrics.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::http::KeepAlive;
+use actix_web::web::{self, Data};
+use actix_web::{App, HttpResponse, HttpServer};
+use anyhow::Context;
+use clap::Args;
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use parking_lot::RwLock;
+use serde_json::json;
+
+use super::socket;
+use crate::process::log_writer::print_line;
+
+const MAX_CONNECTIONS: usize = 128;
+/// In seconds, which is the unit of all the client's histograms.
+const BUCKETS: &[f64] =
+    &[0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0];
+/// How often to fold histogram samples into buckets. Without this they pile up between scrapes.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The flag that starts the status server.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StatusArguments {
+    /// Serve /livez, /readyz and /metrics without authentication at this address, such as
+    /// 0.0.0.0:9100 [default: off]
+    #[arg(long, value_name = "ADDRESS")]
+    status_listen: Option<SocketAddr>,
+}
+
+/// Returns the reason why the process is not ready.
+type Check = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+
+/// Decides the response to `/readyz`. Clones share the decision.
+#[derive(Clone)]
+pub(crate) struct Status(Arc<RwLock<Check>>);
+
+impl Status {
+    /// Replaces the check, which is called for each request and must not block.
+    pub(crate) fn set_check(&self, check: impl Fn() -> Result<(), String> + Send + Sync + 'static) {
+        *self.0.write() = Box::new(check);
+    }
+}
+
+impl StatusArguments {
+    /// Serves until the process exits, if the flag was given.
+    ///
+    /// Call this before starting a client, because it installs the metrics recorder.
+    pub(crate) fn serve(&self) -> anyhow::Result<Status> {
+        let status = Status(Arc::new(RwLock::new(Box::new(|| Err("starting".to_owned())))));
+        let Some(address) = self.status_listen else { return Ok(status) };
+        let socket = socket::bind("--status-listen", address)?;
+        let address = socket.local_addr()?;
+        let recorder = Data::new(install_recorder()?);
+        let shared = Data::new(status.clone());
+        let application = move || {
+            App::new()
+                .app_data(recorder.clone())
+                .app_data(shared.clone())
+                .route("/livez", web::get().to(livez))
+                .route("/readyz", web::get().to(readyz))
+                .route("/metrics", web::get().to(metrics))
+        };
+        let server = HttpServer::new(application)
+            .workers(1)
+            .max_connections(MAX_CONNECTIONS)
+            // actix limits the time for a request's head only if it is the first of its connection.
+            .keep_alive(KeepAlive::Disabled)
+            .disable_signals()
+            .listen(socket)?;
+        tokio::spawn(server.run());
+        print_line(&format!("status on http://{address}"));
+        Ok(status)
+    }
+}
+
+fn install_recorder() -> anyhow::Result<PrometheusHandle> {
+    let builder = PrometheusBuilder::new().set_buckets(BUCKETS)?;
+    let recorder = builder.install_recorder().context("failed to install the metrics recorder")?;
+    let upkeep = recorder.clone();
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            upkeep.run_upkeep();
+        }
+    });
+    Ok(recorder)
+}
+
+async fn livez() -> HttpResponse {
+    HttpResponse::Ok().json(json!({ "status": "UP" }))
+}
+
+async fn readyz(status: Data<Status>) -> HttpResponse {
+    let result = (status.0.read())();
+    match result {
+        Ok(()) => livez().await,
+        Err(reason) => HttpResponse::ServiceUnavailable().json(json!({ "status": "DOWN", "reason": reason })),
+    }
+}
+
+async fn metrics(recorder: Data<PrometheusHandle>) -> HttpResponse {
+    HttpResponse::Ok().content_type("text/plain; version=0.0.4; charset=utf-8").body(recorder.render())
+}

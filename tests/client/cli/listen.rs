@@ -1,0 +1,208 @@
+//! `rsc produce --listen` and `--status-listen`.
+
+use std::process::Command;
+
+use rsc_testkit::{Api, ChildGuard, RawConnection, RawResponse, wait_until};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::fixture::{Fixture, finish, spawn};
+
+const MESSAGE: &str = r#"{"key":"k","fields":{"n":"1"}}"#;
+const JSON: &str = "host: localhost\r\ncontent-type: application/json\r\n";
+
+fn command(fixture: &Fixture, listen: &str, arguments: &[&str]) -> Command {
+    let mut command = fixture.command("produce", arguments);
+    command.args(["--listen", listen]).env_remove("RSC_SIDECAR_SECRET");
+    command
+}
+
+/// Returns the address that the process prints after `prefix`.
+async fn address(fixture: &Fixture, prefix: &str) -> String {
+    let find = || Some(fixture.stderr().split_once(prefix)?.1.split_once('\n')?.0.to_owned());
+    wait_until("the process listens", async || find().is_some()).await;
+    find().unwrap()
+}
+
+async fn start(fixture: &Fixture, arguments: &[&str]) -> (ChildGuard, String) {
+    let process = fixture.spawn_observed(command(fixture, "127.0.0.1:0", arguments));
+    (process, address(fixture, "listening on http://").await)
+}
+
+/// Sends a request's head, and leaves its body to the caller.
+async fn begin(address: &str, headers: &str, length: usize) -> RawConnection {
+    let mut connection = RawConnection::open(address).await;
+    let head = format!("POST /publish HTTP/1.1\r\n{headers}content-length: {length}\r\n\r\n");
+    connection.send(head.as_bytes()).await;
+    connection
+}
+
+/// Posts `body`, and checks the response against the OpenAPI document.
+async fn post(address: &str, headers: &str, body: &str) -> RawResponse {
+    let mut connection = begin(address, headers, body.len()).await;
+    connection.try_send(body.as_bytes()).await;
+    let response = connection.read_response(false).await;
+    let pointer = format!("responses/{}/content/application~1json/schema", response.status);
+    assert!(is_documented(&pointer, &response.json()), "{}", response.json());
+    response
+}
+
+fn is_documented(pointer: &str, value: &Value) -> bool {
+    let mut document: Value =
+        serde_json::from_str(include_str!("../../../docs/reference/sidecar.openapi.json")).unwrap();
+    document["$ref"] = format!("#/paths/~1publish/post/{pointer}").into();
+    jsonschema::is_valid(&document, value)
+}
+
+async fn length(fixture: &Fixture) -> u64 {
+    fixture.redis.command(&["XLEN", "orders:0"]).await
+}
+
+#[tokio::test]
+async fn publishes_in_order_and_returns_each_outcome() {
+    let fixture = Fixture::new(1).await;
+    let (_process, publish) = start(&fixture, &["--capacity", "3", "--status-listen", "127.0.0.1:0"]).await;
+    let parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let body = r#"[{"key":"k","fields":{"z":"é","a":""},"binaryFields":{"raw":"/wA="}},
+        {"keyBase64":"/w==","fields":{"n":"2"}}]"#;
+    assert!(is_documented(
+        "requestBody/content/application~1json/schema",
+        &serde_json::from_str(body).unwrap()
+    ));
+    let response = post(&publish, &format!("{JSON}traceparent: {parent}\r\ntracestate: a=b\r\n"), body).await;
+    let entries: Vec<(String, Vec<Vec<u8>>)> = fixture.redis.command(&["XRANGE", "orders:0", "-", "+"]).await;
+    let outcomes: Value = entries.iter().map(|(id, _)| json!({ "shard": 0, "id": id })).collect();
+    assert_eq!((response.status, response.json()), (200, outcomes));
+    let fields: [&[u8]; 6] = [b"z", "é".as_bytes(), b"a", b"", b"raw", b"\xff\0"];
+    assert_eq!(entries[0].1[..6], fields);
+    let envelope: [(&str, &[u8]); 3] =
+        [("rsc-key", b"\xff"), ("rsc-traceparent", parent.as_bytes()), ("rsc-tracestate", b"a=b")];
+    for (name, value) in envelope {
+        assert!(entries[1].1.chunks(2).any(|field| field == [name.as_bytes(), value]), "{name}");
+    }
+
+    let response = post(&publish, JSON, &format!("[{MESSAGE},{MESSAGE}]")).await;
+    let outcomes = response.json();
+    assert!(response.status == 503 && outcomes[0]["id"].is_string(), "{outcomes}");
+    assert_eq!((&outcomes[1]["retryable"], &outcomes[1]["mayBePublished"]), (&json!(true), &json!(false)));
+
+    let status = Api::new(&address(&fixture, "status on http://").await);
+    status.get("/livez").await.success();
+    status.get("/readyz").await.success();
+    assert_eq!(status.metric("rsc_client_producer_published_total").await, 3.0);
+}
+
+#[tokio::test]
+async fn rejected_request_publishes_nothing() {
+    let fixture = Fixture::new(1).await;
+    let (_process, address) = start(&fixture, &[]).await;
+    let with_fields =
+        |count: usize| format!(r#"{{"key":"k","fields":{{{}}}}}"#, vec![r#""a":"""#; count].join(","));
+    for (second, expected) in [
+        (r#"{"key":"k","fields":{"n":1}}"#, "[1].fields.n: invalid type"),
+        (r#"{"key":"k","feilds":{"n":"1"}}"#, "unknown field `feilds`"),
+        (r#"{"fields":{"n":"1"}}"#, "[1]: a message needs either key or keyBase64"),
+        (r#"{"key":"k","fields":{}}"#, "1 to 3900 fields"),
+        (r#"{"key":"k","binaryFields":{"rsc-epoch":""}}"#, "reserved"),
+        (r#"{"key":"k","binaryFields":{"raw":"*"}}"#, "base64"),
+        (r#"["k",null,{"n":"1"},null]"#, "expected an object"),
+        (&format!("{MESSAGE}]["), "trailing characters"),
+        (&with_fields(3_901), "1 to 3900 fields"),
+        (&vec![with_fields(1_000); 100].join(","), "100000 fields"),
+        (&vec![MESSAGE; 10_000].join(","), "10000 messages"),
+    ] {
+        let response = post(&address, JSON, &format!("[{MESSAGE},{second}]")).await;
+        let error = response.json();
+        assert!(response.status == 400 && error["error"].as_str().unwrap().contains(expected), "{error}");
+    }
+    for (headers, status) in [
+        (format!("{JSON}origin: http://localhost\r\n").as_str(), 403),
+        ("host: rebound.example:9000\r\ncontent-type: application/json\r\n", 403),
+        ("host: 127.0.0.1:9000\r\ncontent-type: text/plain\r\n", 415),
+        ("host: [::1]\r\n", 415),
+    ] {
+        assert_eq!(post(&address, headers, &format!("[{MESSAGE}]")).await.status, status, "{headers}");
+    }
+    assert_eq!(length(&fixture).await, 0);
+}
+
+#[tokio::test]
+async fn other_addresses_need_the_secret() {
+    let fixture = Fixture::new(1).await;
+    let (exit_code, stderr) = finish(spawn(&mut command(&fixture, "0.0.0.0:0", &[]))).await;
+    assert!(exit_code == Some(2) && stderr.contains("RSC_SIDECAR_SECRET"), "{stderr}");
+
+    let mut command = command(&fixture, "127.0.0.1:0", &[]);
+    command.env("RSC_SIDECAR_SECRET", "open-sesame\n");
+    let _process = fixture.spawn_observed(command);
+    let address = address(&fixture, "listening on http://").await;
+    let headers = "host: sidecar\r\ncontent-type: application/json\r\n";
+    for (authorization, status) in [
+        ("", 401),
+        ("authorization: Bearer open-sesam\r\n", 401),
+        ("authorization: Bearer open-sesame\r\n", 200),
+    ] {
+        let response = post(&address, &format!("{headers}{authorization}"), &format!("[{MESSAGE}]")).await;
+        assert_eq!(response.status, status, "{authorization}");
+    }
+    assert_eq!(length(&fixture).await, 1);
+}
+
+#[tokio::test]
+async fn limits_the_memory_of_one_request_and_of_all() {
+    const MAX_BODY: usize = 16 << 20;
+    let fixture = Fixture::new(1).await;
+    let (_process, address) = start(&fixture, &[]).await;
+    assert_eq!(begin(&address, JSON, MAX_BODY + 1).await.read_response(false).await.status, 413);
+
+    // Any four of these uploads fit into the memory, and none of them finishes.
+    let mut stalled = Vec::new();
+    for sent in [MAX_BODY - 1, MAX_BODY - 1, MAX_BODY - 1, MAX_BODY - 1, 5] {
+        let mut connection = begin(&address, JSON, MAX_BODY).await;
+        connection.send(&vec![b' '; sent]).await;
+        stalled.push(connection);
+    }
+    let mut statuses = Vec::new();
+    for connection in &mut stalled {
+        statuses.push(connection.read_response(false).await.status);
+    }
+    statuses.sort_unstable();
+    assert_eq!(statuses, [408, 408, 408, 408, 429]);
+    assert_eq!(post(&address, JSON, &format!("[{MESSAGE}]")).await.status, 200);
+}
+
+#[tokio::test]
+async fn idle_connections_cannot_take_every_slot() {
+    let fixture = Fixture::new(1).await;
+    let (_process, address) = start(&fixture, &[]).await;
+    let mut connections = Vec::new();
+    let mut kept = 0;
+    for _ in 0..800 {
+        let mut connection = RawConnection::open(&address).await;
+        let response = connection.request("POST", "/publish", "[]").await;
+        if response.header("connection") != "close" {
+            kept += 1;
+            connections.push(connection);
+        }
+    }
+    assert!((500..=512).contains(&kept), "{kept}");
+}
+
+#[tokio::test]
+async fn signal_finishes_running_requests() {
+    let fixture = Fixture::new(1).await;
+    let (mut process, publish) = start(&fixture, &["--status-listen", "127.0.0.1:0"]).await;
+    let status = Api::new(&address(&fixture, "status on http://").await);
+    let body = format!("[{MESSAGE}]");
+    let mut running = begin(&publish, JSON, body.len()).await;
+    let mut idle = RawConnection::open(&publish).await;
+    assert_eq!(idle.request("POST", "/publish", &body).await.status, 200);
+
+    process.signal(Signal::TERM);
+    idle.expect_closed().await;
+    assert_eq!(status.get("/readyz").await.status, 503);
+    running.send(body.as_bytes()).await;
+    assert_eq!(running.read_response(false).await.status, 200);
+    assert_eq!(process.wait().await.status.code(), Some(0), "{}", fixture.stderr());
+    assert_eq!(length(&fixture).await, 2);
+}
