@@ -1,5 +1,6 @@
 //! Starts the actors and connects the handles to them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use rsc_actors::error::{CoordinatorError, Result};
 use rsc_actors::runtime::Runtime;
 use rsc_actors::{Actors, CoordinatorSettings, Request, Response, TestHooks};
 use rsc_core::Command;
-use rsc_protocol::{GroupKey, HeartbeatRequest, HeartbeatResponse};
+use rsc_protocol::{GroupKey, HeartbeatEpoch, HeartbeatRequest, HeartbeatResponse};
 use rsc_store::GroupStore;
 use tokio::sync::{Notify, mpsc};
 
@@ -150,8 +151,9 @@ impl Coordinator {
         &self,
         group: &GroupKey,
         path_member_id: &str,
-        request: HeartbeatRequest,
+        mut request: HeartbeatRequest,
     ) -> Result<HeartbeatResponse> {
+        resolve_overlap(&mut request);
         request.check().map_err(CoordinatorError::from_validation)?;
         let request = Arc::new(request);
         let command = Command::Heartbeat { path_member_id: path_member_id.to_owned(), request };
@@ -269,4 +271,19 @@ fn spawn_until_shutdown<F: Future<Output = ()> + 'static>(
             () = terminating => {}
         }
     });
+}
+
+/// Keeps one entry for a shard that is both owned and revoking (protocol: "Heartbeat request").
+fn resolve_overlap(request: &mut HeartbeatRequest) {
+    if request.revoking_shards.is_empty() {
+        return;
+    }
+    if request.member_epoch == HeartbeatEpoch::LEAVE {
+        let revoking: HashSet<u32> =
+            request.revoking_shards.iter().map(|report| report.shard.shard_index).collect();
+        request.owned_shards.retain(|shard| !revoking.contains(&shard.shard_index));
+    } else {
+        let owned: HashSet<u32> = request.owned_shards.iter().map(|shard| shard.shard_index).collect();
+        request.revoking_shards.retain(|report| !owned.contains(&report.shard.shard_index));
+    }
 }

@@ -51,8 +51,8 @@ async fn rejects_invalid_heartbeat_fields() {
         ("/ownedShards", Value::Null, "ownedShards"),
         (
             "/revokingShards",
-            json!([{"shard": {"shardIndex": 1}, "state": "DRAINING", "inFlight": 1}]),
-            "shard 1 appears more than once",
+            json!(vec![json!({"shard": {"shardIndex": 7}, "state": "DRAINING", "inFlight": 1}); 2]),
+            "shard 7 appears more than once",
         ),
         (
             "/revokingShards",
