@@ -22,6 +22,8 @@ use crate::model::warning::WarningKind;
 /// Superseded incarnations beyond this count are kept for one lease, up to the maximum below.
 const MIN_SUPERSEDED_KEPT: usize = 8;
 const MAX_SUPERSEDED_KEPT: usize = 64;
+/// A sequence that rises by this much comes from a new process (protocol: "Restarts").
+const RESTART_SEQUENCE_GAP: u64 = 1 << 32;
 
 /// Rejects out-of-order requests, and responds to duplicates without applying them again.
 pub(crate) fn check_sequence(txn: &mut GroupTxn<'_>, request: &HeartbeatRequest) -> Option<Outcome> {
@@ -161,15 +163,17 @@ pub(crate) fn handle_live_member_join(txn: &mut GroupTxn<'_>, request: &Heartbea
         && member.instance_id.is_none()
         && (request.request_id == member.join_request_id || mutant!(AnyJoinIsDuplicate));
     let leaving = member.state == MemberState::Leaving;
-    if !leaving && !member.reported_ownership && (same_instance || same_request) {
+    // Ordering requires a sequence on both requests.
+    let gap = match (request.sequence, member.lease.sequence) {
+        (Some(sequence), Some(applied)) => sequence.saturating_sub(applied),
+        _ => 0,
+    };
+    // A dead process may have used its fencing tokens without reporting the shards.
+    let may_repeat = !leaving && !member.reported_ownership && gap < RESTART_SEQUENCE_GAP;
+    if may_repeat && (same_instance || same_request) {
         return handle_duplicate_join(txn, request);
     }
-    // Ordering requires a sequence on both requests.
-    let newer = match (request.sequence, member.lease.sequence) {
-        (Some(sequence), Some(applied)) => sequence > applied,
-        _ => false,
-    };
-    let is_restart = same_instance && newer;
+    let is_restart = same_instance && gap > 0;
     let late_copy_of_instance =
         same_instance && member.has_heartbeat && request.metadata_version < member.join_metadata_version;
     if !is_restart && (late_copy_of_instance || same_request) {
