@@ -92,6 +92,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
         coordinator_ca_file: Path | None = None,
         member_id: str | None = None,
         member_name: str | None = None,
+        state_dir: Path | None = None,
         concurrency: int = 1,
         order: Literal["key", "shard"] = "key",
         on_assigned: Callable[[Shard], R] | None = None,
@@ -130,6 +131,8 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             coordinator_ca_file: PEM file of CAs trusted for `https://`. Default: the system roots.
             member_id: Unique among running consumers. Default: the host name and a random suffix.
             member_name: A display name for monitoring.
+            state_dir: A local directory through which a restarted process takes over its shards
+                without waiting for the lease. Linux only.
             concurrency: How many handler calls run at once, up to 1000.
             order: Whether the messages of a key or of a whole shard are handled one at a time.
             on_assigned: Runs before a shard's first message is read.
@@ -177,6 +180,7 @@ class BaseConsumer(Client[_native.Consumer], Generic[R]):
             "group": check.text("group", group),
             "member_id": check.optional_text("member_id", member_id),
             "member_name": check.optional_text("member_name", member_name),
+            "state_dir": check.optional_path("state_dir", state_dir),
             "concurrency": check.count("concurrency", concurrency, high=1000),
             "order": check.choice("order", order, "key", "shard"),
             "callbacks": list(self._callbacks),

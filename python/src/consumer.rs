@@ -1,6 +1,7 @@
 //! The consumer, on the client's pull API.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -32,6 +33,7 @@ struct Settings {
     callbacks: Vec<String>,
     member_id: Option<String>,
     member_name: Option<String>,
+    state_dir: Option<PathBuf>,
     max_deliveries: Option<u64>,
     dead_letter_stream: Option<String>,
     batch: Option<usize>,
@@ -64,7 +66,7 @@ impl Settings {
                 "xnack" => FailureMode::Xnack,
                 _ => FailureMode::RetryInPlace,
             });
-        apply!(builder, self, member_id, member_name, max_deliveries, batch, max_buffer_bytes);
+        apply!(builder, self, member_id, member_name, state_dir, max_deliveries, batch, max_buffer_bytes);
         apply!(builder, self, max_connections, retry_delay, redeliver_after, drain_timeout, stalled_after);
         apply!(builder, self, block, remove_idle_consumers_after, retry_backoff, max_wait);
         let builder = calls.rebalances(builder, &self.callbacks);

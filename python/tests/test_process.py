@@ -1,5 +1,6 @@
 """Signals, fork and the interpreter's exit, in real processes."""
 
+import fcntl
 import signal
 
 import pytest
@@ -150,6 +151,37 @@ def test_inherited_objects_raise_after_fork(servers: Servers, stream: Stream) ->
     lines = Program.start(servers, stream, source).finish().splitlines()
     assert sum("cannot be used after fork" in line for line in lines) == 16
     assert len({line for line in lines if line.startswith("member ")}) == 3 and len(lines) == 19
+
+
+def test_state_dir_is_resumed_only_after_forked_children_exit(
+    servers: Servers, stream: Stream
+) -> None:
+    stream.publish("a")
+    source = """
+        def handle(message):
+            if not os.fork():
+                for _ in range(3000):
+                    if not os.path.exists("resume"):
+                        time.sleep(0.01)
+                os._exit(0)
+            print(f"handling as {message.member_id}.")
+            time.sleep(60)
+
+        rsc.Consumer(*ARGS, **URLS, state_dir="state").run(handle)
+    """
+    state = servers.directory / "state"
+    program = Program.start(servers, stream, source)
+    program.wait_for("handling as")
+    [file] = state.iterdir()
+    program.process.kill()
+    program.process.wait()
+    with stream.consumer(state_dir=state) as consumer:
+        assert f"handling as {consumer.member_id}." not in program.output()
+    (servers.directory / "resume").touch()
+    with file.open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+    with stream.consumer(state_dir=state) as consumer:
+        assert f"handling as {consumer.member_id}." in program.output()
 
 
 def test_forked_child_of_a_handler_can_be_terminated(servers: Servers, stream: Stream) -> None:

@@ -8,3 +8,4 @@ mod fixture;
 mod listen;
 mod produce;
 mod redis_login;
+mod restart;

@@ -17,5 +17,6 @@ mod regrant;
 mod resizes;
 mod resources;
 mod sigterm;
+mod state_dir;
 mod stop;
 mod topologies;

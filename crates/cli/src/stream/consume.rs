@@ -50,6 +50,10 @@ pub struct ConsumeArguments {
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID")]
     member_id: Option<String>,
+    /// Local directory through which a restarted consumer takes over its shards without waiting for
+    /// the lease [default: none]
+    #[arg(long, value_name = "DIRECTORY")]
+    state_dir: Option<PathBuf>,
     /// Number of messages handled at the same time
     #[arg(long, value_name = "N", default_value_t = 1)]
     concurrency: u32,
@@ -360,6 +364,9 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     }
     if let Some(id) = &arguments.member_id {
         builder = builder.member_id(id);
+    }
+    if let Some(path) = &arguments.state_dir {
+        builder = builder.state_dir(path);
     }
     if let Some(duration) = arguments.max_wait {
         builder = builder.max_wait(duration);

@@ -14,6 +14,8 @@ use tokio::sync::Semaphore;
 
 use super::context::{Context, DeadLetterSink, RedisActivity};
 use super::handle::{Callbacks, Consumer, Receiver, Shard};
+use super::identity_file::Role;
+use super::incarnation::Incarnation;
 use super::message::{BoxError, DecodeError, Handler, Message};
 use super::metrics::Metrics;
 use super::options::{AckMode, FailureMode, Options, Order};
@@ -38,6 +40,9 @@ pub struct ConsumerBuilder {
     stream: String,
     group: String,
     options: Options,
+    /// Whether the application chose the member ID.
+    has_member_id: bool,
+    state_dir: Option<PathBuf>,
     callbacks: Callbacks,
     dead_letters: Option<DeadLetterSink>,
 }
@@ -74,6 +79,8 @@ impl Consumer {
                 retry_backoff: Duration::from_millis(500),
                 max_wait: Duration::MAX,
             },
+            has_member_id: false,
+            state_dir: None,
             callbacks: Callbacks::default(),
             dead_letters: None,
         }
@@ -144,6 +151,21 @@ impl ConsumerBuilder {
     /// shards after a crash.
     pub fn member_id(mut self, id: impl Into<String>) -> Self {
         self.options.member_id = id.into();
+        self.has_member_id = true;
+        self
+    }
+
+    /// Sets a local directory through which a restarted consumer takes over a dead one's shards
+    /// without waiting for the lease (protocol: "Restarts"). Default: none.
+    ///
+    /// The directory is created if necessary. Any consumers can share it, up to 256 per group. Each
+    /// locks a file until it has left its group or its process has ended. If the directory is unusable,
+    /// or the system is not Linux, the consumer logs a warning and starts without it.
+    ///
+    /// It does not help if the host is lost. A write that the dead process had already sent can still
+    /// arrive, and only the [fencing token](Message::fencing_token) can reject it.
+    pub fn state_dir(mut self, path: impl Into<PathBuf>) -> Self {
+        self.state_dir = Some(path.into());
         self
     }
 
@@ -468,6 +490,8 @@ impl ConsumerBuilder {
         if self.options.max_deliveries.is_some() {
             self.dead_letters.get_or_insert_with(|| DeadLetterSink::Stream(dead_letter_key(&group)));
         }
+        let incarnation = self.incarnation(&group, runtime.handle()).await?;
+        self.options.member_id.clone_from(&incarnation.member_id);
         let context = Context {
             clock: Clock::new(),
             redis,
@@ -484,7 +508,19 @@ impl ConsumerBuilder {
             background: runtime.handle().clone(),
             application: Handle::current(),
         };
-        Ok(Receiver(Consumer::spawn(runtime, context, coordinator, self.callbacks)))
+        Ok(Receiver(Consumer::spawn(runtime, context, coordinator, incarnation, self.callbacks)))
+    }
+
+    /// Uses a new thread, because files can block and a forked thread would repeat random IDs.
+    async fn incarnation(&self, group: &GroupKey, background: &Handle) -> Result<Incarnation, StartError> {
+        let member_id = self.options.member_id.clone();
+        let role = Role::new(group, self.has_member_id.then(|| member_id.clone()));
+        let state_dir = self.state_dir.clone();
+        let task = background.spawn_blocking(move || match state_dir {
+            Some(directory) => Incarnation::with_state_dir(member_id, &directory, role),
+            None => Incarnation::new(member_id),
+        });
+        task.await.map_err(|error| StartError::Thread(error.into()))
     }
 
     fn validate(&self) -> Result<(), StartError> {
@@ -513,6 +549,9 @@ impl ConsumerBuilder {
             return Err(StartError::invalid_setting("member_id", "must not be empty"));
         }
         check_member_id(&options.member_id)?;
+        if self.state_dir.as_ref().is_some_and(|path| path.as_os_str().is_empty()) {
+            return Err(StartError::invalid_setting("state_dir", "must not be empty"));
+        }
         if options.max_deliveries == Some(0) {
             return Err(StartError::invalid_setting("max_deliveries", "must be at least 1"));
         }

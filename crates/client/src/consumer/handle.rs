@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use super::health::{self, Health};
+use super::incarnation::Incarnation;
 use super::lease::Phase;
 use super::runtime::callbacks::{self, RebalanceEvent, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
@@ -147,6 +148,7 @@ impl Consumer {
         runtime: IoRuntime,
         context: Context,
         coordinator: CoordinatorClient,
+        incarnation: Incarnation,
         callbacks: Callbacks,
     ) -> Self {
         let (sender, commands) = mpsc::unbounded_channel();
@@ -155,7 +157,7 @@ impl Consumer {
             Inner { member: Arc::new(member), runtime: Some(runtime) }
         }));
         let member = consumer.member();
-        member.context.background.spawn(heartbeat::run(Arc::clone(member), commands));
+        member.context.background.spawn(heartbeat::run(Arc::clone(member), incarnation, commands));
         member.context.background.spawn(watchdog::run(Arc::clone(member)));
         consumer
     }

@@ -40,12 +40,15 @@
 //! `docs/reference/metrics.md` lists them. Install the recorder before starting the consumer.
 
 // From the bottom up: `options`, `entries`, `lease`, `message`, `metrics` and `context` are data;
-// `shard` does the Redis I/O; `runtime` runs the tasks; `health`, `handle` and `builder` are the API.
+// `identity_file` and `incarnation` keep the IDs; `shard` does the Redis I/O; `runtime` runs the tasks;
+// `health`, `handle` and `builder` are the API.
 mod builder;
 mod context;
 mod entries;
 mod handle;
 mod health;
+mod identity_file;
+mod incarnation;
 mod lease;
 mod message;
 mod metrics;

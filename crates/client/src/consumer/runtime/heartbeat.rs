@@ -17,6 +17,7 @@ use super::lifecycle;
 use super::member::{Command, Member};
 use crate::clock::wall_millis;
 use crate::consumer::context::Context;
+use crate::consumer::incarnation::Incarnation;
 use crate::consumer::lease::{Phase, ShardLease};
 use crate::consumer::shard::session::ShardSession;
 use crate::error::RequestError;
@@ -35,8 +36,8 @@ const RETRIES_BEFORE_WARNING: u64 = 3;
 const RETRIES_BETWEEN_WARNINGS: u64 = 30;
 
 /// Sends heartbeats until the member terminates.
-pub(crate) async fn run(member: Arc<Member>, commands: UnboundedReceiver<Command>) {
-    match AssertUnwindSafe(stay_in_group(&member, commands)).catch_unwind().await {
+pub(crate) async fn run(member: Arc<Member>, incarnation: Incarnation, commands: UnboundedReceiver<Command>) {
+    match AssertUnwindSafe(stay_in_group(&member, incarnation, commands)).catch_unwind().await {
         Ok(termination) => member.terminate(termination),
         Err(_) => {
             tracing::error!(member = member.id(), "heartbeat loop panicked; aborting member");
@@ -46,10 +47,14 @@ pub(crate) async fn run(member: Arc<Member>, commands: UnboundedReceiver<Command
 }
 
 /// Joins the group, and joins again whenever the member has left only for a while.
-async fn stay_in_group(member: &Arc<Member>, mut commands: UnboundedReceiver<Command>) -> Termination {
+async fn stay_in_group(
+    member: &Arc<Member>,
+    mut incarnation: Incarnation,
+    mut commands: UnboundedReceiver<Command>,
+) -> Termination {
     while !member.is_stopping() {
         if member.reason_to_stay_out().is_none() {
-            let termination = HeartbeatLoop::new(member).run(&mut commands).await;
+            let termination = HeartbeatLoop::new(member, &mut incarnation).run(&mut commands).await;
             if termination != Termination::Left {
                 return termination;
             }
@@ -70,6 +75,7 @@ struct Completed {
 struct HeartbeatLoop<'a> {
     member: &'a Arc<Member>,
     context: &'a Arc<Context>,
+    incarnation: &'a mut Incarnation,
     state: ConsumerState,
     termination: Option<Termination>,
     /// The current request. Never resolves if there is none.
@@ -85,24 +91,12 @@ struct HeartbeatLoop<'a> {
 }
 
 impl<'a> HeartbeatLoop<'a> {
-    fn new(member: &'a Arc<Member>) -> Self {
-        let context = &member.context;
-        let identity = Identity {
-            member_id: member.id().to_owned(),
-            member_name: context.options.member_name.clone(),
-            instance_id: uuid::Uuid::new_v4().simple().to_string(),
-            first_sequence: wall_millis(),
-        };
-        let settings = Settings {
-            request_timeout: context.options.request_timeout,
-            retry_backoff: context.options.retry_backoff,
-            max_wait: context.options.max_wait,
-            ..Settings::default()
-        };
+    fn new(member: &'a Arc<Member>, incarnation: &'a mut Incarnation) -> Self {
         HeartbeatLoop {
             member,
-            context,
-            state: ConsumerState::new(identity, settings, capacity(member)),
+            context: &member.context,
+            state: initial_state(member, incarnation),
+            incarnation,
             termination: None,
             in_flight: Fuse::terminated(),
             logged_error: None,
@@ -174,6 +168,12 @@ impl<'a> HeartbeatLoop<'a> {
         self.log_reason(request, &response);
         if self.logged_error.take().is_some() {
             tracing::info!(member = self.member.id(), "heartbeats recovered");
+        }
+        self.incarnation.on_response(request, &response);
+        if self.incarnation.replace_if_refused(response.status, self.retries) {
+            self.state = initial_state(self.member, self.incarnation);
+            // The new state does not know whether the member was about to leave.
+            return self.on_command(Command::Leave);
         }
         Event::Response(Box::new(response))
     }
@@ -331,6 +331,7 @@ impl<'a> HeartbeatLoop<'a> {
     fn send(&mut self, mut request: HeartbeatRequest) {
         let member = self.member;
         let sent_at = self.context.clock.now();
+        self.incarnation.on_request(&request);
         request.shard_progress =
             member.all_sessions().iter().filter_map(|session| shard_progress(session)).collect();
         // Time out before the state machine does, so that the client fails over to another instance.
@@ -376,6 +377,23 @@ impl<'a> HeartbeatLoop<'a> {
             metrics.shards(state, count);
         }
     }
+}
+
+fn initial_state(member: &Member, incarnation: &Incarnation) -> ConsumerState {
+    let options = &member.context.options;
+    let identity = Identity {
+        member_id: member.id().to_owned(),
+        member_name: options.member_name.clone(),
+        instance_id: incarnation.instance_id.clone(),
+        first_sequence: incarnation.sequence,
+    };
+    let settings = Settings {
+        request_timeout: options.request_timeout,
+        retry_backoff: options.retry_backoff,
+        max_wait: options.max_wait,
+        ..Settings::default()
+    };
+    ConsumerState::new(identity, settings, capacity(member))
 }
 
 /// Waits until no lost shard has a read or handler in progress.
