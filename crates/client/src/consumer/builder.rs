@@ -78,6 +78,7 @@ impl Consumer {
                 request_timeout: Duration::from_secs(2),
                 retry_backoff: Duration::from_millis(500),
                 max_wait: Duration::MAX,
+                suspended_because: None,
             },
             has_member_id: false,
             state_dir: None,
@@ -384,6 +385,14 @@ impl ConsumerBuilder {
     /// the cost of two failed heartbeats per hour (protocol: "Long polling").
     pub fn max_wait(mut self, duration: Duration) -> Self {
         self.options.max_wait = duration;
+        self
+    }
+
+    /// Keeps the consumer out of its group until [`Consumer::resume`] is called. Default: it joins at once.
+    ///
+    /// `reason` appears in its [health](Consumer::health).
+    pub fn suspended(mut self, reason: impl Into<String>) -> Self {
+        self.options.suspended_because = Some(reason.into());
         self
     }
 

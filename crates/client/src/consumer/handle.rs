@@ -15,12 +15,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
-use super::health::{self, Health};
+use super::health::{self, Health, MemberHealth};
 use super::incarnation::Incarnation;
 use super::lease::Phase;
 use super::runtime::callbacks::{self, RebalanceEvent, RebalanceListener};
 use super::runtime::delivery::{self, Delivery};
-use super::runtime::member::Member;
+use super::runtime::member::{Member, Suspension};
 use super::runtime::{heartbeat, watchdog};
 use super::shard::reader::Outcome;
 use super::shard::ready::BatchLimits;
@@ -182,9 +182,15 @@ impl Consumer {
 
     /// Returns a health report. Queries Redis for each shard's lag.
     pub async fn health(&self) -> Health {
-        let member = health::member(self.member());
+        let member = self.member_health();
         let sessions = self.0.sessions(|session| session.lease.phase() != Phase::Lost);
         Health { member, shards: join_all(sessions.iter().map(|session| health::shard(session))).await }
+    }
+
+    /// Returns the part of [`health`](Self::health) that needs no query and that no message affects.
+    #[must_use]
+    pub fn member_health(&self) -> MemberHealth {
+        health::member(self.member())
     }
 
     /// Releases all shards and stays out of the group until [`resume`](Self::resume) is called.
@@ -193,7 +199,13 @@ impl Consumer {
     /// cancelled without a drain. Deliveries from a [`Receiver`] are no longer current, and their
     /// shards are released once they are settled. `reason` is logged and appears in [`Health`].
     pub fn suspend(&self, reason: impl Into<String>) {
-        self.member().suspend(reason.into());
+        self.member().suspend(Suspension { reason: reason.into(), cancels_handlers: true });
+    }
+
+    /// Like [`suspend`](Self::suspend), but releases each shard only when its running handlers have
+    /// finished, or after `drain_timeout`. Use it if cancelling a handler does not stop its work.
+    pub fn drain_and_suspend(&self, reason: impl Into<String>) {
+        self.member().suspend(Suspension { reason: reason.into(), cancels_handlers: false });
     }
 
     /// Joins the group again after [`suspend`](Self::suspend). Otherwise it does nothing.

@@ -68,6 +68,8 @@ pub(crate) struct Options {
     pub(crate) request_timeout: Duration,
     pub(crate) retry_backoff: Duration,
     pub(crate) max_wait: Duration,
+    /// The reason for which the consumer starts suspended, if it does.
+    pub(crate) suspended_because: Option<String>,
 }
 
 impl Options {

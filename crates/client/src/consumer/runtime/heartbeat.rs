@@ -278,8 +278,7 @@ impl<'a> HeartbeatLoop<'a> {
                 Action::Drain(shard) => {
                     if let Some(session) = self.member.session(shard) {
                         session.start_draining();
-                        // The work cannot be finished or acknowledged, so waiting would be pointless.
-                        if self.member.reason_to_stay_out().is_some() {
+                        if !self.member.can_finish_work() {
                             session.lease.cancel();
                         }
                     }

@@ -43,10 +43,17 @@ pub(crate) struct Member {
     /// The sessions in order of shard and age. A lost session stays until its handlers have ended,
     /// so a shard can have several.
     sessions: Mutex<Vec<Arc<ShardSession>>>,
-    /// The reason for which the application has suspended the consumer.
-    suspension: Mutex<Option<String>>,
+    suspension: Mutex<Option<Suspension>>,
     termination: watch::Sender<Option<Termination>>,
     commands: mpsc::UnboundedSender<Command>,
+}
+
+/// The application's request that the member stay out of its group.
+#[derive(Clone, Debug)]
+pub(crate) struct Suspension {
+    pub(crate) reason: String,
+    /// Whether running handlers are cancelled instead of drained.
+    pub(crate) cancels_handlers: bool,
 }
 
 /// Heartbeat status for health reports.
@@ -67,6 +74,8 @@ impl Member {
         commands: mpsc::UnboundedSender<Command>,
     ) -> Self {
         let lease = Arc::new(MemberLease::new(context.options.member_id.clone(), context.clock));
+        let suspension = context.options.suspended_because.clone();
+        let suspension = suspension.map(|reason| Suspension { reason, cancels_handlers: false });
         Member {
             ready: Arc::new(ReadyQueue::new(Arc::clone(&lease))),
             budget: Arc::new(Budget::new(context.options.max_buffer_bytes)),
@@ -78,7 +87,7 @@ impl Member {
             listener,
             arrivals: Arrivals::default(),
             sessions: Mutex::default(),
-            suspension: Mutex::default(),
+            suspension: Mutex::new(suspension),
             termination: watch::Sender::new(None),
             commands,
         }
@@ -104,9 +113,10 @@ impl Member {
     }
 
     /// Leaves the group until [`resume`](Self::resume) is called.
-    pub(crate) fn suspend(&self, reason: String) {
-        let previous = self.suspension.lock().replace(reason.clone());
+    pub(crate) fn suspend(&self, suspension: Suspension) {
+        let previous = self.suspension.lock().replace(suspension.clone());
         if previous.is_none() {
+            let reason = suspension.reason;
             tracing::error!(member = self.id(), reason, "consumer suspended; releasing all shards");
             self.send(Command::Leave);
         }
@@ -115,7 +125,7 @@ impl Member {
     pub(crate) fn resume(&self) {
         let previous = self.suspension.lock().take();
         if previous.is_some() {
-            tracing::info!(member = self.id(), "consumer resumed; rejoining the group");
+            tracing::info!(member = self.id(), "consumer resumed; joining the group");
             self.send(Command::Rejoin);
         }
     }
@@ -123,8 +133,15 @@ impl Member {
     /// Returns why the member must stay out of its group for now: it is suspended, or it cannot use
     /// Redis.
     pub(crate) fn reason_to_stay_out(&self) -> Option<String> {
-        let suspension = self.suspension.lock().clone();
-        suspension.or_else(|| self.context.redis_activity.error().map(|error| error.to_string()))
+        let reason = self.suspension.lock().as_ref().map(|suspension| suspension.reason.clone());
+        reason.or_else(|| self.context.redis_activity.error().map(|error| error.to_string()))
+    }
+
+    /// Returns whether running work can still be finished and acknowledged, so that a drain is of use.
+    pub(super) fn can_finish_work(&self) -> bool {
+        let is_cancelled =
+            self.suspension.lock().as_ref().is_some_and(|suspension| suspension.cancels_handlers);
+        !is_cancelled && self.context.redis_activity.error().is_none()
     }
 
     /// Returns the shard's newest session.
