@@ -4,7 +4,7 @@ mod blocked_log;
 mod blocked_stderr;
 mod connection;
 mod consume;
-mod fixture;
+pub(crate) mod fixture;
 mod listen;
 mod produce;
 mod redis_login;

@@ -1,5 +1,6 @@
-//! `rsc consume`: a consumer with a simulated handler.
+//! `rsc consume`: a consumer that forwards messages over HTTP, or has a simulated handler.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,6 +19,8 @@ use serde::Serialize;
 use tokio::sync::Notify;
 
 use super::delivery_log::{DeliveryLog, Key, now_us};
+use super::sidecar::forward::{self, Application};
+use super::sidecar::status::StatusArguments;
 use super::start_error;
 use crate::connection::ConnectionArguments;
 use crate::process::log_writer::print_line;
@@ -28,11 +31,20 @@ use crate::process::signals::Signals;
 const EXIT_UNCLEAN: u8 = 3;
 /// The delivery limit if only `--dead-letter-stream` is given.
 const DEFAULT_MAX_DELIVERIES: u64 = 5;
+/// The number of requests at the same time if only `--forward` is given.
+const DEFAULT_FORWARD_CONCURRENCY: u32 = 16;
 
 /// Consume and acknowledge messages as a member of a consumer group.
 ///
-/// The handler waits for --handler-delay and then acknowledges the message. SIGTERM or SIGINT
-/// releases all shards and exits; a second signal exits immediately.
+/// With --forward, each message is posted to your application as JSON. A 2xx response acknowledges
+/// it, 422 is a permanent failure, and 429 or 503 with Retry-After delays its key. Anything else is
+/// a failure. While the application refuses connections, other consumers get the shards. If
+/// RSC_SIDECAR_SECRET is set, it is sent as a bearer token.
+///
+/// Without --forward, the handler waits for --handler-delay and then acknowledges the message.
+///
+/// SIGTERM or SIGINT finishes the running handlers, releases all shards and exits; a second signal
+/// exits immediately.
 ///
 /// Exit codes: 0 clean shutdown; 1 error; 2 invalid arguments; 3 unclean shutdown. A shutdown is
 /// unclean if shards were abandoned (messages may be redelivered) or the coordinator did not
@@ -46,17 +58,25 @@ pub struct ConsumeArguments {
     /// Where the coordinators and Redis are.
     #[command(flatten)]
     pub connection: ConnectionArguments,
+    /// Post each message to this http:// URL [default: simulate a handler]
+    #[arg(long, value_name = "URL", conflicts_with_all = ["handler_delay", "fail_every", "fail_key"])]
+    forward: Option<String>,
+    #[command(flatten)]
+    status: StatusArguments,
     /// Member ID, unique among running consumers; a stable ID moves fewer shards after a
     /// crash [default: host name plus a random suffix]
     #[arg(long, value_name = "ID")]
     member_id: Option<String>,
     /// Local directory through which a restarted consumer takes over its shards without waiting for
     /// the lease [default: none]
-    #[arg(long, value_name = "DIRECTORY")]
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "forward")]
     state_dir: Option<PathBuf>,
-    /// Number of messages handled at the same time
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    concurrency: u32,
+    /// Display name for monitoring [default: none]
+    #[arg(long, value_name = "NAME")]
+    member_name: Option<String>,
+    /// Number of messages handled at the same time [default: 16 with --forward, otherwise 1]
+    #[arg(long, value_name = "N")]
+    concurrency: Option<u32>,
     /// Which messages are handled one at a time, in order
     #[arg(long, value_enum, default_value_t = OrderArg::Key)]
     order: OrderArg,
@@ -103,6 +123,21 @@ pub struct ConsumeArguments {
     /// Maximum duration of a heartbeat long poll; 0s disables it [default: the coordinator's limit]
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     max_wait: Option<Duration>,
+    /// Time after which a running handler is logged as slow
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    stalled_after: Duration,
+    /// Timeout of a Redis command
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    command_timeout: Duration,
+    /// Timeout of a heartbeat, capped at a third of the lease
+    #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
+    request_timeout: Duration,
+    /// Delay after the first failed heartbeat
+    #[arg(long, value_name = "DURATION", default_value = "500ms", value_parser = humantime::parse_duration)]
+    retry_backoff: Duration,
+    /// Idle time after which unused Redis consumer names are deleted
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = humantime::parse_duration)]
+    remove_idle_consumers_after: Duration,
     /// Stream for dead letters [default: STREAM:GROUP:dlq]
     #[arg(long, value_name = "KEY")]
     dead_letter_stream: Option<String>,
@@ -213,12 +248,15 @@ pub fn run(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
 
 async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     let mut signals = Signals::listen().context("failed to install signal handlers")?;
+    let application = arguments.forward.as_deref().map(Application::new).transpose()?;
+    let status = arguments.status.serve()?;
     let log = tokio::select! {
         log = DeliveryLog::open(arguments.log.as_deref()) => Arc::new(log?),
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
     let handler = Arc::new(Handler {
         log: Arc::clone(&log),
+        application,
         delay: arguments.handler_delay,
         fail_every: arguments.fail_every,
         fail_key: arguments.fail_key.clone(),
@@ -229,7 +267,10 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         count_reached: Notify::new(),
     });
     let shared = Arc::clone(&handler);
-    let builder = builder(arguments).credentials(arguments.connection.credentials()?);
+    let mut builder = builder(arguments).credentials(arguments.connection.credentials()?);
+    if handler.application.is_some() {
+        builder = builder.suspended(forward::WAITING);
+    }
     let starting = callbacks(builder, &log).start(move |message: Message| {
         let handler = Arc::clone(&shared);
         async move { handler.handle(&message).await }
@@ -238,8 +279,11 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
         consumer = starting => consumer.map_err(start_error)?,
         () = signals.next() => return Ok(ExitCode::SUCCESS),
     };
+    let checked = consumer.clone();
+    status.set_check(move || check_membership(&checked));
     let ended: anyhow::Result<()> = tokio::select! {
         () = signals.next() => Ok(()),
+        never = handler.follow_application(&consumer) => match never {},
         () = handler.count_reached.notified() => Ok(()),
         // The error is reported after the summary.
         _ = log.failed() => Ok(()),
@@ -268,9 +312,23 @@ async fn consume(arguments: &ConsumeArguments) -> anyhow::Result<ExitCode> {
     Ok(if abandoned == 0 && !stopped.unconfirmed { ExitCode::SUCCESS } else { ExitCode::from(EXIT_UNCLEAN) })
 }
 
+/// Fails while the consumer has no lease.
+///
+/// A failing message does not count: it must not take the application out of service, or hold up the
+/// rollout of its fix.
+fn check_membership(consumer: &Consumer) -> Result<(), String> {
+    let health = consumer.member_health();
+    if health.lease_remaining.is_zero() {
+        return Err(health.last_error.unwrap_or_else(|| "no heartbeat response yet".to_owned()));
+    }
+    Ok(())
+}
+
 /// The message handler.
 struct Handler {
     log: Arc<DeliveryLog>,
+    /// The target of `--forward`. Without one, the work is simulated.
+    application: Option<Application>,
     delay: Duration,
     fail_every: Option<u64>,
     fail_key: Option<String>,
@@ -306,35 +364,56 @@ impl Handler {
 
     async fn process(&self, message: &Message) -> Result<(), BoxError> {
         self.log.write(&LogLine::for_message("delivered", message)).await?;
-        if !self.delay.is_zero() {
-            tokio::time::sleep(self.delay).await;
-        }
-        if self.fail_key.as_ref().is_some_and(|key| message.key() == Some(key.as_bytes())) {
-            self.log.write(&LogLine::for_message("failed", message)).await?;
-            return Err(BoxError::from("--fail-key"));
-        }
-        let attempt = self.attempts.fetch_add(1, Ordering::Relaxed) + 1;
-        if message.delivery_count() == 1 && self.fail_every.is_some_and(|every| attempt.is_multiple_of(every))
-        {
-            self.log.write(&LogLine::for_message("failed", message)).await?;
-            return Err(BoxError::from("--fail-every"));
-        }
-        self.log.write(&LogLine::for_message("handled", message)).await?;
+        let result = match &self.application {
+            Some(application) => application.deliver(message).await,
+            None => self.simulate(message).await,
+        };
+        let event = match &result {
+            Ok(()) => "handled",
+            Err(error) if error.is::<Declined>() => "declined",
+            Err(_) => "failed",
+        };
+        self.log.write(&LogLine::for_message(event, message)).await?;
+        result?;
         let handled = self.handled.fetch_add(1, Ordering::Relaxed) + 1;
         if self.count.is_some_and(|count| handled >= count) {
             self.count_reached.notify_one();
         }
         Ok(())
     }
+
+    async fn simulate(&self, message: &Message) -> Result<(), BoxError> {
+        if !self.delay.is_zero() {
+            tokio::time::sleep(self.delay).await;
+        }
+        if self.fail_key.as_ref().is_some_and(|key| message.key() == Some(key.as_bytes())) {
+            return Err(BoxError::from("--fail-key"));
+        }
+        let attempt = self.attempts.fetch_add(1, Ordering::Relaxed) + 1;
+        if message.delivery_count() == 1 && self.fail_every.is_some_and(|every| attempt.is_multiple_of(every))
+        {
+            return Err(BoxError::from("--fail-every"));
+        }
+        Ok(())
+    }
+
+    /// Keeps `consumer` in its group only while the application, if there is one, accepts connections.
+    async fn follow_application(&self, consumer: &Consumer) -> Infallible {
+        match &self.application {
+            Some(application) => application.follow(consumer).await,
+            None => std::future::pending().await,
+        }
+    }
 }
 
 fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     let connection = &arguments.connection;
+    let default_concurrency = if arguments.forward.is_some() { DEFAULT_FORWARD_CONCURRENCY } else { 1 };
     let mut builder = Consumer::builder()
         .redis_settings(connection.redis("rsc-consume"))
         .stream(&arguments.stream)
         .group(&arguments.group)
-        .concurrency(arguments.concurrency)
+        .concurrency(arguments.concurrency.unwrap_or(default_concurrency))
         .order(match arguments.order {
             OrderArg::Key => Order::Key,
             OrderArg::Shard => Order::Shard,
@@ -346,6 +425,11 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
         .block(arguments.block)
         .redeliver_after(arguments.redeliver_after)
         .drain_timeout(arguments.drain_timeout)
+        .stalled_after(arguments.stalled_after)
+        .command_timeout(arguments.command_timeout)
+        .request_timeout(arguments.request_timeout)
+        .retry_backoff(arguments.retry_backoff)
+        .remove_idle_consumers_after(arguments.remove_idle_consumers_after)
         .ack_mode(match arguments.ack_mode {
             AckModeArg::Auto => AckMode::Auto,
             AckModeArg::Xack => AckMode::Xack,
@@ -367,6 +451,9 @@ fn builder(arguments: &ConsumeArguments) -> ConsumerBuilder {
     }
     if let Some(path) = &arguments.state_dir {
         builder = builder.state_dir(path);
+    }
+    if let Some(name) = &arguments.member_name {
+        builder = builder.member_name(name);
     }
     if let Some(duration) = arguments.max_wait {
         builder = builder.max_wait(duration);

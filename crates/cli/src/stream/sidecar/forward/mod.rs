@@ -1,0 +1,157 @@
+//! `rsc consume --forward`: delivers messages to an application over HTTP (ADR 0049).
+
+mod request;
+mod response;
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use reqwest::header::CONTENT_TYPE;
+use rsc_client::consumer::{BoxError, Consumer, Declined, Message};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use url::Url;
+
+use self::request::{Body, trace_headers};
+use super::secret::Secret;
+use crate::args::UsageError;
+
+/// The reason for which the consumer starts suspended.
+pub(crate) const WAITING: &str = "waiting for the application";
+
+/// The interval at which an application without running requests is checked.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Long enough for two repeated SYN packets, which a busy application with a full backlog causes.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Far below any server's keep-alive timeout. A request that crosses the server's closing of an idle
+/// connection could not be told from one that crashed its handler.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The HTTP server that handles the messages.
+pub(crate) struct Application {
+    client: reqwest::Client,
+    url: Url,
+    /// The host and port. Unlike the URL, they are safe to log.
+    address: String,
+    secret: Option<Secret>,
+    /// Each running request holds a clone.
+    running: Arc<()>,
+    /// The reason for which a request last failed to connect.
+    connect_error: watch::Sender<String>,
+}
+
+impl Application {
+    /// Prepares requests to `url`, without connecting.
+    ///
+    /// # Errors
+    /// Fails with a [`UsageError`] if the URL or the secret is invalid.
+    pub(crate) fn new(url: &str) -> anyhow::Result<Self> {
+        let url = parse_url(url)?;
+        // This client uses no proxy and follows no redirect.
+        let client = rsc_client::http::client_builder(std::slice::from_ref(&url), None)?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build()
+            .context("failed to create the HTTP client")?;
+        Ok(Application {
+            client,
+            address: format!("{}:{}", url.host_str().unwrap_or_default(), url.port().unwrap_or(80)),
+            url,
+            secret: Secret::from_env()?,
+            running: Arc::default(),
+            connect_error: watch::Sender::default(),
+        })
+    }
+
+    /// Posts `message`, and returns the result of its handler.
+    ///
+    /// # Errors
+    /// See [`response::interpret`]. A message that could not be sent is [`struct@Declined`].
+    pub(crate) async fn deliver(&self, message: &Message) -> Result<(), BoxError> {
+        let _running = Arc::clone(&self.running);
+        let secret = self.secret.as_ref().map(Secret::expose);
+        let mut request = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/json");
+        for (name, value) in trace_headers(message.traceparent(), message.tracestate()) {
+            request = request.header(name, value);
+        }
+        if let Some(secret) = secret {
+            request = request.bearer_auth(secret);
+        }
+        match request.body(serde_json::to_vec(&Body::new(message))?).send().await {
+            Ok(response) => response::interpret(response, secret).await,
+            Err(error) if error.is_connect() => {
+                self.connect_error.send_replace(root_cause(error));
+                Err(Declined.into())
+            }
+            Err(error) => Err(format!("no response from the application: {}", root_cause(error)).into()),
+        }
+    }
+
+    /// Keeps `consumer` in its group only while the application accepts connections.
+    ///
+    /// The consumer must start suspended.
+    pub(crate) async fn follow(&self, consumer: &Consumer) -> Infallible {
+        let address = &self.address;
+        tracing::info!(address, "{WAITING}");
+        loop {
+            while let Err(error) = self.probe().await {
+                self.suspend(consumer, &error.to_string());
+                sleep(PROBE_INTERVAL).await;
+            }
+            let mut connect_error = self.connect_error.subscribe();
+            consumer.resume();
+            let error = tokio::select! {
+                error = self.probe_until_failure() => error.to_string(),
+                Ok(()) = connect_error.changed() => connect_error.borrow().clone(),
+            };
+            self.suspend(consumer, &error);
+            sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    /// Releases the shards, or updates the reason if that has already happened.
+    ///
+    /// An application that shuts down closes its port but finishes its requests, and the next owner
+    /// must not run beside them. The requests to one that crashed have already ended.
+    fn suspend(&self, consumer: &Consumer, error: &str) {
+        consumer.drain_and_suspend(format!("cannot connect to the application at {}: {error}", self.address));
+    }
+
+    async fn probe_until_failure(&self) -> io::Error {
+        loop {
+            sleep(PROBE_INTERVAL).await;
+            // A running request would notice a crash, and probes would fill a busy server's backlog.
+            if Arc::strong_count(&self.running) == 1
+                && let Err(error) = self.probe().await
+            {
+                return error;
+            }
+        }
+    }
+
+    /// Opens a connection and closes it. Keeping it open would block a single-threaded server.
+    async fn probe(&self) -> io::Result<()> {
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.address)).await??;
+        Ok(())
+    }
+}
+
+/// Parses the value of `--forward`. The error omits it, because it may contain a secret.
+fn parse_url(text: &str) -> Result<Url, UsageError> {
+    let invalid = |reason: &str| UsageError::new(format!("--forward: {reason}"));
+    let url = Url::parse(text).ok().filter(|url| url.scheme() == "http" && url.port() != Some(0));
+    let url = url.ok_or_else(|| invalid("expected an http:// URL, such as http://127.0.0.1:3000/orders"))?;
+    if !url.username().is_empty() || url.password().is_some() {
+        return Err(invalid("the URL must not contain credentials; set RSC_SIDECAR_SECRET instead"));
+    }
+    Ok(url)
+}
+
+/// Describes a failed request without its URL.
+fn root_cause(error: reqwest::Error) -> String {
+    anyhow::Error::new(error.without_url()).root_cause().to_string()
+}

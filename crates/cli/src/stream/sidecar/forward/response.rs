@@ -1,0 +1,110 @@
+//! Turns the application's response into the result of a handler.
+
+use std::time::{Duration, SystemTime};
+
+use reqwest::header::RETRY_AFTER;
+use reqwest::{Response, StatusCode};
+use rsc_client::consumer::{BoxError, Declined, Permanent};
+use tokio::time::timeout;
+
+/// A body is read only this far and for this long. Beyond that, its connection is closed.
+const MAX_BODY_BYTES: usize = 64 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_millis(250);
+/// With the status, this fits into the error of a dead letter.
+const MAX_ERROR_CHARACTERS: usize = 1_000;
+/// `Retry-After: 0` must not cause a busy loop.
+const MIN_DELAY: Duration = Duration::from_millis(100);
+/// A mistaken `Retry-After`, such as a timestamp, must not block its key for good.
+const MAX_DELAY: Duration = Duration::from_secs(60 * 60);
+
+/// Succeeds if the status is 2xx.
+///
+/// # Errors
+/// Returns [`struct@Declined`] for 429 or 503 with a valid `Retry-After`. Any other error has the status
+/// and the start of the body, without `secret`. For 422 it is [`Permanent`].
+pub(super) async fn interpret(response: Response, secret: Option<&str>) -> Result<(), BoxError> {
+    let status = response.status();
+    let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let delay = retry_after.and_then(|text| parse_retry_after(text, SystemTime::now()));
+    // The connection can be used again only if the body is read.
+    let body = read_start(response).await;
+    match (status, delay) {
+        _ if status.is_success() => Ok(()),
+        (StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE, Some(delay)) => {
+            Err(Declined::after(delay).into())
+        }
+        (StatusCode::UNPROCESSABLE_ENTITY, _) => Err(Permanent::new(describe(status, &body, secret)).into()),
+        _ => Err(describe(status, &body, secret).into()),
+    }
+}
+
+async fn read_start(mut response: Response) -> Vec<u8> {
+    let mut body = Vec::new();
+    let reading = async {
+        while body.len() < MAX_BODY_BYTES
+            && let Ok(Some(chunk)) = response.chunk().await
+        {
+            body.extend_from_slice(&chunk);
+        }
+    };
+    // The status decides, even if the body is incomplete.
+    let _ = timeout(BODY_TIMEOUT, reading).await;
+    body
+}
+
+/// Formats a failure as one line. An error page may echo the request's headers, and so the secret.
+fn describe(status: StatusCode, body: &[u8], secret: Option<&str>) -> String {
+    let mut text = String::from_utf8_lossy(body).into_owned();
+    if let Some(secret) = secret {
+        text = text.replace(secret, "[secret]");
+    }
+    let printable = |character: char| if character.is_control() { ' ' } else { character };
+    let start: String = text.trim().chars().take(MAX_ERROR_CHARACTERS).map(printable).collect();
+    let code = status.as_u16();
+    if start.is_empty() { format!("HTTP {code}") } else { format!("HTTP {code}: {start}") }
+}
+
+/// Parses an HTTP date, or a number of seconds that may have a fraction.
+fn parse_retry_after(text: &str, now: SystemTime) -> Option<Duration> {
+    let delay = if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
+        Duration::try_from_secs_f64(text.parse().ok()?).unwrap_or(MAX_DELAY)
+    } else {
+        httpdate::parse_http_date(text).ok()?.duration_since(now).unwrap_or_default()
+    };
+    Some(delay.clamp(MIN_DELAY, MAX_DELAY))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_bounded() {
+        let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
+        for (text, expected) in [
+            ("2", Some(Duration::from_secs(2))),
+            ("0.5", Some(Duration::from_millis(500))),
+            ("0", Some(MIN_DELAY)),
+            ("99999999999999999999999999", Some(MAX_DELAY)),
+            ("Sun, 06 Nov 1994 08:49:40 GMT", Some(Duration::from_secs(3))),
+            ("Sat, 05 Nov 1994 08:49:37 GMT", Some(MIN_DELAY)),
+            ("Fri, 31 Dec 9999 23:59:59 GMT", Some(MAX_DELAY)),
+            ("", None),
+            ("-1", None),
+            ("1.2.3", None),
+            ("NaN", None),
+            ("soon", None),
+        ] {
+            assert_eq!(parse_retry_after(text, now), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn error_is_one_short_line_without_the_secret() {
+        let describe = |body: &str| describe(StatusCode::BAD_GATEWAY, body.as_bytes(), Some("hunter2"));
+        assert_eq!(describe(""), "HTTP 502");
+        assert_eq!(describe("a\n\x1b[2J hunter2\n"), "HTTP 502: a  [2J [secret]");
+        let padding = "\u{e9}".repeat(MAX_ERROR_CHARACTERS - 4);
+        assert_eq!(describe(&format!("{padding}hunter2")), format!("HTTP 502: {padding}[sec"));
+    }
+}

@@ -1,0 +1,276 @@
+//! `rsc consume --forward`, with the application in `application.mjs`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::process::Command;
+
+use rsc_testkit::{ChildGuard, free_port, wait_until};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::cli::fixture::{Fixture, finish, spawn};
+use crate::support::{pending_entries, wait_until_acked};
+
+const SECRET: &str = "a-secret-of-the-forwarding-test";
+const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+/// A stream with one shard, and the ports of an application and of its sidecar's status.
+struct Forwarding {
+    fixture: Fixture,
+    port: u16,
+    status_port: u16,
+}
+
+impl Forwarding {
+    async fn new() -> Self {
+        Forwarding { fixture: Fixture::new(1).await, port: free_port(), status_port: free_port() }
+    }
+
+    fn start_application(&self) -> ChildGuard {
+        let requests = File::options().create(true).append(true).open(self.fixture.path("requests")).unwrap();
+        let mut command = Command::new("node");
+        spawn(command.args(["tests/client/sidecar/application.mjs", &self.port.to_string()]).stdout(requests))
+    }
+
+    fn start_sidecar(&self, arguments: &[&str]) -> ChildGuard {
+        let mut command = self.fixture.command("consume", arguments);
+        command.arg(format!("--forward=http://127.0.0.1:{}/orders?v=1", self.port));
+        command.arg(format!("--status-listen=127.0.0.1:{}", self.status_port));
+        command.args(["--retry-delay", "10ms"]).env("RSC_SIDECAR_SECRET", SECRET);
+        // No request would arrive through this proxy.
+        command.envs(["http_proxy", "HTTP_PROXY", "ALL_PROXY"].map(|name| (name, "http://127.0.0.1:1")));
+        command.env_remove("no_proxy").env_remove("NO_PROXY");
+        self.fixture.spawn_observed(command)
+    }
+
+    /// Publishes a message to which the application gives these responses, and then 204.
+    async fn publish(&self, key: &str, responses: Value) {
+        let responses = responses.to_string();
+        let command = ["XADD", "orders:0", "*", "rsc-key", key, "responses", &responses];
+        self.fixture.redis.command::<String>(&command).await;
+    }
+
+    /// Waits until the application has received at least `count` requests, and returns all.
+    async fn requests(&self, count: usize) -> Vec<Value> {
+        let read = || fs::read_to_string(self.fixture.path("requests")).unwrap();
+        wait_until(&format!("{count} requests arrive"), async || read().matches('\n').count() >= count).await;
+        let text = read();
+        let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+        lines.map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    /// Returns the error of each key's dead letter.
+    async fn dead_letters(&self) -> BTreeMap<String, String> {
+        let entries: Vec<(String, BTreeMap<String, String>)> =
+            self.fixture.redis.command(&["XRANGE", "orders:g:dlq", "-", "+"]).await;
+        entries.iter().map(|(_, fields)| (fields["rsc-key"].clone(), fields["rsc-error"].clone())).collect()
+    }
+
+    async fn wait_for_status(&self, path: &str, expected: &str) {
+        rsc_client::install_crypto_provider();
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let url = format!("http://127.0.0.1:{}{path}", self.status_port);
+        wait_until(&format!("{path} contains {expected}"), async || {
+            let Ok(response) = client.get(&url).send().await else { return false };
+            response.text().await.unwrap().contains(expected)
+        })
+        .await;
+    }
+
+    async fn wait_for_member(&self, state: &str) {
+        let has_state = async || self.fixture.members().await.iter().any(|member| member["state"] == state);
+        wait_until(&format!("the member is {state}"), has_state).await;
+    }
+}
+
+fn deliveries(requests: &[Value], key: &str) -> Vec<u64> {
+    let of_key = requests.iter().map(|request| &request["body"]).filter(|body| body["key"] == key);
+    of_key.map(|body| body["deliveries"].as_u64().unwrap()).collect()
+}
+
+#[tokio::test]
+async fn posts_any_message_as_documented() {
+    let forwarding = Forwarding::new().await;
+    let large = "x".repeat(8 << 20);
+    let messages: [&[(&[u8], &[u8])]; 3] = [
+        &[
+            (b"rsc-key", b"customer-7"),
+            (b"rsc-traceparent", TRACEPARENT.as_bytes()),
+            (b"rsc-tracestate", b"a=b"),
+            (b"amount", b"\xff"),
+            (b"amount", b"12"),
+            (b"image", b"replaced"),
+            (b"image", b"\xff\x00\x01"),
+            (b"caf\xe9", b"\"\n"),
+        ],
+        &[(b"rsc-key", b"\xff"), (b"rsc-traceparent", b"not\r\nvalid")],
+        &[(b"large", large.as_bytes())],
+    ];
+    let mut connection = forwarding.fixture.redis.connection().await;
+    for (number, fields) in (1..).zip(messages) {
+        let mut command = redis::cmd("XADD");
+        command.arg("orders:0").arg(format!("{number}-0")).arg(fields);
+        command.exec_async(&mut connection).await.unwrap();
+    }
+    let _processes = [forwarding.start_application(), forwarding.start_sidecar(&["--concurrency", "1"])];
+
+    let requests = forwarding.requests(3).await;
+    let token = requests[0]["body"]["fencingToken"].as_u64().unwrap();
+    let expected = json!({
+        "id": "1-0", "key": "customer-7", "shard": 0, "deliveries": 1, "fencingToken": token,
+        "fields": {"amount": "12", "caf\\xe9": "\"\n"}, "binaryFields": {"image": "/wAB"},
+    });
+    assert_eq!(requests[0]["body"], expected);
+    assert_eq!(requests[0]["url"], "/orders?v=1");
+    let headers = &requests[0]["headers"];
+    assert_eq!(headers["content-type"], "application/json");
+    assert_eq!(headers["authorization"], format!("Bearer {SECRET}"));
+    assert_eq!([&headers["traceparent"], &headers["tracestate"]], [TRACEPARENT, "a=b"]);
+    assert_eq!([&requests[1]["body"]["key"], &requests[1]["headers"]["traceparent"]], [&Value::Null; 2]);
+    assert_eq!(requests[1]["body"]["keyBase64"], "/w==");
+    assert!(requests[2]["body"]["fields"]["large"] == large);
+
+    let document = fs::read_to_string("docs/reference/sidecar.openapi.json").unwrap();
+    let mut document: Value = serde_json::from_str(&document).unwrap();
+    let mut schema = document["components"]["schemas"]["ForwardedMessage"].take();
+    schema["additionalProperties"] = json!(false);
+    assert!(requests.iter().all(|request| jsonschema::is_valid(&schema, &request["body"])));
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    forwarding.wait_for_status("/metrics", "rsc_client_").await;
+}
+
+#[tokio::test]
+async fn response_decides_what_happens_to_the_message() {
+    let forwarding = Forwarding::new().await;
+    let twice = |response: Value| json!([response, response]);
+    let delayed = |status: u16, delay: &str| json!({"status": status, "headers": {"retry-after": delay}});
+    let endless_error = format!("HTTP 500: {}", "x".repeat(1_000));
+    // The key, the responses, the `deliveries` of each request, and the start of the dead letter's error.
+    let cases: [(&str, Value, &[u64], Option<&str>); 12] = [
+        ("endless success", json!([{"status": 200, "body": "endless"}]), &[1], None),
+        ("stalled success", json!([{"status": 200, "body": "stalled"}]), &[1], None),
+        ("permanent", json!([{"status": 422, "body": "no amount"}]), &[1], Some("HTTP 422: no amount")),
+        ("delayed", json!([delayed(429, "1"), delayed(503, "0")]), &[1, 1, 1], None),
+        ("busy", twice(json!({"status": 503})), &[1, 2], Some("HTTP 503")),
+        ("malformed delay", twice(delayed(429, "soon")), &[1, 2], Some("HTTP 429")),
+        ("delay on another status", json!([delayed(500, "600")]), &[1, 2], None),
+        ("redirect", twice(json!({"status": 307, "headers": {"location": "/"}})), &[1, 2], Some("HTTP 307")),
+        ("echo", twice(json!({"status": 401, "body": "echo"})), &[1, 2], Some("HTTP 401: Bearer [secret]")),
+        ("endless error", twice(json!({"status": 500, "body": "endless"})), &[1, 2], Some(&endless_error)),
+        ("reset", twice(json!("reset")), &[1, 2], Some("no response from the application")),
+        ("timeout", twice(json!("hold")), &[1, 2], Some("timed out after 2s")),
+    ];
+    for (key, responses, ..) in &cases {
+        forwarding.publish(key, responses.clone()).await;
+    }
+    let _application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "2", "--handler-timeout", "2s"]);
+    forwarding.requests(cases.len()).await;
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+
+    let requests = forwarding.requests(0).await;
+    let dead_letters = forwarding.dead_letters().await;
+    for (key, _, expected, error) in cases {
+        assert_eq!(deliveries(&requests, key), expected, "{key}");
+        assert_eq!(dead_letters.contains_key(key), error.is_some(), "{key}: {dead_letters:?}");
+        assert!(error.is_none_or(|error| dead_letters[key].starts_with(error)), "{key}: {dead_letters:?}");
+    }
+    let delayed = requests.iter().filter(|request| request["body"]["key"] == "delayed");
+    let times: Vec<u64> = delayed.map(|request| request["atMs"].as_u64().unwrap()).collect();
+    assert!(times[1] - times[0] >= 1_000, "{times:?}");
+    assert!(!forwarding.fixture.stderr().contains(SECRET));
+}
+
+#[tokio::test]
+async fn does_not_reuse_a_connection_that_the_application_may_be_closing() {
+    let forwarding = Forwarding::new().await;
+    let delayed = json!([{"status": 429, "headers": {"retry-after": "1.2"}}]);
+    forwarding.publish("a", delayed).await;
+    let _processes = [forwarding.start_application(), forwarding.start_sidecar(&["--max-deliveries", "1"])];
+    forwarding.requests(2).await;
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    assert_eq!(forwarding.dead_letters().await, BTreeMap::new());
+}
+
+#[tokio::test]
+async fn is_a_member_only_while_the_application_listens() {
+    let forwarding = Forwarding::new().await;
+    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "2"]);
+    forwarding.wait_for_status("/readyz", "cannot connect to the application").await;
+    assert!(forwarding.fixture.members().await.is_empty());
+
+    // No request tells an idle sidecar of the crash.
+    let application = forwarding.start_application();
+    forwarding.wait_for_status("/readyz", "UP").await;
+    drop(application);
+    forwarding.wait_for_member("EXPIRED").await;
+
+    // A message that crashes the application is counted once each time, and its refused retries are not.
+    forwarding.publish("poison", json!(["crash"])).await;
+    for _ in 0..2 {
+        forwarding.start_application().wait().await;
+        forwarding.wait_for_member("EXPIRED").await;
+    }
+    let _application = forwarding.start_application();
+    wait_until("it is dead-lettered", async || forwarding.dead_letters().await.contains_key("poison")).await;
+    assert_eq!(deliveries(&forwarding.requests(2).await, "poison"), [1, 2]);
+}
+
+#[tokio::test]
+async fn refused_request_is_no_delivery_and_running_one_keeps_its_shard() {
+    let forwarding = Forwarding::new().await;
+    forwarding.publish("running", json!(["hold"])).await;
+    let mut application = forwarding.start_application();
+    let _sidecar = forwarding.start_sidecar(&["--max-deliveries", "1"]);
+    forwarding.requests(1).await;
+    application.signal(Signal::TERM);
+    let is_closed = async || tokio::net::TcpStream::connect(("127.0.0.1", forwarding.port)).await.is_err();
+    wait_until("the port is closed", is_closed).await;
+    forwarding.publish("refused", json!([])).await;
+    forwarding.wait_for_member("LEAVING").await;
+
+    application.signal(Signal::USR2);
+    forwarding.wait_for_member("EXPIRED").await;
+    assert_eq!(pending_entries(&forwarding.fixture.redis, 0).await.len(), 1);
+    let _application = forwarding.start_application();
+    wait_until_acked(&forwarding.fixture.redis, 1).await;
+    let requests = forwarding.requests(2).await;
+    assert_eq!([deliveries(&requests, "running"), deliveries(&requests, "refused")], [[1], [1]]);
+    assert_eq!(forwarding.dead_letters().await, BTreeMap::new());
+}
+
+#[tokio::test]
+async fn sigterm_ends_the_wait_for_the_application_but_drains_requests() {
+    let forwarding = Forwarding::new().await;
+    let mut waiting = forwarding.start_sidecar(&[]);
+    forwarding.wait_for_status("/readyz", "cannot connect to the application").await;
+    waiting.signal(Signal::TERM);
+    assert_eq!(finish(waiting).await.0, Some(0));
+
+    forwarding.publish("a", json!(["hold"])).await;
+    let mut application = forwarding.start_application();
+    let mut sidecar = forwarding.start_sidecar(&[]);
+    forwarding.requests(1).await;
+    sidecar.signal(Signal::TERM);
+    forwarding.wait_for_member("LEAVING").await;
+    application.signal(Signal::USR2);
+    assert_eq!(finish(sidecar).await.0, Some(0));
+    assert_eq!(pending_entries(&forwarding.fixture.redis, 0).await, []);
+}
+
+#[tokio::test]
+async fn rejects_invalid_arguments_without_waiting_for_the_application() {
+    let fixture = Fixture::new(1).await;
+    for (arguments, expected) in [
+        (["--forward=localhost:3000", "--count=1"], "expected an http:// URL"),
+        (["--forward=https://127.0.0.1:1", "--count=1"], "expected an http:// URL"),
+        (["--forward=http://me:hunter2@127.0.0.1:1", "--count=1"], "must not contain credentials"),
+        (["--forward=http://127.0.0.1:1", "--concurrency=0"], "--concurrency"),
+        (["--forward=http://127.0.0.1:1", "--fail-key=a"], "cannot be used with"),
+        (["--forward=http://127.0.0.1:1", "--state-dir=unused"], "cannot be used with"),
+    ] {
+        let (code, stderr) = finish(spawn(&mut fixture.command("consume", &arguments))).await;
+        assert_eq!(code, Some(2), "{stderr}");
+        assert!(stderr.contains(expected) && !stderr.contains("hunter2"), "{stderr}");
+    }
+}
