@@ -1,0 +1,78 @@
+//! Runs the programs in `examples`, and the one in the README, between real sidecars.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
+
+use rsc_testkit::{Stream, free_port, wait_until};
+
+use crate::cli::fixture::{Fixture, finish, spawn};
+use crate::support::{add_keyed, add_message, wait_until_acked};
+
+/// Checks that `application` publishes an invoice for each order, and rejects one without a key.
+async fn check(application: &mut Command, secret: Option<&str>) {
+    const KEY: &str = "caf\u{e9} \"7\"";
+    let fixture = Fixture::new(1).await;
+    Stream::create(&fixture.daemon.api(), "invoices", 1, &["accounting"]).await;
+    let ids = add_keyed(&fixture.redis, [KEY; 3]).await;
+    add_message(&fixture.redis, 0, 3).await;
+    let port = free_port();
+    let publish_address = format!("127.0.0.1:{}", free_port());
+
+    let mut producer = Command::new(env!("CARGO_BIN_EXE_rsc"));
+    producer.args(["produce", "invoices", "--listen", &publish_address]);
+    producer.args(["--coordinator", &fixture.daemon.url(), "--redis-url", &fixture.redis.url()]);
+    application.env("PORT", port.to_string()).env("PUBLISH_URL", format!("http://{publish_address}/publish"));
+    let url = format!("http://127.0.0.1:{port}/orders");
+    let mut consumer = fixture.command("consume", &["--forward", &url, "--max-deliveries", "100"]);
+    let _processes = [&mut producer, application, &mut consumer]
+        .map(|command| spawn(command.envs(secret.map(|secret| ("RSC_SIDECAR_SECRET", secret)))));
+
+    wait_until("the last order is dead-lettered", async || fixture.redis.exists("orders:g:dlq")).await;
+    wait_until_acked(&fixture.redis, 1).await;
+    let read = async |key: &str, field: &str| -> Vec<String> {
+        let entries: Vec<(String, BTreeMap<String, String>)> =
+            fixture.redis.command(&["XRANGE", key, "-", "+"]).await;
+        entries.iter().map(|(_, fields)| fields[field].clone()).collect()
+    };
+    assert_eq!(read("invoices:0", "order").await, ids);
+    assert_eq!(read("invoices:0", "rsc-key").await, [KEY; 3]);
+    assert_eq!(read("orders:g:dlq", "rsc-error").await, ["HTTP 422: the order has no customer"]);
+}
+
+#[tokio::test]
+async fn node_example_consumes_and_publishes() {
+    let guide = fs::read_to_string("docs/guides/other-languages.md").unwrap();
+    let program = fs::read_to_string("examples/node/app.mjs").unwrap();
+    assert!(guide.contains(program.split_once('\n').unwrap().1), "the guide shows another program");
+    check(Command::new("node").arg("examples/node/app.mjs"), Some("a-secret-of-the-node-example")).await;
+}
+
+#[tokio::test]
+async fn go_example_consumes_and_publishes() {
+    // Killing `go run` would leave the program running.
+    let directory = tempfile::tempdir().unwrap();
+    let program = directory.path().join("app");
+    let mut build = Command::new("go");
+    build.args(["build", "-o"]).arg(&program).arg("examples/go/main.go");
+    assert!(build.env("GOCACHE", format!("{}/go", env!("CARGO_TARGET_TMPDIR"))).status().unwrap().success());
+    check(&mut Command::new(program), None).await;
+}
+
+#[tokio::test]
+async fn java_example_consumes_and_publishes() {
+    check(Command::new("java").arg("examples/java/App.java"), None).await;
+}
+
+#[tokio::test]
+async fn readme_example_acknowledges() {
+    let fixture = Fixture::new(1).await;
+    add_keyed(&fixture.redis, ["a"]).await;
+    let port = free_port().to_string();
+    let readme = fs::read_to_string("README.md").unwrap();
+    let program = readme.split("```js\n").nth(1).unwrap().split("```").next().unwrap().replace("3000", &port);
+    let _application = spawn(Command::new("node").args(["--input-type=module", "--eval", &program]));
+    let sidecar = fixture.consume(&["--forward", &format!("http://127.0.0.1:{port}"), "--count", "1"]);
+    let (code, stderr) = finish(sidecar).await;
+    assert_eq!(code, Some(0), "{stderr}");
+}
