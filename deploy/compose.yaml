@@ -3,7 +3,7 @@
 #   http://127.0.0.1:8080/console   console (user ops, password change-me)
 #   http://127.0.0.1:9090/alerts    Prometheus alerts
 #
-# Override images with RSC_IMAGE, REDIS_IMAGE, PROXY_IMAGE and PROMETHEUS_IMAGE.
+# Override images with RSC_IMAGE, REDIS_IMAGE, PROXY_IMAGE, PROMETHEUS_IMAGE and NODE_IMAGE.
 name: rsc
 
 x-rsc: &rsc
@@ -76,6 +76,45 @@ services:
   producer:
     <<: *client
     command: [produce, orders, billing, --user, app, --redis-url, "redis://redis:6379", --count, "1000000000", --rate, 50/s, --max-len, "10000"]
+
+  # With --profile sidecar, a Node application shares the orders and publishes invoices. Services stop
+  # before their dependencies: first app-consumer, then app, then app-producer.
+  invoices:
+    <<: *client
+    profiles: [sidecar]
+    command: [create, invoices, --group, accounting, --shards, "4", --user, ops]
+    environment: { <<: *client-environment, RSC_PASSWORD: change-me }
+    restart: "no"
+
+  app-producer:
+    <<: *client
+    profiles: [sidecar]
+    command: [produce, invoices, --user, app, --redis-url, "redis://redis:6379", --listen, "0.0.0.0:9000", --max-len, "10000"]
+    environment: &sidecar-environment
+      <<: *client-environment
+      RSC_SIDECAR_SECRET: &sidecar-secret ${RSC_SIDECAR_SECRET:-a-secret-of-the-demonstration}
+
+  app:
+    image: ${NODE_IMAGE:-docker.io/library/node:22-slim}
+    profiles: [sidecar]
+    command: [node, /app.mjs]
+    volumes: ["../examples/node/app.mjs:/app.mjs:ro"]
+    environment:
+      HOST: 0.0.0.0
+      PUBLISH_URL: http://app-producer:9000/publish
+      RSC_SIDECAR_SECRET: *sidecar-secret
+    depends_on: [app-producer]
+    # As process 1, Node would ignore SIGTERM.
+    init: true
+    restart: on-failure
+
+  app-consumer:
+    <<: *client
+    profiles: [sidecar]
+    command: [consume, orders, billing, --user, app, --redis-url, "redis://redis:6379", --forward, "http://app:3000/orders"]
+    environment: *sidecar-environment
+    depends_on: [app]
+    stop_grace_period: 45s
 
   prometheus:
     image: ${PROMETHEUS_IMAGE:-docker.io/prom/prometheus:v3.5.0}

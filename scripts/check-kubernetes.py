@@ -10,6 +10,8 @@ import yaml
 
 # The oldest supported version and the newest with available schemas.
 VERSIONS = ["1.25", kubernetes_validate.latest_version()]
+# Init containers that keep running need a later version.
+SIDECAR_VERSIONS = ["1.29", VERSIONS[-1]]
 CRD_SCHEMAS = {
     "ServiceMonitor": "service-monitor.json",
     "PrometheusRule": "prometheus-rule.json",
@@ -20,13 +22,13 @@ SCHEMAS = pathlib.Path("deploy/kubernetes/schemas")
 problems = []
 
 
-def check_schema(where, resource):
+def check_schema(where, resource, versions):
     crd_schema = CRD_SCHEMAS.get(resource["kind"])
     try:
         if crd_schema:
             jsonschema.validate(resource, json.loads((SCHEMAS / crd_schema).read_text()))
         else:
-            for version in VERSIONS:
+            for version in versions:
                 kubernetes_validate.validate(resource, version, strict=True)
     except jsonschema.ValidationError as error:
         path = ".".join(map(str, error.absolute_path))
@@ -80,8 +82,9 @@ def main():
     for file in sys.argv[1:]:
         resources = [resource for resource in yaml.safe_load_all(open(file)) if resource]
         name = pathlib.Path(file).stem
+        versions = SIDECAR_VERSIONS if name == "sidecar" else VERSIONS
         for resource in resources:
-            check_schema(f"{name}: {resource['kind']} {resource['metadata']['name']}", resource)
+            check_schema(f"{name}: {resource['kind']} {resource['metadata']['name']}", resource, versions)
         if any((resource["kind"], resource["metadata"]["name"]) == ("Deployment", "rsc") for resource in resources):
             service = check_references(name, resources)
         monitor = next((resource for resource in resources if resource["kind"] == "ServiceMonitor"), monitor)
