@@ -7,10 +7,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::delivery::harness::{
-    Consumers, Deployment, FaultInjector, Load, Published, Report, Resizer, Resizes, Servers, Status,
-    Timeline, check, unfinished_report,
+    Consumers, Deployment, Fault, FaultInjector, Load, Published, Report, Resizer, Resizes, Servers, Status,
+    Timeline, check, check_journal, unfinished_report,
 };
 use rsc_testkit::{DaemonBuilder, seed, wait_until};
+use tempfile::NamedTempFile;
 
 /// The members' lease.
 const LEASE_MS: u64 = 2_000;
@@ -37,8 +38,8 @@ struct Plan {
     arguments: &'static [&'static str],
     /// The stream's replay window, if retention is on.
     retention: Option<Duration>,
-    /// The number of Redis failovers in each round of faults.
-    failovers: usize,
+    /// The faults that are added to each round. Killing applications makes the consumers sidecars.
+    extra_faults: &'static [Fault],
     /// Whether some processes live through the whole run and are checked for leaks.
     has_survivors: bool,
     /// The interpreter for Python consumers, if the group is mixed.
@@ -97,6 +98,10 @@ async fn run(redis: Servers, plan: &Plan) {
     if let Some(interpreter) = &plan.python {
         deployment.consumers.mix_in_python(interpreter.into());
     }
+    let journal = plan.extra_faults.contains(&Fault::KillApplication).then(|| NamedTempFile::new().unwrap());
+    if let Some(journal) = &journal {
+        deployment.consumers.forward_to_applications(journal.path().to_owned());
+    }
     if plan.has_survivors {
         deployment.coordinators.spare_one();
         deployment.consumers.spare_one_of_each_kind();
@@ -109,7 +114,7 @@ async fn run(redis: Servers, plan: &Plan) {
         deployment.consumers.start();
     }
     let publisher = deployment.publish_with_producers(plan.load, plan.seed).await;
-    let mut injector = FaultInjector::new(plan.seed, Duration::from_millis(plan.lease_ms), plan.failovers);
+    let mut injector = FaultInjector::new(plan.seed, Duration::from_millis(plan.lease_ms), plan.extra_faults);
     let mut resizer = Resizer::new(&deployment, plan.seed).await;
     let mut timeline = Timeline::default();
     loop {
@@ -150,6 +155,9 @@ async fn run(redis: Servers, plan: &Plan) {
     findings.violations.extend(published.errors.iter().cloned().chain(coordinators.log_errors()));
     if plan.has_survivors {
         findings.violations.extend(timeline.leaks());
+    }
+    if let Some(journal) = &journal {
+        findings.violations.extend(check_journal(journal.path(), &published));
     }
     for sequence in &resizes.stranded {
         if published.status(*sequence).is_some_and(Status::must_be_handled) {
@@ -209,7 +217,7 @@ fn short_plan() -> Plan {
             "20ms",
         ],
         retention: None,
-        failovers: 0,
+        extra_faults: &[],
         has_survivors: false,
         python: None,
         report: None,
@@ -235,6 +243,18 @@ async fn mixed_python_and_rust_group_keeps_key_order_and_loses_nothing() {
         load: load(50, 2_000),
         arguments: &["--concurrency", "8", "--fail-every", "199", "--retry-delay", "20ms"],
         python: python(),
+        ..short_plan()
+    };
+    run(Servers::single(), &plan).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_applications_behind_sidecars_keep_key_order_and_lose_nothing() {
+    let plan = Plan {
+        messages: 3_000,
+        resizes: 10,
+        arguments: &["--concurrency", "8", "--retry-delay", "20ms"],
+        extra_faults: &[Fault::KillApplication; 4],
         ..short_plan()
     };
     run(Servers::single(), &plan).await;
@@ -329,7 +349,7 @@ async fn soak() {
             "20ms",
         ],
         retention: Some(Duration::from_secs(10)),
-        failovers: 2,
+        extra_faults: &[Fault::Failover; 2],
         has_survivors: true,
         python: python(),
         report: Some("target/soak-report.md"),

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
+use super::application::Application;
 use super::coordinators::{MEMBER, PASSWORD};
 use super::history;
 use super::history::{ParsedLog, ProcessExit, ProcessHistory, Session};
@@ -46,6 +47,8 @@ pub(crate) struct Consumers {
     directory: TempDir,
     /// An interpreter that has the Python package, if the group is mixed.
     python: Option<PathBuf>,
+    /// The applications' journal, if the consumers are sidecars.
+    journal: Option<PathBuf>,
     /// The number of consumers at the start of `running` that are never stopped or killed.
     pub(super) survivors: usize,
 }
@@ -56,6 +59,7 @@ struct Process {
     log: Arc<Mutex<ParsedLog>>,
     reading: Option<JoinHandle<()>>,
     stderr: PathBuf,
+    application: Option<Application>,
 }
 
 impl Consumers {
@@ -69,6 +73,7 @@ impl Consumers {
             started: 0,
             directory: tempfile::tempdir().unwrap(),
             python: None,
+            journal: None,
             survivors: 0,
         }
     }
@@ -81,6 +86,16 @@ impl Consumers {
     /// Makes new consumers alternate between Rust, synchronous Python and asyncio.
     pub(crate) fn mix_in_python(&mut self, interpreter: PathBuf) {
         self.python = Some(interpreter);
+    }
+
+    /// Makes each new consumer the sidecar of a Node application that writes to `journal`.
+    pub(crate) fn forward_to_applications(&mut self, journal: PathBuf) {
+        self.journal = Some(journal);
+    }
+
+    /// Returns the application behind a consumer, if it is a sidecar.
+    pub(super) fn application(&mut self, index: usize) -> Option<&mut Application> {
+        self.running[index].application.as_mut()
     }
 
     /// Makes the first consumer of each kind a survivor, which is never stopped or killed.
@@ -170,6 +185,10 @@ impl Consumers {
         for url in &config.coordinators {
             command.args(["--coordinator", url]);
         }
+        let application = self.journal.as_deref().map(Application::start);
+        if let Some(application) = &application {
+            command.args(["--forward", &application.url()]);
+        }
         command.args(&config.arguments).stdin(Stdio::null());
         // Lines written before a kill remain readable in the pipe.
         command.stdout(Stdio::piped()).stderr(File::create(&stderr).unwrap());
@@ -177,7 +196,7 @@ impl Consumers {
         let log = Arc::<Mutex<ParsedLog>>::default();
         let (stdout, parsed, handled) = (child.stdout.take().unwrap(), Arc::clone(&log), self.handled());
         let reading = Some(thread::spawn(move || history::read(stdout, &parsed, &handled)));
-        self.running.push(Process { name: name.to_owned(), child, log, reading, stderr });
+        self.running.push(Process { name: name.to_owned(), child, log, reading, stderr, application });
     }
 
     /// Sends SIGKILL and returns the member ID.

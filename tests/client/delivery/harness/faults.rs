@@ -12,7 +12,7 @@ use super::producers;
 use super::shards::MAX_SHARDS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fault {
+pub(crate) enum Fault {
     Join,
     Leave,
     /// Kills a consumer and restarts it with the same member ID.
@@ -28,6 +28,8 @@ enum Fault {
     Disconnect,
     /// Replaces a Redis master with its replica, without losing writes.
     Failover,
+    /// Kills the application behind a sidecar and restarts it.
+    KillApplication,
 }
 
 /// Each round injects every fault once, in random order.
@@ -55,22 +57,24 @@ pub(crate) struct FaultCounts {
     pub(crate) outages: usize,
     pub(crate) disconnects: usize,
     pub(crate) failovers: usize,
+    pub(crate) application_kills: usize,
 }
 
 pub(crate) struct FaultInjector {
     rng: StdRng,
     lease: Duration,
-    failovers_per_round: usize,
+    /// The faults that each round has in addition to [`ROUND`].
+    extra: &'static [Fault],
     round: Vec<Fault>,
     pub(crate) faults: FaultCounts,
 }
 
 impl FaultInjector {
-    pub(crate) fn new(seed: u64, lease: Duration, failovers_per_round: usize) -> Self {
+    pub(crate) fn new(seed: u64, lease: Duration, extra: &'static [Fault]) -> Self {
         FaultInjector {
             rng: StdRng::seed_from_u64(seed),
             lease,
-            failovers_per_round,
+            extra,
             round: Vec::new(),
             faults: FaultCounts::default(),
         }
@@ -78,10 +82,10 @@ impl FaultInjector {
 
     /// Returns whether every kind of fault has been injected.
     pub(crate) fn is_complete(&self) -> bool {
-        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, disconnects, failovers } =
+        let FaultCounts { joins, leaves, kills, coordinator_kills, pauses, outages, disconnects, .. } =
             self.faults;
         [joins, leaves, kills, coordinator_kills, pauses, outages, disconnects].iter().all(|count| *count > 0)
-            && failovers >= self.failovers_per_round
+            && self.faults.failovers + self.faults.application_kills >= self.extra.len()
     }
 
     /// Sleeps for a random time in the given range.
@@ -93,7 +97,7 @@ impl FaultInjector {
     pub(crate) async fn inject(&mut self, deployment: &mut Deployment) {
         if self.round.is_empty() {
             self.round = ROUND.to_vec();
-            self.round.extend(std::iter::repeat_n(Fault::Failover, self.failovers_per_round));
+            self.round.extend(self.extra);
             self.round.shuffle(&mut self.rng);
         }
         let fault = self.round.pop().unwrap();
@@ -156,6 +160,13 @@ impl FaultInjector {
                 let shard = deployment.shards.get(self.rng.random_range(0..MAX_SHARDS));
                 deployment.redis.fail_over(shard.key.clone()).await;
                 self.faults.failovers += 1;
+            }
+            Fault::KillApplication => {
+                let application = deployment.consumers.application(victim).expect("consumers are sidecars");
+                application.kill();
+                self.pause((0, 500)).await;
+                application.start_again();
+                self.faults.application_kills += 1;
             }
         }
     }

@@ -26,6 +26,8 @@ enum Event {
     Delivered,
     Handled,
     Failed,
+    /// The sidecar could not connect, so the preceding `Delivered` reached no handler.
+    Declined,
     Revoked,
     Lost,
 }
@@ -186,6 +188,7 @@ impl ParsedLog {
             return Err("the fencing token decreased");
         }
         session.tokens.1 = session.tokens.1.max(token);
+        let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(line.key);
         match line.event {
             Event::Assigned => {}
             Event::Revoked | Event::Lost => {
@@ -193,11 +196,15 @@ impl ParsedLog {
                 session.end = Some((end, line.at_us));
                 self.open.remove(&holder);
             }
+            Event::Declined => {
+                let index = session.running.remove(&key).ok_or("never delivered")?;
+                session.calls.remove(index);
+                session.running.values_mut().filter(|later| **later > index).for_each(|later| *later -= 1);
+            }
             Event::Delivered | Event::Handled | Event::Failed => {
                 let (ms, number) = id(line.id.ok_or("no id")?);
                 let number = u32::try_from(number).map_err(|_| "ID out of range")?;
                 let sequence = line.sequence.and_then(|it| u32::try_from(it).ok()).ok_or("no sequence")?;
-                let key = BuildHasherDefault::<DefaultHasher>::default().hash_one(line.key);
                 if line.event == Event::Delivered {
                     session.delivered_us.pop_front();
                     session.delivered_us.push_back(line.at_us);

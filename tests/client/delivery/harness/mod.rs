@@ -4,6 +4,7 @@
 //! consumers' logs against the invariants in [`check`](mod@check). The [`Operator`] changes the
 //! stream instead, and checks the logs against the rules in [`key_history`].
 
+mod application;
 mod check;
 mod consumers;
 mod coordinators;
@@ -26,6 +27,7 @@ mod shards;
 mod steps;
 mod usage;
 
+pub(crate) use application::check_journal;
 pub(crate) use check::check;
 
 pub(crate) use consumers::{Consumers, count, now_us};
@@ -34,7 +36,7 @@ pub(crate) use publisher::{Load, Published, Status};
 pub(crate) use report::{Report, unfinished_report};
 
 pub(crate) use deployment::Deployment;
-pub(crate) use faults::FaultInjector;
+pub(crate) use faults::{Fault, FaultInjector};
 pub(crate) use operator::Operator;
 pub(crate) use resizer::{Resizer, Resizes};
 pub(crate) use servers::Servers;

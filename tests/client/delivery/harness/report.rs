@@ -76,6 +76,7 @@ impl Report<'_> {
                 format!("{}, {}, {}", faults.joins, faults.leaves, faults.pauses),
             ),
             ("coordinator kills, full outages", format!("{}, {}", faults.coordinator_kills, faults.outages)),
+            ("kills of an application behind a sidecar", faults.application_kills.to_string()),
             ("Redis failovers", faults.failovers.to_string()),
             (
                 "heartbeats, on a coordinator that was never killed",
