@@ -89,6 +89,8 @@ bench: redis ## Measure message throughput and heartbeat cost (BENCH_SECONDS)
 	target/release/rsc-bench reads
 	target/release/rsc-bench isolation
 	target/release/rsc-bench blocked-keys
+	scripts/install-tools bench
+	target/release/rsc-bench sidecar
 	scripts/python bench
 
 container-test: ## Build and test the container image; needs podman and root

@@ -12,6 +12,7 @@ mod member;
 mod messages;
 mod process;
 mod reads;
+mod sidecar;
 mod sizing;
 mod throughput;
 
@@ -67,6 +68,14 @@ enum Command {
     },
     /// Check that blocked keys leave the other keys their rate, before and after a resize.
     BlockedKeys(Program),
+    /// Check the sidecar's rate with a Node application, and the takeover after its crash. Needs wrk.
+    Sidecar {
+        #[command(flatten)]
+        program: Program,
+        /// Number of messages for the empty handler.
+        #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(10_000..=1_000_000))]
+        messages: u64,
+    },
     /// Compare the consumer and the producer with plain Redis loops.
     Messages {
         #[command(flatten)]
@@ -122,6 +131,7 @@ fn main() -> anyhow::Result<()> {
         Command::Reads { program, groups } => reads::run(&program, groups),
         Command::Isolation { program, seconds } => isolation::run(&program, Duration::from_secs(seconds)),
         Command::BlockedKeys(program) => blocked_keys::run(&program),
+        Command::Sidecar { program, messages } => sidecar::run(&program, messages),
         Command::Messages { program, messages } => messages::run(&program, messages),
         Command::Publish { program, messages } => messages::bulk::run(&program, messages),
     }
